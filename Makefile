@@ -36,6 +36,7 @@ NEEDS_curves := $(VENV)/.browses
 NEEDS_dashboard := $(VENV)/.browses
 NEEDS_depth := $(VENV)/.benches
 NEEDS_executor := $(VENV)/.others
+NEEDS_release := $(VENV)/.applications $(VENV)/.benches
 NEEDS_real := executables
 
 # What `make test-all` runs. The executables come early, because several suites skip tests without them.

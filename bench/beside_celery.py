@@ -22,6 +22,7 @@ from tests.support.cluster import cluster, eventually, supervisor_pid
 from tests.support.stage import descendants
 
 SUBMITTERS = 8
+CALLS = 1000  # of each submitter
 SLOTS = 2
 CONCURRENCY = 100
 
@@ -56,7 +57,7 @@ def celery_tasks() -> Any:
 
 
 def noop_rates(name: str, submit: Callable[[int], tuple[float, float]], scale: float) -> Iterator[Figure]:
-    count = int(1000 * scale)
+    count = int(CALLS * scale)
     with ProcessPoolExecutor(SUBMITTERS, multiprocessing.get_context("spawn")) as pool:
         list(pool.map(submit, [100] * SUBMITTERS))
         start = time.monotonic()
@@ -67,7 +68,7 @@ def noop_rates(name: str, submit: Callable[[int], tuple[float, float]], scale: f
 
 def waiting_calls(directory: Path, scale: float) -> Iterator[Figure]:
     """One worker with one slot."""
-    count = int(1000 * scale)
+    count = int(CALLS * scale)
     with cluster(directory, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made, Client(made.head.socket) as client:
         client.submit("wait_one_second").result()
         start = time.monotonic()
@@ -83,6 +84,7 @@ def noops(directory: Path, scale: float) -> Iterator[Figure]:
     with cluster(directory, env={**HANDLERS, "TASKD_WORKER_SLOTS": str(SLOTS)}) as made:
         os.environ["TASKD_SOCKET"] = str(made.head.socket)
         yield from noop_rates("taskd", submit_to_taskd, scale)
+        del os.environ["TASKD_SOCKET"]
 
 
 @contextmanager
@@ -96,7 +98,7 @@ def started(*command: str) -> Iterator[int]:
 
 def celery(directory: Path, scale: float) -> Iterator[Figure]:
     """Celery has no pool for coroutines, so the calls that wait get its pool of threads."""
-    count = int(1000 * scale)
+    count = int(CALLS * scale)
     socket = directory / "redis.sock"
     os.environ["BENCH_REDIS"] = str(socket)
     durable = ["--appendonly", "yes", "--appendfsync", "always", "--dir", str(directory)]

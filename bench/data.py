@@ -27,6 +27,7 @@ from tests.support.cluster import Cluster, cluster, eventually, free_port
 ROUNDS = 3
 EDITS = 10
 FILES_IN_DIRECTORY = 1000
+WRITE_BYTES = 1 << 20
 WORKER = {"TASKD_WORKER_TASK_USER": "self"}
 
 
@@ -67,11 +68,26 @@ def _beside_rsync(directory: Path, count: int, size: int) -> Iterator[Figure]:
         yield Figure(f"{what}: {name}", took_s, "s", took_s / median(ours / rsync for ours, rsync in pairs), "rsync")
 
 
+def first_and_unchanged(directory: Path, count: int, size: int) -> tuple[tuple[float, float], tuple[float, float]]:
+    """The seconds of taskd and of rsync for a new data set, and then for the same set again."""
+    _make_set(directory / "set", count, size)
+    with _sshd(directory) as ssh, _warm_cluster(directory) as made:
+        return _time_both(made, ssh, directory), _time_both(made, ssh, directory)
+
+
 def million(directory: Path, scale: float) -> Iterator[Figure]:
     """A million files of 100 bytes arrive complete."""
-    count = round(10**6 * scale)
-    _make_set(directory / "set", count, 100)
-    checksum = "cd set && find . -type f | LC_ALL=C sort | xargs cat | sha256sum"
+    return _arrives(directory, round(10**6 * scale), 100)
+
+
+def ten_gigabytes(directory: Path, scale: float) -> Iterator[Figure]:
+    """Ten files of 1 GB arrive complete. The disk needs room for them four times."""
+    return _arrives(directory, 10, round(10**9 * scale))
+
+
+def _arrives(directory: Path, count: int, size: int) -> Iterator[Figure]:
+    _make_set(directory / "set", count, size)
+    checksum = "cd set && find . -type f | LC_ALL=C sort | xargs cat | cksum"
     expected = subprocess.check_output(["sh", "-c", checksum], cwd=directory)
     with _warm_cluster(directory) as made:
         took_s, client_mib, output = _run(made, f"echo; {checksum}")
@@ -98,7 +114,10 @@ def _make_set(top: Path, count: int, size: int) -> None:
         path = top / _name_of(number)
         if number % FILES_IN_DIRECTORY == 0:
             path.parent.mkdir(parents=True)
-        path.write_bytes(os.urandom(size))
+        with path.open("wb") as file:
+            # In parts, because a child process starts with the peak memory of its parent.
+            for start in range(0, size, WRITE_BYTES):
+                file.write(os.urandom(min(WRITE_BYTES, size - start)))
     os.sync()
     time.sleep(RACY_NS / 10**9)  # A real data set is older than that.
 
@@ -168,4 +187,4 @@ def _sshd(directory: Path) -> Iterator[list[str]]:
 
 
 if __name__ == "__main__":
-    figures.main("data", __doc__, [small_files, large_files, million])
+    figures.main("data", __doc__, [small_files, large_files, million, ten_gigabytes])

@@ -13,11 +13,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
 
+from bench.figures import Figure
 from taskd import Client
 from tests.support.cluster import Daemon, eventually
 from tests.support.lan import Lan, lan
@@ -105,7 +106,7 @@ def testbed() -> Iterator[Testbed]:
         yield bed
 
 
-def convert(bed: Testbed, host: int) -> None:
+def convert(bed: Testbed, host: int) -> float:
     bed.fill("in", FILES, FILE_BYTES)
     options = f"--each 'f=in/*' --send {{f}} --fetch '*.new' --wait --to out{host}"
     took_s = bed.run(host, f"{TASKD} submit {options} -- sh -c '{CONVERT}' {{f.name}}")
@@ -113,6 +114,7 @@ def convert(bed: Testbed, host: int) -> None:
     ideal_s = FILES * WORK_S / len(WORKERS)
     print(f"  {FILES} files: {took_s:.1f} s, {took_s / ideal_s:.2f} times the ideal")
     print_timeline(bed)
+    return took_s
 
 
 def print_timeline(bed: Testbed) -> None:
@@ -149,15 +151,17 @@ def print_timeline(bed: Testbed) -> None:
     print(f"  submission {first_s:.1f} s, inputs {input_s:.1f} s in each slot, last results {last_s:.1f} s")
 
 
-def convert_with_parallel(bed: Testbed, host: int) -> None:
+def convert_with_parallel(bed: Testbed, host: int) -> float:
     bed.fill("in", FILES, FILE_BYTES)
     logins = " ".join(f"-S '1/{bed.ssh} 10.99.0.{worker}'" for worker in WORKERS)
     options = f"--will-cite {logins} --wd {bed.work}/slot{{%}} --trc {{}}.new"
     took_s = bed.run(host, f"parallel {options} '{CONVERT.replace('$0', '{}')}' ::: in/*")
     print(f"  {FILES} files with GNU parallel: {took_s:.1f} s")
+    return took_s
 
 
-def send_and_fetch(bed: Testbed, host: int) -> None:
+def send_and_fetch(bed: Testbed, host: int) -> tuple[Figure, Figure]:
+    """The times of a data set on its way to a worker, and of a result on its way back."""
     worker = WORKERS[0]
     run = f"{TASKD} run --constraint node={bed.daemon(worker).home.name}"
     copy = f"10.99.0.{worker}:{bed.work}/copy{host}/"
@@ -165,14 +169,20 @@ def send_and_fetch(bed: Testbed, host: int) -> None:
     before_bytes = bed.disk_bytes(worker)
     rsync_s = bed.run(host, f"rsync -a -e '{bed.ssh}' set {copy} && sync")
     taskd_s = bed.run(host, f"{run} --data set -- true")
+    sent = Figure("--data", taskd_s, "s", rsync_s, "rsync")
     print(f"  --data: {taskd_s:.1f} s, rsync {rsync_s:.1f} s, {taskd_s / rsync_s:.2f} times as long")
     rsync_s = bed.run(host, f"rsync -a -e '{bed.ssh}' {copy} back{host} && sync")
     print(f"  the worker's disk has the data {(bed.disk_bytes(worker) - before_bytes) / DATA_BYTES:.2f} times")
     taskd_s = bed.run(host, f"{run} --fetch model -- sh -c 'head -c {DATA_BYTES} /dev/urandom >model'")
     print(f"  a result: {taskd_s:.1f} s, rsync {rsync_s:.1f} s, {taskd_s / rsync_s:.2f} times as long")
+    return sent, Figure("a result", taskd_s, "s", rsync_s, "rsync")
 
 
-JOBS = {"convert": convert, "parallel": convert_with_parallel, "large": send_and_fetch}
+JOBS: dict[str, Callable[[Testbed, int], object]] = {
+    "convert": convert,
+    "parallel": convert_with_parallel,
+    "large": send_and_fetch,
+}
 
 
 def main() -> None:

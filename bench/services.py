@@ -11,7 +11,7 @@ import asyncio
 import signal
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from functools import partial
@@ -69,7 +69,7 @@ def outage(directory: Path, scale: float) -> Iterator[Figure]:
     return _compare(name, partial(_measure, directory, scale, "503", retries=0, is_everywhere=True))
 
 
-def healthy(directory: Path, scale: float) -> Iterator[Figure]:
+def healthy(directory: Path, scale: float) -> Generator[Figure, None, None]:
     """Tasks and direct calls take turns, so that both meet the same load of the machine."""
     with _instances(directory) as (home, instances), _behind_taskd(home, instances, 0) as tasks:
         direct = partial(_call_urls, [instance.url for instance in instances] * SLOTS)

@@ -1,0 +1,235 @@
+"""`make bench NAME=release`: measures every figure of docs/explanation/performance.md, and writes that page again.
+
+It takes a quarter of an hour on an idle machine, and needs root and the programs of `.ci/setup --all`. The text of the
+page is in release.md.in. The measurements are shorter runs of the other benchmarks.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import platform
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing, contextmanager
+from datetime import date
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+import matplotlib.pyplot as plt
+
+from bench import beside_celery, data, depth, fleet, jobs, links, scale, services, takeover, workloads
+from bench.figures import Figure, seconds, text
+from bench.run import HANDLERS
+from taskd import Executor
+from taskd.version import VERSION
+from tests.support.cluster import cluster
+from tests.support.lan import why_not
+
+ROOT = Path(__file__).parents[1]
+TEMPLATE = Path(__file__).with_suffix(".md.in")
+PAGE = ROOT / "docs/explanation/performance.md"
+PICTURE = ROOT / "docs/performance.svg"
+TURNS = 3
+SLOTS = 2
+SCRIPTS = 300
+FUNCTION_CALLS = 4000
+BACKGROUND_TASKS = 4000
+SMALL_FILES = 20_000
+WORKER_COUNTS = (10, 100, 1000)
+QUEUE_LENGTHS = (10_000, 100_000, 1_000_000)
+LEADER_FAILURES = 3
+
+
+class Job(NamedTuple):
+    """The same work, done by taskd and by the usual tool."""
+
+    name: str
+    tool: str
+    taskd_s: float
+    tool_s: float
+
+    @classmethod
+    def of(cls, name: str, tool: str, figure: Figure) -> Job:
+        assert figure.ceiling is not None
+        return cls(name, tool, figure.value, figure.ceiling)
+
+    @property
+    def ratio(self) -> float:
+        return self.taskd_s / self.tool_s
+
+
+def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    if reason := why_not():
+        sys.exit(reason)
+    measured = []
+    for measure in (service_calls, background_tasks, functions, scripts, small_files, slow_links):
+        for job in measure():
+            print(job, flush=True)
+            measured.append(job)
+    measured.sort(key=lambda job: job.ratio)
+    page = TEMPLATE.read_text().format(
+        version=VERSION,
+        date=date.today(),
+        cores=os.cpu_count(),
+        python=platform.python_version(),
+        jobs="".join(map(job_row, measured)),
+        failover="".join(failover_rows()),
+        workers="".join(worker_rows()),
+        queue="".join(queue_rows()),
+        fleet="".join(fleet_rows()),
+    )
+    PAGE.write_text(page)
+    subprocess.run([sys.executable, "-m", "mdformat", PAGE], check=True)
+    draw(measured)
+
+
+# -- Jobs beside the usual tool ----------------------------------------------------------------------------------------
+
+
+def service_calls() -> Iterator[Job]:
+    with scratch() as directory, closing(services.healthy(directory, 1.0)) as figures:
+        name = f"{services.CALLS:,} calls of a PHP service, {services.CALL_MS} ms each"
+        yield Job.of(name, "direct calls", next(figures))
+
+
+def background_tasks() -> Iterator[Job]:
+    share = BACKGROUND_TASKS / (beside_celery.SUBMITTERS * beside_celery.CALLS)
+    with scratch() as directory:
+        *_, taskd_rate = beside_celery.noops(directory, share)
+        *_, celery_rate = beside_celery.celery(directory, share)
+    name = f"{BACKGROUND_TASKS:,} empty tasks from {beside_celery.SUBMITTERS} web processes"
+    yield Job(name, "Celery with Redis", BACKGROUND_TASKS / taskd_rate.value, BACKGROUND_TASKS / celery_rate.value)
+
+
+def functions() -> Iterator[Job]:
+    def run(pool: Executor | ProcessPoolExecutor) -> None:
+        list(pool.map(spin, range(FUNCTION_CALLS)))
+
+    with scratch() as directory, ProcessPoolExecutor(SLOTS) as local:
+        run(local)  # This forks, so it comes before the threads of our Executor.
+        with (
+            cluster(directory, env={**HANDLERS, "TASKD_WORKER_SLOTS": str(SLOTS)}) as made,
+            Executor(socket=made.head.socket, python=sys.executable, ship=False) as remote,
+        ):
+            run(remote)
+            turns = [(seconds(run, remote), seconds(run, local)) for _ in range(TURNS)]
+    yield median_job(f"{FUNCTION_CALLS:,} Python calls, 1 ms each", "ProcessPoolExecutor", turns)
+
+
+def spin(_: object) -> None:
+    """Work for a millisecond. A function of the main module is sent with its calls, so workers need not import it."""
+    end_at = time.perf_counter() + 0.001
+    while time.perf_counter() < end_at:
+        pass
+
+
+def scripts() -> Iterator[Job]:
+    with scratch() as directory, workloads.started(directory) as work:
+        work.sweep_with_files(10)
+        for name, sweep in (("without files", work.sweep), ("with files in and out", work.sweep_with_files)):
+            turns = [(seconds(sweep, SCRIPTS), seconds(work.sweep_with_xargs, SCRIPTS)) for _ in range(jobs.ROUNDS)]
+            yield median_job(f"{SCRIPTS} one-line scripts, {name}", "xargs", turns)
+
+
+def small_files() -> Iterator[Job]:
+    with scratch() as directory:
+        first, unchanged = data.first_and_unchanged(directory, SMALL_FILES, 8000)
+    yield Job(f"{SMALL_FILES:,} files of 8 KB to a worker", "rsync", *first)
+    yield Job(f"{SMALL_FILES:,} files of 8 KB, unchanged", "rsync", *unchanged)
+
+
+def slow_links() -> Iterator[Job]:
+    size = f"{links.DATA_BYTES // 10**6} MB"
+    with links.testbed() as bed:
+        name = f"LAN: convert {links.FILES} files of {links.FILE_BYTES // 10**6} MB"
+        taskd_s = links.convert(bed, links.SUBMITTER)
+        yield Job(name, "GNU parallel", taskd_s, links.convert_with_parallel(bed, links.SUBMITTER))
+        sent, returned = links.send_and_fetch(bed, links.SUBMITTER)
+        yield Job.of(f"LAN: {size} of data to a worker", "rsync", sent)
+        yield Job.of(f"LAN: a result of {size} back", "rsync", returned)
+
+
+def median_job(name: str, tool: str, turns: list[tuple[float, float]]) -> Job:
+    """Each turn has the seconds of taskd, and those of the tool."""
+    taskd_s, tool_s = zip(*turns, strict=True)
+    return Job(name, tool, median(taskd_s), median(tool_s))
+
+
+# -- Tables and the picture --------------------------------------------------------------------------------------------
+
+
+def job_row(job: Job) -> str:
+    return row(job.name, f"{text(job.taskd_s)} s", f"{job.tool}: {text(job.tool_s)} s", f"{job.ratio:.1f}")
+
+
+def failover_rows() -> Iterator[str]:
+    for measure, fault in ((takeover.kills, "killed"), (takeover.cuts, "cut off")):
+        with scratch() as directory:
+            found = measure(directory, LEADER_FAILURES)
+        longest_s = found[f"leader {fault}, answered again: max s"]
+        lost = found[f"{measure.__name__}: lost"]
+        accepted = found[f"{measure.__name__}: tasks answered"]
+        yield row(f"{fault}, {LEADER_FAILURES} times", f"{longest_s:.2f} s", f"{lost} of {accepted:,}")
+
+
+def worker_rows() -> Iterator[str]:
+    for count in WORKER_COUNTS:
+        with scratch() as directory:
+            found = scale.connected(directory, count, 20_000)
+        idle = f"{found['idle % of a core']:.1f} %"
+        yield row(f"{count:,}", rate(found["tasks /s"]), idle, f"{found['scheduler RSS MiB']:.0f} MiB")
+
+
+def queue_rows() -> Iterator[str]:
+    for length in QUEUE_LENGTHS:
+        with scratch() as directory, closing(depth.Queue(directory / "queue", length)) as queue:
+            per_s = median(queue.worked_off_per_s() for _ in range(TURNS))
+        restart = f"{queue.figures['restart to leading s']:.1f} s"
+        yield row(f"{length:,}", rate(per_s), restart, f"{queue.figures['RSS MiB, queued']:.0f} MiB")
+
+
+def fleet_rows() -> Iterator[str]:
+    with scratch() as directory:
+        for figure in fleet.fleet(directory, 1.0):
+            yield row(figure.name, f"{figure.value:.0f} {figure.unit}")
+
+
+def row(*cells: str) -> str:
+    """A line of a Markdown table. It is also printed, to show the progress."""
+    line = f"| {' | '.join(cells)} |"
+    print(line, flush=True)
+    return f"{line}\n"
+
+
+def rate(per_s: float) -> str:
+    return f"{round(per_s, -2):,.0f}"
+
+
+def draw(measured: list[Job]) -> None:
+    plt.rcParams["svg.fonttype"] = "none"
+    picture, axes = plt.subplots(figsize=(9, 4), layout="constrained")
+    bars = axes.barh([job.name for job in measured], [job.ratio for job in measured], color="#4c78a8")
+    axes.bar_label(bars, [f"{job.ratio:.1f} \N{MULTIPLICATION SIGN} {job.tool}" for job in measured], padding=4)
+    axes.axvline(1, color="gray", linewidth=0.5, zorder=0)
+    axes.invert_yaxis()
+    axes.margins(x=0.2)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.set_xlabel("taskd's time, relative to the usual tool (shorter is faster)")
+    picture.savefig(PICTURE, metadata={"Date": None})
+
+
+@contextmanager
+def scratch() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="taskd-bench-") as directory:
+        yield Path(directory)
+
+
+if __name__ == "__main__":
+    main()
