@@ -59,7 +59,11 @@ def place(
     _unpark_for_new_offers(queue, registry)
     rules.reservations.begin_round()
     yield from place_notifications(queue, registry, rules.now_utc)
-    yield from _Round(queue, registry, rules, prefetch_s, prefetch_max).run()
+    grown = [worker for worker in registry.take_grown() if worker.may_take]
+    if grown:
+        queue.prefetch_load_max = inf  # All class queues are asked again.
+    if queue.fresh or (queue.stuck and grown):
+        yield from _Round(queue, registry, grown, rules, prefetch_s, prefetch_max).run()
 
 
 class _Turn(Struct, order=True):
@@ -96,15 +100,22 @@ class _Round:
     """One round of placement. Class queues take turns in a heap, and leave it when they are empty or find no room."""
 
     def __init__(
-        self, queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules, prefetch_s: float, prefetch_max: int
+        self,
+        queue: ReadyQueue,
+        registry: WorkerRegistry,
+        grown: list[KnownWorker],
+        rules: PlacementRules,
+        prefetch_s: float,
+        prefetch_max: int,
     ) -> None:
+        """`grown` are the workers that have gained capacity since the last round."""
         self._queue = queue
         self._registry = registry
         self._policy = registry.policy
         self._rules = rules
         self._prefetch_s = prefetch_s
         self._prefetch_max = prefetch_max
-        self._grown = _Group([worker for worker in registry.take_grown() if worker.may_take])
+        self._grown = _Group(grown)
         self._everyone = _Group([worker for worker in registry if worker.may_take] if queue.fresh else [])
         # Stuck class queues take part if a worker has gained capacity. They also do if a fresh one may reserve a
         # worker, because it must not reserve one for which an earlier class queue waits.
@@ -116,8 +127,6 @@ class _Round:
         self._turns = [self._turn_of(class_queue, group) for class_queue, group in groups.items()]
         heapify(self._turns)
         self._highest_limit = max((turn.load_limit for turn in self._turns), default=0.0)
-        if self._grown.workers:
-            queue.prefetch_load_max = inf  # All class queues are asked again.
         # The workers that had free slots when `prefetch_load_max` last fell. No skipped task waits for those slots.
         self._unclaimed = _with_free_slots(self._everyone.workers)
 
