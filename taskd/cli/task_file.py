@@ -59,7 +59,7 @@ def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
     overrides = options._replace(name=None, after=None, labels={**(options.labels or {}), "run": run})
     steps = dict[str, PipelineStep]()
     upstreams = dict[str, list[str]]()
-    _check_names(defaults, FIELDS, "[defaults]")
+    defaults = _checked(defaults, "[defaults]")
     for name, table in tables.items():
         steps[name] = _read_step(name, table, defaults, overrides)
         upstreams[name] = [condition.rpartition(":")[2] for condition in steps[name].task.after or ()]
@@ -76,11 +76,7 @@ def _is_table_of_tables(value: object) -> TypeGuard[dict[str, dict[str, Any]]]:
 
 
 def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> PipelineStep:
-    array = table.get("array", {})
-    if not isinstance(array, dict):
-        table["array"] = array = {"numbers": str(array)}
-    _check_names([*table, *(f"array.{key}" for key in array)], FIELDS, f"[task.{name}]")
-    fields = _merged({"name": name}, defaults, table)
+    fields = _merged({"name": name}, defaults, _checked(table, f"[task.{name}]"))
     _check_names(fields, FIELDS - ARRAY_FIELDS, f"[task.{name}]")  # In quotes, a dotted name is not part of `array`.
     each = _as_texts(fields.pop("each")) if "each" in fields else None
     after = _as_texts(fields.pop("after", []))
@@ -89,6 +85,16 @@ def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> 
     if isinstance(task.at, str):
         task = task._replace(at=in_local_zone(task.at, time.time()))
     return PipelineStep(task, each)
+
+
+def _checked(table: Json, where: str) -> Json:
+    """The table, with a short `array = "1-3"` written out. Raises UsageError for an unknown name."""
+    array = table.get("array", {})
+    if not isinstance(array, dict):
+        array = {"numbers": str(array)}
+        table = {**table, "array": array}
+    _check_names([*table, *(f"array.{key}" for key in array)], FIELDS, where)
+    return table
 
 
 def _as_texts(value: str | Iterable[object]) -> list[str]:
@@ -130,5 +136,7 @@ def _overridden(earlier: Any, later: Any) -> Any:
     if later is None:
         return earlier
     if earlier is not None and isinstance(later, dict):
+        if not isinstance(earlier, dict):
+            raise click.UsageError(f'{earlier!r} must be a table in the TOML file, such as {{name = "value"}}')
         return {**earlier, **later}
     return later
