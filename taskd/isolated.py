@@ -14,6 +14,7 @@ from pathlib import Path
 
 
 def _add_packages() -> None:
+    """Add the environment's site-packages and the directory that contains taskd to `sys.path`."""
     prefixes = [sys.base_prefix, sys.base_exec_prefix]
     settings = Path(sys.executable).parents[1] / "pyvenv.cfg"
     if settings.exists():

@@ -183,6 +183,7 @@ class TaskRecorder:
         return [task.result() for task in self.submitted if not task.has_run]
 
     def _submit(self, type: str, params: Mapping[str, Any], options: Mapping[str, Any]) -> Any:
+        """Validate a submission as a cluster would, record it, and return the RecordedTask in place of a handle."""
         _check_as_a_cluster(one(head(type, checked(options)), params)[1])
         self.submitted.append(RecordedTask(type, to_json(params, "params"), options))
         return self.submitted[-1]
@@ -213,7 +214,7 @@ def recorded_tasks() -> Iterator[TaskRecorder]:
 
 
 def _check_as_a_cluster(task: bytes) -> None:
-    """Raises the ApiError that a cluster would answer with."""
+    """Validate the JSON of a task, and raise the ApiError that a cluster would answer with."""
     from taskd.api.submit.validate import check_alone  # noqa: PLC0415  # `as_task` needs no code of the daemon.
 
     try:

@@ -201,14 +201,14 @@ def list_of(item: Rule, most: int = 64, *, has_order: bool = False) -> Rule:
     def read(value: object) -> tuple[Any, ...]:
         if not isinstance(value, list | tuple):
             raise ValueError
-        items = [_part(item.read, part, str(part)) for part in value]
+        items = [_read_item(item.read, part, str(part)) for part in value]
         unique = tuple(items if has_order else dict.fromkeys(items))
         if len(unique) > most:
             raise ValueError
         return unique
 
     def from_text(text: str) -> list[Any]:
-        return [_part(item.from_text, part, part) for part in _split(text)]
+        return [_read_item(item.from_text, part, part) for part in _split(text)]
 
     return Rule(f"a list of at most {most}, each {item.allowed}", read, from_text)
 
@@ -234,8 +234,8 @@ def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = (), most: int 
         for name in value:
             if name in reserved:
                 raise ValueError(f"{name} is a setting of its own")
-            _part(names.read, name, name)
-        return {name: _part(item.read, part, name) for name, part in value.items()}
+            _read_item(names.read, name, name)
+        return {name: _read_item(item.read, part, name) for name, part in value.items()}
 
     def from_text(text: str) -> dict[str, Any]:
         table = {}
@@ -243,7 +243,7 @@ def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = (), most: int 
             name, equals, rest = part.partition("=")
             if not equals:
                 raise ValueError(f"{part!r} is not name=value")
-            table[name.strip()] = _part(item.from_text, rest, name)
+            table[name.strip()] = _read_item(item.from_text, rest, name)
         return table
 
     allowed = f"a table of at most {most}, each name {names.allowed}, each value {item.allowed}"
@@ -260,7 +260,7 @@ def _split(text: str) -> list[str]:
     return [part for part in (part.strip() for part in text.split(",")) if part]
 
 
-def _part(read: Callable[[Any], Any], value: object, name: str) -> Any:
+def _read_item(read: Callable[[Any], Any], value: object, name: str) -> Any:
     """Read one item of a list or table. An error names the item."""
     try:
         return read(value)

@@ -44,39 +44,39 @@ class Sources:
         try:
             with path.open("rb") as file:
                 raw = file.read(FILE_BYTES_MAX + 1)
-                if os.geteuid() == 0 and _is_open_to_all(file.fileno()):
-                    self._problem(
+                if os.geteuid() == 0 and _is_world_writable(file.fileno()):
+                    self._add_problem(
                         "",
                         f"{path}: every user can write to it, and root would use its settings: "
                         f"chmod o-w {shlex.quote(str(path))}",
                     )
         except FileNotFoundError:
             if must_exist:
-                self._problem("", f"{path}: there is no such file")
+                self._add_problem("", f"{path}: there is no such file")
             return
         except OSError as error:
-            self._problem("", f"{path}: cannot be read: {error.strerror or error}")
+            self._add_problem("", f"{path}: cannot be read: {error.strerror or error}")
             return
         if len(raw) > FILE_BYTES_MAX:
-            self._problem("", f"{path}: is not a configuration file: it has more than {FILE_BYTES_MAX} bytes")
+            self._add_problem("", f"{path}: is not a configuration file: it has more than {FILE_BYTES_MAX} bytes")
             return
         if any(line.count(b".") > LINE_DOTS_MAX for line in raw.splitlines()):
-            self._problem("", f"{path}: is not a configuration file: a line has more than {LINE_DOTS_MAX} dots")
+            self._add_problem("", f"{path}: is not a configuration file: a line has more than {LINE_DOTS_MAX} dots")
             return
         try:
             sections = tomllib.loads(raw.decode("utf-8-sig"))
         # The cause is invalid TOML, invalid UTF-8, or a number with thousands of digits.
         except (ValueError, RecursionError) as error:
-            self._problem("", f"{path}: is not valid TOML: {_printable(str(error))}")
+            self._add_problem("", f"{path}: is not valid TOML: {_printable(str(error))}")
             return
         for section, table in sections.items():
             if section not in self._sections:
-                self._problem(section, f"{path}: {self._unknown_section(section)}")
+                self._add_problem(section, f"{path}: {self._unknown_section(section)}")
             elif not isinstance(table, dict):
-                self._problem(section, f"{path}: {section} must be a section: write [{section}] above its keys")
+                self._add_problem(section, f"{path}: {section} must be a section: write [{section}] above its keys")
             else:
                 for name, value in table.items():
-                    self._take(f"{section}.{name}", value, str(path), f"[{section}] {name}", is_text=False)
+                    self._read_value(f"{section}.{name}", value, str(path), f"[{section}] {name}", is_text=False)
 
     def read_environment(self, environ: Mapping[str, str]) -> None:
         """Read all variables TASKD_<SECTION>_<NAME>. Tasks and clients have other TASKD_* variables, which are ignored.
@@ -86,14 +86,14 @@ class Sources:
                 continue
             section, underscore, name = variable.removeprefix("TASKD_").lower().partition("_")
             if section in self._sections and underscore:
-                self._take(f"{section}.{name}", text, "the environment", variable, is_text=True)
-            elif meant := self._meant(section, name):
-                self._problem("", f"the environment: {_printable(variable)}: there is no such setting; {meant}")
+                self._read_value(f"{section}.{name}", text, "the environment", variable, is_text=True)
+            elif meant := self._variable_hint(section, name):
+                self._add_problem("", f"the environment: {_printable(variable)}: there is no such setting; {meant}")
 
     def read_flags(self, flags: Mapping[str, object]) -> None:
         """Read values from the command line, by key."""
         for key, value in flags.items():
-            self._take(key, value, "the command line", key, is_text=isinstance(value, str))
+            self._read_value(key, value, "the command line", key, is_text=isinstance(value, str))
 
     def section(self, section: str) -> dict[str, Any]:
         """All values of one section, by name."""
@@ -104,13 +104,13 @@ class Sources:
         shown = ", ".join(
             f"{key} = {_shown(value)} ({self._origins.get(key, 'the default')})" for key, value in values.items()
         )
-        self._problem(next(iter(values)), f"{shown}: {why}")
+        self._add_problem(next(iter(values)), f"{shown}: {why}")
 
     def refuse_open(self, key: str, directories: Sequence[str]) -> None:
-        """Report directories of programs that every user can change."""
+        """Record a problem for each of these directories that is world-writable, because taskd runs code from them."""
         for path in directories:
-            if os.path.exists(path) and _is_open_to_all(path):
-                self._problem(
+            if os.path.exists(path) and _is_world_writable(path):
+                self._add_problem(
                     key,
                     f"{key}: every user can write to {path}, and taskd would run it: "
                     f"chmod o-w {shlex.quote(str(path))}",
@@ -126,11 +126,11 @@ class Sources:
         first_field, _ = self._problems[0]
         raise ConfigError("\n".join(lines), field=first_field or None)
 
-    def _take(self, key: str, value: object, origin: str, written: str, is_text: bool) -> None:
+    def _read_value(self, key: str, value: object, origin: str, written: str, is_text: bool) -> None:
         """Read one value. `written` is the key as it is written in its source."""
         rule = self._settings.get(key)
         if rule is None:
-            self._problem(key, f"{origin}: {_printable(written)}: there is no such key; {self._hint(key)}")
+            self._add_problem(key, f"{origin}: {_printable(written)}: there is no such key; {self._key_hint(key)}")
             return
         try:
             self._values[key] = rule.read(rule.from_text(str(value)) if is_text else value)
@@ -139,12 +139,12 @@ class Sources:
             more = f"; {_printable(str(error))}" if str(error) else ""
             # In a URL that cannot be parsed, any part may be the password.
             shown = "(not shown)" if key == "store.url" else _shown(value)
-            self._problem(key, f"{origin}: {written} = {shown}: must be {rule.allowed}{more}")
+            self._add_problem(key, f"{origin}: {written} = {shown}: must be {rule.allowed}{more}")
 
-    def _problem(self, key: str, text: str) -> None:
+    def _add_problem(self, key: str, text: str) -> None:
         self._problems.append((key, text))
 
-    def _hint(self, key: str) -> str:
+    def _key_hint(self, key: str) -> str:
         """The setting that an unknown key was probably meant to be."""
         own = [_name(known) for known in self._settings if _section(known) == _section(key)]
         meant = did_you_mean(_name(key), own)
@@ -153,7 +153,7 @@ class Sources:
             return f"it belongs in [{elsewhere[0]}]"
         return meant or "there are " + ", ".join(own)
 
-    def _meant(self, section: str, name: str) -> str:
+    def _variable_hint(self, section: str, name: str) -> str:
         """The setting that a variable with a wrong or missing section was probably meant to be. Empty if none is
         similar."""
         bare = f"{section}_{name}".rstrip("_")
@@ -162,6 +162,7 @@ class Sources:
         return did_you_mean(section, self._sections).replace("did you mean", "did you mean the section") if name else ""
 
     def _unknown_section(self, section: str) -> str:
+        """The error text for an unknown top-level name: a key outside its section, or a misspelt section."""
         sections = self._sections_with(section)
         if sections:
             return f"{section} belongs in a section: write it below [{sections[0]}]"
@@ -173,7 +174,7 @@ class Sources:
         return [_section(key) for key in self._settings if _name(key) == name]
 
 
-def _is_open_to_all(file: int | str) -> bool:
+def _is_world_writable(file: int | str) -> bool:
     """Whether every user can change a file or a directory. Raises OSError."""
     status = os.stat(file)
     return bool(status.st_mode & stat.S_IWOTH) and not stat.S_ISCHR(status.st_mode)

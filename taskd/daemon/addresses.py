@@ -1,5 +1,7 @@
-"""Keeps addresses across a restart. With the addresses of known nodes, a flood of unknown clients cannot keep workers
-out. With the addresses of schedulers, they are found without mDNS.
+"""Saves the addresses of other nodes across a restart.
+
+Handshakes from known addresses are limited separately, so a flood of unknown clients cannot lock workers out. And
+schedulers with a known address are found without mDNS.
 """
 
 from __future__ import annotations
@@ -60,12 +62,13 @@ class Addresses:
         try:
             while True:
                 await asyncio.sleep(SAVE_EVERY_S)
-                text = self._text()
+                text = self._refresh_and_encode()
                 await asyncio.to_thread(self._save, text)
         finally:
-            self._save(self._text())
+            self._save(self._refresh_and_encode())
 
-    def _text(self) -> bytes:
+    def _refresh_and_encode(self) -> bytes:
+        """Mark the connected peers as seen now, and return all known addresses as the JSON of the file."""
         now = monotonic()
         now_utc = time.time()
         mesh = self._mesh

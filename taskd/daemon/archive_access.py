@@ -72,11 +72,16 @@ class ArchiveAccess:
         raise DiskFull("the worker's cache is too small for the files of its tasks: raise [node] files_max")
 
     async def _download(self, name: str) -> None:
+        """Have the file process download an archive. Retry for DOWNLOAD_RETRY_S while its source is unavailable.
+
+        A full disk is not retried. A worker frees space before it raises that error, so that the next download fits.
+        """
         until = math.inf
         while (response := await self.try_download(name)).status >= 400:
             problem = error_of(response)
             if response.status == DiskFull.status and self.wait_for_room is not None:
                 await self.wait_for_room(read_error(response.body).error.details.get("free_bytes_needed", 0))
+            # The time for retries starts at the first failure.
             until = min(until, monotonic() + DOWNLOAD_RETRY_S)
             if not isinstance(problem, Unavailable) or response.status == DiskFull.status or monotonic() > until:
                 raise problem
@@ -102,7 +107,10 @@ class ArchiveAccess:
 async def _count_arrivals(
     download: Coroutine[None, None, None], store: ArchiveStore, name: str, on_bytes: OnBytes
 ) -> None:
-    """Run a download, and report its new bytes. Those of a download that has started again are not new."""
+    """Run a download, and call `on_bytes` every COUNT_S with the number of bytes that have arrived meanwhile.
+
+    If the download starts over, the bytes that arrive for the second time are not counted.
+    """
     counted_bytes = 0
     running = asyncio.create_task(download)
     try:

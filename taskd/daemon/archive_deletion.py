@@ -53,10 +53,10 @@ class ArchiveDeletion:
     # -- Protecting archives -------------------------------------------------------------------------------------------
 
     async def keep_for(self, tasks: Iterable[NewTask]) -> bool:
-        """Keep the files of these tasks from now on, and return whether each has a second copy.
+        """Protect the archives of new tasks from deletion, and return whether all of them are on a second scheduler.
 
-        Files that this scheduler lacks are fetched from the other schedulers. Raises FilesMissing, DiskFull
-        and Unavailable.
+        Archives that this scheduler lacks are fetched from the other schedulers. Raises FilesMissing, DiskFull and
+        Unavailable.
         """
         specs = [task.spec for task in tasks if task.spec.files is not None]
         names = {name for spec in specs for name in sent_archives(spec)}
@@ -85,6 +85,7 @@ class ArchiveDeletion:
         copied = set()
 
         async def ask_for_some(session: aiohttp.ClientSession) -> None:
+            """Have the file process replicate archives until none is waiting. Several of these loops run at once."""
             while waiting:
                 name = waiting.pop()
                 response = await ask(session, "POST", name)
@@ -99,9 +100,12 @@ class ArchiveDeletion:
         return copied == names
 
     async def absent(self, names: set[str], *, keeps: bool = False) -> AbsentArchives:
-        """Those of these archives that no scheduler that answers has. With `keeps`, the others are safe for an hour
-        at least. Raises DiskFull, Unavailable."""
-        valid = set(filter(NAME.fullmatch, names))  # Workers have reported these names.
+        """Find out which of these archives are missing here and on all other schedulers that answer.
+
+        With `keeps`, the archives that exist are protected from deletion for at least an hour. Raises DiskFull,
+        Unavailable.
+        """
+        valid = set(filter(NAME.fullmatch, names))  # Names come from workers. An invalid one counts as missing.
         try:
             if keeps:
                 async with self.lock:
@@ -114,6 +118,7 @@ class ArchiveDeletion:
         return absent | dict.fromkeys(names - valid)
 
     async def _absent_elsewhere(self, names: list[str], *, keeps: bool) -> AbsentArchives:
+        """Ask the other schedulers, through the file process, and return the archives that none of them has."""
         absent: AbsentArchives = {}
         async with open_session(self._process.socket) as session:
             for start in range(0, len(names), LOOKUP_NAMES_MAX):
@@ -127,7 +132,7 @@ class ArchiveDeletion:
     # -- Deleting archives ---------------------------------------------------------------------------------------------
 
     def remove_cached(self, names: Iterable[str]) -> None:
-        """Blocks. Raises OSError."""
+        """Delete these archives from the worker's cache. Blocks. Raises OSError."""
         assert self._access.is_cache
         for path in map(self._access.store.path, names):
             path.unlink(missing_ok=True)
@@ -145,10 +150,11 @@ class ArchiveDeletion:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
     async def watch_old_archives(self) -> None:
-        """Start the file process if there are old archives, because it evicts them when the disk gets short."""
+        """Start the file process if the store has old results, because that process evicts them when space is short."""
         with contextlib.suppress(OSError):
             version = await asyncio.to_thread(self._access.store.old_version)
             if version and not self._process.is_running:
+                # Any request starts the process.
                 await self._access.ask("GET", "")
 
     async def announce_clean(self, name: str) -> None:

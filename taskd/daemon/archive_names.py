@@ -24,9 +24,10 @@ async def names_of_schedules(metadata: MetadataRows) -> set[str]:
 
 
 async def tasks_that_name(names: set[str], store: Store, query: Query) -> AsyncIterator[tuple[TaskRow, set[str]]]:
-    """Yield each task that keeps some of these archives, with those. Ends early if the caller empties `names`.
+    """Yield each task that refers to any archive in `names`, together with the archives that it refers to.
 
-    The store returns short slices, and a thread searches them, so that the event loop is not blocked.
+    The caller may remove names meanwhile, and the search ends when none is left. Rows are read in short slices and
+    searched in a thread, so that the event loop is not blocked.
     """
     before: bytes | None = b""
     while names and before is not None:
@@ -40,7 +41,10 @@ def _search(rows: list[TaskRow], names: set[str]) -> list[tuple[TaskRow, set[str
 
 
 class HeldTasks:
-    """Tasks whose files stay because of other tasks. Each stands for its retries, and an array for its sweep."""
+    """A set of tasks whose files must stay, whatever their age, because of other tasks.
+
+    With a task, the set contains its earlier and later retries. With an array, it contains all entries.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -55,14 +59,15 @@ class HeldTasks:
         async for rows in scan_pages(replace(UNFINISHED, types=("command",), limit=ROWS_MAX), self._store):
             specs = [decode_spec(row.spec) for row in rows if b"after_files" in row.spec]  # Decoding is slower.
             waiting = [spec for spec in specs if spec.files is not None and spec.files.after_files]
-            await self._add({condition.id for spec in waiting for condition in spec.after})
+            await self._add_with_retries({condition.id for spec in waiting for condition in spec.after})
 
     async def add_sweeps(self, is_old: Callable[[TaskRow], bool]) -> None:
-        """Add the sweeps with an array that is not old. The age of an entry counts from the end of its sweep."""
+        """Add each sweep that has an array that is not old, because an entry's age counts from the end of its sweep."""
         async for rows in scan_pages(Query(only_arrays=True, limit=ROWS_MAX), self._store):
-            await self._add({row.id for row in rows if not is_old(row)})
+            await self._add_with_retries({row.id for row in rows if not is_old(row)})
 
-    async def _add(self, ids: set[bytes]) -> None:
+    async def _add_with_retries(self, ids: set[bytes]) -> None:
+        """Add these tasks, and all that are linked to them by retries in either direction. Extends `ids`."""
         while new := list(ids - self._ids)[:ROWS_MAX]:
             self._ids.update(new)
             self._entry_prefixes.update(map(array_prefix_of, filter(is_array, new)))

@@ -1,4 +1,8 @@
-"""Protects the archives of a submission from deletions that have read the database before its rows were written."""
+"""Keeps a deletion from removing the archives of a task that is being submitted at the same moment.
+
+A deletion reads the database to see which archives are needed, and misses rows that are written afterwards. So a
+submission *pins* its archives, and a deletion *watches* the pins.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ class ArchivePins:
 
     @contextmanager
     def pin(self, names: set[str]) -> Iterator[None]:
-        """For the time in which a submission that needs these archives is written."""
+        """Protect these archives during the block, and from all deletions that overlap with it."""
         for seen in self._watches.values():
             seen.update(names)
         with _registered(self._pinned, names):
@@ -23,7 +27,7 @@ class ArchivePins:
 
     @contextmanager
     def watch(self) -> Iterator[set[str]]:
-        """Yields a set that always has all archives that were pinned at any time since."""
+        """Yield the set of pinned archives. It grows with each new pin during the block, and never shrinks."""
         seen = set[str]().union(*self._pinned.values())
         with _registered(self._watches, seen):
             yield seen
@@ -31,6 +35,7 @@ class ArchivePins:
 
 @contextmanager
 def _registered(registry: dict[object, set[str]], names: set[str]) -> Iterator[None]:
+    """Keep `names` in the registry during the block."""
     key = object()
     registry[key] = names
     try:

@@ -3,6 +3,10 @@
 An archive is safe while a schedule names it, or a task that is unfinished, younger than `finished_age_max`, or held by
 such a task. Afterwards sent files are deleted. Results and last states become old: they stay with their task, unless
 the file process needs their room (fileserver/eviction.py).
+
+A task *names* an archive if its row refers to it. An archive is *expired* if it was not used for `finished_age_max`,
+and *released* if its deletion was requested. To *purge* is to delete periodically; to *clean* is to delete for `taskd
+clean`.
 """
 
 from __future__ import annotations
@@ -37,13 +41,18 @@ IDLE_S = 300.0  # Archives that were used more recently are not cleaned: their t
 
 @dataclass
 class _Claims:
-    """What the listed tasks say about some archives. `safe` outranks `old`, and that outranks `outlived`."""
+    """Archives, sorted by what the tasks in the database need of them.
+
+    `safe` archives stay, `old` ones stay until their space is needed, and `outlived` ones can go. If an archive is in
+    several groups, the first counts.
+    """
 
     safe: set[str] = field(default_factory=set)
     old: dict[str, tuple[OldKind, float]] = field(default_factory=dict)  # with the last end of a task that names it
     outlived: set[str] = field(default_factory=set)  # the sent files and the older copies of old tasks
 
     def add_old_task(self, row: TaskRow, names: set[str]) -> None:
+        """Record the archives of an old task. Its results and its last state become old; the rest can go."""
         results = made_archives(row) & names
         for name in _lasting_archives(row) & names:
             kind, ended_utc = self.old.get(name, ("states", 0.0))
@@ -63,8 +72,10 @@ class ArchiveRetention:
         self._unnamed_since: dict[str, float] = {}  # for each archive that no task named when it was last judged
 
     async def run(self, is_state_lost: Callable[[], bool]) -> None:
-        """Purge from time to time, until cancelled. The tasks of a lost database may come back, so nothing is deleted
-        meanwhile."""
+        """Purge archives and prune copies of checkpoints, each at its own interval, until cancelled.
+
+        Nothing is deleted while the database has lost its content, because the tasks may come back.
+        """
         await self._files.deletion.watch_old_archives()
         old_copies = OldCopies(self._files.deletion.lock)
         pause_s = self._pause_s(COPIES_S, monotonic())
@@ -75,7 +86,7 @@ class ArchiveRetention:
                 continue
             try:
                 if (began_at := monotonic()) >= purge_at:
-                    purge_at = began_at + PURGE_S  # after an error
+                    purge_at = began_at + PURGE_S  # in case the purge fails
                     await self.purge()
                     purge_at = monotonic() + self._pause_s(PURGE_S, began_at)
                 began_at = monotonic()
@@ -85,16 +96,25 @@ class ArchiveRetention:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
     def _pause_s(self, usual_s: float, began_at: float) -> float:
+        """How long to wait before repeating a search that began at `began_at` and has just ended.
+
+        This is `usual_s`, but less if `finished_age_max` is short, and more if the search was slow.
+        """
         age_max_s = self._files.process.config.scheduler.finished_age_max or inf
         return max(PAUSE_S_MIN, min(usual_s, age_max_s / 10), (monotonic() - began_at) / TIME_SHARE)
 
     async def _age_test(self) -> Callable[[TaskRow], bool]:
-        """A function that says whether a task has ended over `finished_age_max` ago, by the clock and by the count."""
+        """Return a function that tests whether a task ended more than `finished_age_max` ago.
+
+        The clock may be wrong. So the commit that ended the task must also be that old by a second measure: the seconds
+        for which leaders have been running since then.
+        """
         archives = self._files.access.store
-        loaded = await self._store.load()  # With a shared database, a standby does not have the count in memory.
+        loaded = await self._store.load()  # With a shared database, a standby has no commit ages in memory.
         old_commits = stored_old_commits(loaded, self._files.process.config.scheduler.finished_age_max)
 
         def is_old(row: TaskRow) -> bool:
+            """Whether the task ended over `finished_age_max` ago, both by the clock and by the age of its commit."""
             if not row.finished_s or not archives.is_expired(row.finished_s):
                 return False
             return old_commits.covers(decode_record(row.record).decided or row.commit_id)
@@ -104,7 +124,10 @@ class ArchiveRetention:
     # -- By age --------------------------------------------------------------------------------------------------------
 
     async def purge(self) -> None:
-        """Judge the archives that were not used for `finished_age_max`, and once a day also the old ones."""
+        """Decide for each expired archive whether it stays, becomes old, or is deleted, and carry that out.
+
+        Archives that are already old are reviewed once a day, and when the settings have changed.
+        """
         archives = self._files.access.store
         for name in await names_of_schedules(self._metadata):
             archives.renew(name)
@@ -124,8 +147,11 @@ class ArchiveRetention:
         await self._files.deletion.watch_old_archives()
 
     async def _purge_by_claims(self, names: set[str], expired: dict[str, float], archives: ArchiveStore) -> None:
-        """The clock may be wrong, and the task of a new archive may be on its way. So an archive that no task names
-        stays for an hour of our own running time."""
+        """Keep, retire or delete each of these archives, depending on the tasks that name it.
+
+        `expired` has the times of last use. An archive that no task names is deleted only after an hour of this
+        process's running time, because the clock may be wrong, and the task of a new archive may not have arrived yet.
+        """
         with self._files.deletion.pins.watch() as pinned:
             claims = await self._claims_on(names)
             unnamed = names - claims.safe - claims.outlived
@@ -144,6 +170,7 @@ class ArchiveRetention:
                 await asyncio.sleep(0)
 
     async def _claims_on(self, names: set[str]) -> _Claims:
+        """Search all tasks for these archives, and sort the archives by whether a task still needs them."""
         is_old = await self._age_test()
         held = HeldTasks(self._store)
         await held.add_sources()
@@ -159,7 +186,10 @@ class ArchiveRetention:
         return claims
 
     async def _purge_released(self, names: set[str], archives: ArchiveStore) -> None:
-        """A released archive stays only for an unfinished task, or for one that has ended since it was cleaned."""
+        """Delete the released archives that no task needs, and renew the others.
+
+        A task needs an archive that it names if the task is unfinished, or has ended since the archive was cleaned.
+        """
         cleaned = await asyncio.to_thread(lambda: {name: archives.tombstones.cleaned_utc(name) for name in names})
         first_utc = min(filter(None, cleaned.values()), default=None)
         unneeded = set(names)
@@ -178,7 +208,10 @@ class ArchiveRetention:
     # -- By hand -------------------------------------------------------------------------------------------------------
 
     async def clean(self, order: CleanOrder) -> CleanedArchives:
-        """See `NodeService.clean_archives`. Connected standbys delete their copies too."""
+        """Delete the archives that `taskd clean` asks for, here and on the connected standbys.
+
+        An archive stays if another task or a schedule needs it, if another user has sent it, or if it was just used.
+        """
         archives = self._files.access.store
         # An archive that was used after the end of its task may belong to a task whose row is still to come.
         used_before_utc = await asyncio.to_thread(_candidates, order, archives)
@@ -187,15 +220,20 @@ class ArchiveRetention:
         with self._files.deletion.pins.watch() as pinned:
             for name in await self._only_named_by(order.tasks, set(used_before_utc)):
                 async with self._files.deletion.lock:
-                    is_theirs = archives.sender(name).user in ("", *order.owners)
-                    if is_theirs and name not in pinned and not archives.was_used_since(name, used_before_utc[name]):
+                    # The user is empty if the sender is unknown.
+                    may_owners_delete = archives.sender(name).user in ("", *order.owners)
+                    if (
+                        may_owners_delete
+                        and name not in pinned
+                        and not archives.was_used_since(name, used_before_utc[name])
+                    ):
                         deleted_bytes += await asyncio.to_thread(archives.clean, name)
                         staying.remove(name)
                         await self._files.deletion.announce_clean(name)
         return CleanedArchives(deleted_bytes, staying.difference(await asyncio.to_thread(archives.absent, staying)))
 
     async def _only_named_by(self, tasks: set[bytes], names: set[str]) -> set[str]:
-        """Those of these archives that no schedule and no other task keeps."""
+        """Remove from `names` the archives that a schedule or a task outside `tasks` needs, and return the rest."""
         names -= await names_of_schedules(self._metadata)
         if not names:
             return names
@@ -225,7 +263,11 @@ def _lasting_archives(row: TaskRow) -> set[str]:
 
 
 def _candidates(order: CleanOrder, archives: ArchiveStore) -> dict[str, float]:
-    """The stored archives that a clean may delete, each with the time from which a use protects it. Blocks."""
+    """Map each archive that `taskd clean` may delete to a UTC time. If it was used after that time, it stays.
+
+    The time is the end of its last task, but at most IDLE_S ago. Blocks.
+    """
+    # All uploads of the idle owners are candidates, even those without a task, and so without an end time.
     ended = dict.fromkeys(archives.sent_by(order.idle_owners), 0.0) if order.idle_owners else {}
     ended |= order.archives
     idle_since_utc = time.time() - IDLE_S

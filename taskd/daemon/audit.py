@@ -63,7 +63,7 @@ class AuditLog:
         self._size_bytes = os.fstat(self._fd).st_size
 
     def record(self, request: ApiRequest, response: ApiResponse, now_utc: float) -> None:
-        """A request was answered at `now_utc`. Never raises: errors of the file are logged."""
+        """Log an answered request, and append it to the audit file. Never raises: errors of the file are logged."""
         at = datetime.fromtimestamp(now_utc, UTC).isoformat(timespec="milliseconds")
         query = {name: text[:TEXT_CHARS_MAX] for name, text in request.query.items()}
         caller = request.caller
@@ -88,7 +88,7 @@ class AuditLog:
             self._write(record)
 
     def forged(self, effect: Forged) -> None:
-        """A worker has reported attempts that it never got. At most one line a minute for each worker."""
+        """Record that a worker has reported attempts that it never got. At most one line a minute for each worker."""
         self._forgeries.say(
             str(effect.node_id),
             time.monotonic(),
@@ -101,6 +101,7 @@ class AuditLog:
         )
 
     def _note_forged(self, level: str, event: str, **fields: object) -> None:
+        """Write a forgery that has passed the rate limit of `forged` to the log and to the audit file."""
         log(level, event, **fields)
         at = datetime.now(UTC).isoformat(timespec="milliseconds")
         did = f"{event}: {fields['fence']}"
@@ -119,6 +120,7 @@ class AuditLog:
             )
 
     def _write(self, record: AuditRecord) -> None:
+        """Append a line, and rotate the file first if it would grow too large. Errors are only logged."""
         line = _encode(record) + b"\n"
         try:
             if self._fd < 0:

@@ -72,7 +72,7 @@ class ConsoleFormatter(logging.Formatter):
 
 
 def greet(handler: logging.StreamHandler[IO[str]], level: str, format: str, name: str, cluster: str) -> None:
-    """Use this form of the log if it goes to a terminal and the whole log was not requested."""
+    """Switch the handler to ConsoleFormatter, if it writes to a terminal and the whole log was not requested."""
     if format == "auto" and level != "debug" and handler.stream.isatty():
         formatter = ConsoleFormatter(name, cluster)
         handler.setFormatter(formatter)

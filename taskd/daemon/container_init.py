@@ -23,13 +23,15 @@ def fork_below_init() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _serve_as_init(daemon: int, awaited: set[signal.Signals]) -> NoReturn:
+def _serve_as_init(daemon_pid: int, awaited: set[signal.Signals]) -> NoReturn:
+    """Forward signals to the daemon and reap children. When the daemon has ended, exit with its status."""
     while True:
         event = signal.sigwaitinfo(awaited)
         is_from_terminal = event.si_code > 0  # The kernel sends Ctrl-C to the daemon too.
         if event.si_signo in PASSED_ON and not is_from_terminal:
-            os.kill(daemon, event.si_signo)
+            os.kill(daemon_pid, event.si_signo)
+        # waitpid returns (pid, status), with the pid 0 if no further child has ended.
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            if ended[0] == daemon:
+            if ended[0] == daemon_pid:
                 status = os.waitstatus_to_exitcode(ended[1])
                 os._exit(exit_code_of_status(status))

@@ -32,10 +32,10 @@ class CurveProcess:
 
     def __init__(self, output: Output | None) -> None:
         self._output = output
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._process: Process | None = None
         self._received = bytearray()
-        self._due_at: float | None = None  # the time limit for the answer that the process owes
+        self._answer_due_at: float | None = None  # the time limit for the answer that the process owes
 
     async def answer(self, request: ApiRequest) -> ApiResponse:
         """Answer the SeriesQuery of a leader. Raises Forbidden."""
@@ -45,13 +45,15 @@ class CurveProcess:
         return ApiResponse(content_type="application/octet-stream", body=body)
 
     async def read_attempt(self, query: SeriesQuery) -> bytes:
+        """Read the curves from the output that this worker has stored for an attempt."""
         if self._output is None:
             raise Unavailable("this node is not a worker")
         return await self.read(self._output.locate(query.task_id, query.attempt, query.stream), query.points_max)
 
     async def read(self, source: StoredStream | RecordedStream, points_max: int) -> bytes:
+        """Have the process read the curves from a stream of output. A failure is retried once, in a new process."""
         question = framed(msgspec.msgpack.encode((source, points_max)))
-        async with self._turn:
+        async with self._lock:
             with contextlib.suppress(Unavailable):  # The process may have ended just now, because it was idle.
                 return await self._ask(question)
             return await self._ask(question)
@@ -59,7 +61,7 @@ class CurveProcess:
     async def close(self) -> None:
         process = self._process
         self._process = None
-        self._due_at = None
+        self._answer_due_at = None
         self._received.clear()
         if process is not None:
             with contextlib.suppress(ProcessLookupError):
@@ -68,29 +70,30 @@ class CurveProcess:
                 await asyncio.wait_for(process.communicate(), CLOSE_S_MAX)
 
     async def _ask(self, question: bytes) -> bytes:
+        """Send a question and return its answer. Starts the process if necessary, and kills it if it fails."""
         try:
             process = self._process = self._process or await _start()
-            if self._due_at is not None:
-                await self._receive(process)  # The request that had asked for this answer was cancelled.
+            if self._answer_due_at is not None:
+                await self._receive(process)  # Discard the answer to an earlier request that was cancelled.
             assert process.stdin is not None
             if process.stdin.is_closing():
                 raise EOFError
             process.stdin.write(question)
-            self._due_at = asyncio.get_running_loop().time() + ANSWER_S_MAX
+            self._answer_due_at = asyncio.get_running_loop().time() + ANSWER_S_MAX
             return await self._receive(process)
         except (OSError, EOFError) as error:
             await self.close()
             raise Unavailable(f"the process that reads curves has failed: {error!r}") from None
 
     async def _receive(self, process: Process) -> bytes:
-        """Raises EOFError, TimeoutError."""
+        """Wait for the next answer of the process. Raises EOFError, TimeoutError."""
         assert process.stdout is not None
-        async with asyncio.timeout_at(self._due_at):
+        async with asyncio.timeout_at(self._answer_due_at):
             while not (frames := take_frames(self._received)):
                 if not (data := await process.stdout.read(READ_BYTES)):
                     raise EOFError
                 self._received += data
-        self._due_at = None
+        self._answer_due_at = None
         return frames[0]
 
 

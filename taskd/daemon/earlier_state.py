@@ -31,11 +31,10 @@ _ROLES: tuple[Role, ...] = get_args(Role)
 
 
 def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
-    """Look for state that belongs in `path`, the directory with this machine's name.
+    """Refuse to start with an empty `path` if a sibling directory may hold this machine's state.
 
-    Raises:
-        ConfigError: A role would start empty, and another directory may have its state.
-        OSError: The directories cannot be read.
+    `path` is the state directory with the current host name. Raises ConfigError to refuse, and OSError if the
+    directories cannot be read.
     """
     missing = [role for role in roles if not (path / role).exists()]
     for other in sorted(path.parent.iterdir()):
@@ -50,7 +49,7 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
 
 def mark_as_own(path: Path) -> None:
     """Note in a state directory which machine uses it."""
-    machine = _machine()
+    machine = _machine_digest()
     if machine != read_or_empty(path / _MACHINE_NAME):
         with contextlib.suppress(OSError):  # The disk is full. Without the note, other machines ask their user.
             (path / _MACHINE_NAME).write_text(machine)
@@ -65,11 +64,12 @@ def _has_state(directory: Path, roles: Sequence[Role]) -> bool:
 def _is_of_another_machine(directory: Path) -> bool:
     """Whether another machine uses this directory. False if unknown."""
     theirs = read_or_empty(directory / _MACHINE_NAME)
-    ours = _machine()
+    ours = _machine_digest()
     return bool(theirs and ours) and theirs != ours
 
 
 def _is_in_use(directory: Path) -> bool:
+    """Whether a running daemon holds a lock in this state directory."""
     for role in _ROLES:
         try:
             with (directory / role / LOCK_NAME).open() as lock:
@@ -82,6 +82,7 @@ def _is_in_use(directory: Path) -> bool:
 
 
 def _refusal(earlier: Path, path: Path, missing: Sequence[Role]) -> ConfigError:
+    """The error that shows the user how to take over the state in `earlier`, or how to start empty."""
     # All roles move together, because a node with both has its identity in the directory of the scheduler.
     roles_with_state = [role for role in _ROLES if _has_state(earlier, [role])]
     moved = [earlier / role for role in roles_with_state if not (path / role).exists()]
@@ -94,7 +95,7 @@ def _refusal(earlier: Path, path: Path, missing: Sequence[Role]) -> ConfigError:
     )
 
 
-def _machine() -> str:
+def _machine_digest() -> str:
     """Identifies this machine under any name; empty if it has no id. A digest, because the id is confidential."""
     machine_id = read_or_empty(MACHINE_ID_FILE)
     return hashlib.sha256(f"taskd {machine_id}".encode()).hexdigest() if machine_id else ""

@@ -40,6 +40,7 @@ class LeaderProbe:
             return
         if cluster == self._probed and monotonic() < self._due_at:
             return
+        # `schedulers` has only connected peers, so it lacks the leader if this node leads.
         leader = next((port for port in cluster.schedulers if port.node_id == cluster.leader), None)
         if leader is None:
             self._problem = None
@@ -58,7 +59,10 @@ class LeaderProbe:
 
 
 def open_port(addresses: Sequence[str]) -> socket.socket:
-    """Listen where the node listens, or everywhere if that is more than one address. Raises ConfigError."""
+    """Open the listening socket of the file port: PORT_DEFAULT, or any free port if that fails.
+
+    If the node's `addresses` all have one host, the socket is bound to it, and otherwise to all. Raises ConfigError.
+    """
     hosts = {split_address(address)[0] for address in addresses}
     host = hosts.pop() if len(hosts) == 1 else ""
     host = "" if host in ALL_ADDRESSES else host
@@ -82,7 +86,7 @@ def files_port_of(peer: PeerView) -> FilesPort:
 
 
 def _probe(leader: FilesPort) -> Problem | None:
-    """The problem, unless the file port of the leader accepts a connection."""
+    """Try to connect to the leader's file port. Returns the problem, or None if it works. Blocks."""
     try:
         reset(socket.create_connection((leader.host, leader.port), PROBE_TIMEOUT_S))
     except OSError as error:

@@ -89,7 +89,7 @@ class FileProcessMonitor:
         self._start_error = ""
         self._hang_detector: HangDetector | None = None  # while the file process runs
         self._pings = 0
-        self._is_ping_open = False  # True: the last ping is not answered yet.
+        self._is_ping_unanswered = False  # True: the last ping is not answered yet.
         self._has_hung = False  # True: a file process was killed, and no other has answered since.
         self._hung_at = -math.inf
         self._hung_again_at = -math.inf  # when one has last hung soon after the one before it
@@ -104,7 +104,7 @@ class FileProcessMonitor:
 
     @property
     def taken_port(self) -> int:
-        """The usual port, if another program has it. Otherwise 0."""
+        """The default file port if it was in use, so that this scheduler had to choose another. Otherwise 0."""
         return 0 if self.port in (0, PORT_DEFAULT) else PORT_DEFAULT
 
     @property
@@ -137,6 +137,7 @@ class FileProcessMonitor:
 
     @property
     def _is_comparing(self) -> bool:
+        """Whether the file process has yet to report on comparing its archives with the current schedulers."""
         if self._process is None or not self.cluster.schedulers:
             return False
         return self._comparison is None or self._comparison.cluster != self.cluster
@@ -163,11 +164,14 @@ class FileProcessMonitor:
         """Ask the file process whether it answers, until cancelled."""
         while True:
             await asyncio.sleep(PING_S)
-            if self._process is not None and not self._is_ping_open:
+            if self._process is not None and not self._is_ping_unanswered:
                 self._ping()
 
     async def keep_checking_claims(self, store: Store) -> None:
-        """Answer the questions of the file process about attempts, until cancelled."""
+        """Check for the file process whether uploads come from the attempts that they claim, until cancelled.
+
+        Only the daemon can look that up in the database.
+        """
         while True:
             claim = await self._claims.get()
             verdict = ClaimVerdict.UNKNOWN
@@ -192,7 +196,7 @@ class FileProcessMonitor:
         with contextlib.suppress(OSError):
             os.unlink(self.socket)
         if self._process is not None:
-            self._ended()
+            self._kill_and_clean_up()
         for each in self._listeners:
             asyncio.get_running_loop().remove_reader(each)
             if each.family == socket.AF_UNIX:
@@ -200,12 +204,16 @@ class FileProcessMonitor:
             each.close()
 
     def _starts_at_once(self) -> bool:
-        """A start takes up to a second, for which a worker's first task with files should not wait."""
+        """Whether the file process starts with the daemon, rather than on demand.
+
+        A start takes up to a second, for which a worker's first task with files should not wait.
+        """
         return "worker" in self.node.roles
 
     def _set_cluster(self, cluster: Cluster) -> None:
+        """Store the current leader and schedulers, and send them to the file process if they have changed."""
         if not self._is_comparing:
-            self._compared_at = monotonic()
+            self._compared_at = monotonic()  # The next comparison is timed from here.
         if cluster != self.cluster and self._process is not None:
             self._send(cluster)
         self.cluster = cluster
@@ -227,19 +235,20 @@ class FileProcessMonitor:
         return False
 
     def _start(self, mesh: Mesh) -> None:
+        """Start the file process, and hand it the listening sockets and a control connection with its setup."""
         loop = asyncio.get_running_loop()
         for each in self._listeners:
             loop.remove_reader(each)
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-        self._control = ours
+        daemon_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        self._control = daemon_end
         self._send(Setup(self.node, mesh.ring.keys.text, str(self.directory), self.config, self.secret))
         self._send(self.cluster)
-        files = [each.fileno() for each in (theirs, *self._listeners)]
+        descriptors = [each.fileno() for each in (child_end, *self._listeners)]
         try:
             self._process = subprocess.Popen(
-                subprograms.command("files", *files),
+                subprograms.command("files", *descriptors),
                 stdin=subprocess.DEVNULL,
-                pass_fds=files,
+                pass_fds=descriptors,
                 env=subprograms.environment(os.environ | _VARIABLES),
                 process_group=0,  # The daemon handles a Ctrl-C at the terminal.
             )
@@ -249,12 +258,13 @@ class FileProcessMonitor:
         else:
             self._start_error = ""
             self._is_replaced = False
-            loop.add_reader(ours, self._on_readable, ours)
+            loop.add_reader(daemon_end, self._on_readable, daemon_end)
             self._hang_detector = HangDetector(self._awaited_ping, self._on_hung, self._process.pid)
             self._ping()
-        theirs.close()
+        child_end.close()
 
     def _use_listener(self, local: socket.socket) -> None:
+        """Switch to a newly created files.sock."""
         self.reload()  # The file process has only the old socket.
         asyncio.get_running_loop().remove_reader(self._listeners[0])
         close_listener(self._listeners[0])
@@ -262,11 +272,12 @@ class FileProcessMonitor:
 
     def _ping(self) -> None:
         self._pings += 1
-        self._is_ping_open = True
+        self._is_ping_unanswered = True
         self._send_bytes(PING)
 
     def _awaited_ping(self) -> int | None:
-        return self._pings if self._is_ping_open else None
+        """The number of the ping that is still unanswered, if any. The hang detector polls this."""
+        return self._pings if self._is_ping_unanswered else None
 
     def _on_hung(self) -> None:
         """Kill the file process, which ends its connections. The next one starts only after it has exited, so that
@@ -288,9 +299,10 @@ class FileProcessMonitor:
         except ConnectionError:
             pass  # The file process has ended. The next one gets this message at its start.
         except OSError:
-            self.reload()  # It has long stopped reading.
+            self.reload()  # The buffer is full, so the process has long stopped reading. Replace it.
 
     def _on_readable(self, control: socket.socket) -> None:
+        """Handle one message from the file process. A closed connection means that the process has exited."""
         try:
             message = control.recv(MESSAGE_BYTES_MAX)
         except BlockingIOError:
@@ -312,7 +324,7 @@ class FileProcessMonitor:
             self._comparison = report
 
     def _on_pong(self, pong: Pong) -> None:
-        self._is_ping_open = False
+        self._is_ping_unanswered = False
         self._has_hung = False
         self._reported = pong.problems
         if pong.fault:
@@ -320,14 +332,16 @@ class FileProcessMonitor:
             self._fault_at = monotonic()
 
     def _on_exit(self) -> None:
+        """Clean up after the file process, and count a crash unless this daemon has killed it."""
         process = self._process
         assert process is not None
-        self._ended()
+        self._kill_and_clean_up()
         if not self._is_replaced:
             log("error", "the process that moves files has ended", status=process.returncode)
             self._crashes.note(self.node.node_id, monotonic())
 
-    def _ended(self) -> None:
+    def _kill_and_clean_up(self) -> None:
+        """Close the control connection, make sure that the process is dead, and forget its reports."""
         assert self._process is not None
         assert self._control is not None
         assert self._hang_detector is not None

@@ -48,20 +48,21 @@ class FileTransfers:
 
     async def get(self, caller: Caller, name: str) -> ApiResponse:
         """An archive as a stream, which must be closed; or the error of the file process. Raises Unavailable."""
-        answered: list[ApiResponse] = []
+        errors: list[ApiResponse] = []
 
         async def download() -> AsyncGenerator[bytes, None]:
+            """Yield b"" once the request has succeeded, and then the archive. A refusal goes into `errors`."""
             async with self._request(caller, "GET", name, {}) as response:
                 if response.status != HTTPStatus.OK:
-                    answered.append(await read_whole(response))
+                    errors.append(await read_whole(response))
                     return
                 yield b""  # From here on, closing the generator ends the request.
                 async for part in response.content.iter_any():
                     yield part
 
         parts = download()
-        await anext(parts, None)
-        return answered[0] if answered else ApiResponse(content_type=TAR_TYPE, stream=parts)
+        await anext(parts, None)  # Runs until the status of the response is known.
+        return errors[0] if errors else ApiResponse(content_type=TAR_TYPE, stream=parts)
 
     async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
         """The archive that a shim sends, as a stream that must be closed. Raises NotFound, WorkerUnreachable."""
@@ -69,17 +70,19 @@ class FileTransfers:
             raise NotFound("this is not the name of a stream", field="id")
 
         async def receive() -> AsyncGenerator[bytes, None]:
-            async with self._running.hold(caller.user, 1), self._joined(name) as reader:
+            """Yield b"" once the stream is connected, and then its data."""
+            async with self._running.hold(caller.user, 1), self._connect_to_stream(name) as reader:
                 yield b""  # From here on, closing the generator ends the stream.
                 while part := await _next_data(reader):
                     yield part
 
         parts = receive()
-        await anext(parts)
+        await anext(parts)  # Connect now, so that an error is raised before the response begins.
         return ApiResponse(content_type=TAR_TYPE, stream=parts)
 
     @asynccontextmanager
-    async def _joined(self, stream: str) -> AsyncIterator[asyncio.StreamReader]:
+    async def _connect_to_stream(self, stream: str) -> AsyncIterator[asyncio.StreamReader]:
+        """Connect to a named stream through the file process, and yield the reader for what the worker sends."""
         try:
             reader, writer = await asyncio.open_unix_connection(self._socket, limit=FRAME_BYTES_MAX)
         except OSError as error:
@@ -98,6 +101,7 @@ class FileTransfers:
     async def _request(
         self, caller: Caller, method: str, name: str, headers: dict[str, str], **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Request an archive's URL from the file process in the caller's name, within the limits on transfers."""
         headers = headers | sender_headers(sender_of(caller))
         try:
             async with (
@@ -131,7 +135,7 @@ def open_session(socket: str) -> aiohttp.ClientSession:
 async def ask(
     session: aiohttp.ClientSession, method: str, name: str, body: bytes | None = None, /, **headers: str
 ) -> ApiResponse:
-    """Send a request that has a short answer in such a session. A failure is returned as an error response."""
+    """Send a request to the file process, and read its short answer. A failure is returned as an error response."""
     try:
         async with session.request(method, url_of(name), data=body, headers=headers) as response:
             return await read_whole(response)
@@ -140,7 +144,7 @@ async def ask(
 
 
 def url_of(name: str) -> str:
-    """The URL of an archive in such a session."""
+    """The URL of an archive at the file process. The host is a placeholder, because requests use a Unix socket."""
     return f"http://files/v1/files/{quote(name, safe='')}"
 
 

@@ -21,7 +21,11 @@ _checker = lru_cache(CHECKERS_MAX)(Checker)
 
 
 def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDefaults, ParamsCheck | None]:
-    """See Service.handler."""
+    """Return the defaults for tasks of a handler type, and a function that checks their params.
+
+    If workers declare the handler differently, the most generous defaults apply. The check is None if no worker
+    declares the handler, or if its schemas are too many or too large.
+    """
     found = _declarations(type, registry)
     if not found:
         return HandlerDefaults(), None
@@ -29,7 +33,7 @@ def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDef
     backoff = next((handler.backoff for handler in found if handler.backoff is not None), None)
     defaults = HandlerDefaults(
         retries=max(handler.retries for handler in found),
-        timeout_s=max(times_s) if all(times_s) else 0.0,
+        timeout_s=max(times_s) if all(times_s) else 0.0,  # 0 means no timeout.
         queue=next((handler.queue for handler in found if handler.queue), "default"),
         backoff=None if backoff is None else Backoff(*astuple(backoff)),
     )
@@ -39,6 +43,7 @@ def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDef
     checkers = [_checker(schema) for schema in schemas]
 
     def check(params: bytes) -> None:
+        """Raise InvalidRequest unless the schema of at least one worker accepts the params."""
         for checker in checkers:
             if (wrong := checker.check(params)) is None:
                 return

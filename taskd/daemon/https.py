@@ -41,7 +41,7 @@ class _Certificate(NamedTuple):
     expiry: datetime
 
     def why_invalid(self, now: datetime) -> str:
-        """The end of a sentence about this certificate. Empty if it is valid."""
+        """Why the certificate is not valid now, such as "expired on …". Empty if it is valid."""
         if now < self.valid_from:
             return f"is not valid before {self.valid_from:{_TIME}}"
         return f"expired on {self.expiry:{_TIME}}" if now > self.expiry else ""
@@ -107,7 +107,10 @@ class Https:
             each.context = certificate.context
 
     def _load_certificate(self) -> _Certificate:
-        """Blocks if a disk hangs. Raises ConfigError."""
+        """Load the configured certificate, or else the one that taskd makes itself.
+
+        Blocks if a disk hangs. Raises ConfigError.
+        """
         certificate, key = Path(self._api.certificate), Path(self._api.certificate_key)
         if not self._api.certificate:
             certificate, key = own_certificate(self._key_directory)
@@ -138,6 +141,7 @@ class Https:
         return found + self._validity_problems()
 
     def _validity_problems(self) -> list[Problem]:
+        """Report the served certificate if it is not valid now, or expires within RENEW_BEFORE."""
         now = datetime.now(UTC)
         if self._served is None or self._served.valid_from <= now < self._served.expiry - RENEW_BEFORE:
             return []

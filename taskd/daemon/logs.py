@@ -80,7 +80,8 @@ class _Handler(logging.StreamHandler[IO[str]]):
         self._dropped = 0
 
     def emit(self, record: logging.LogRecord) -> None:
-        if not _has_room(self.stream, 0 if self._dropped else STALLED_S):
+        """Write the record, or drop it if the reader has stalled. Dropped lines are reported when it reads again."""
+        if not _is_writable(self.stream, 0 if self._dropped else STALLED_S):
             self._dropped += 1
             return
         if self._dropped:
@@ -124,7 +125,7 @@ class _JsonLines(logging.Formatter):
         line: dict[str, object] = {
             "time": moment.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
             "level": record.levelname.lower(),
-            "event": _cut(_event(record)),
+            "event": _truncated(_event(record)),
         }
         for name, value in _fields(record).items():
             line.setdefault(name, value if _is_json(value) else _text(value))
@@ -172,7 +173,7 @@ def _text(value: object) -> str:
         return value.hex() if len(value) <= 16 else f"({len(value)} bytes)"
     if isinstance(value, float):
         return f"{value:.6g}"
-    return _cut(_without_keys(str(value)))
+    return _truncated(_without_keys(str(value)))
 
 
 def _traceback(record: logging.LogRecord) -> str:
@@ -185,11 +186,11 @@ def _without_keys(text: str) -> str:
     return _KEY.sub(r"\1…", text)
 
 
-def _cut(text: str) -> str:
+def _truncated(text: str) -> str:
     return text if len(text) <= VALUE_CHARS_MAX else text[: VALUE_CHARS_MAX - 1] + "…"
 
 
-def _has_room(stream: IO[str], wait_s: float) -> bool:
+def _is_writable(stream: IO[str], wait_s: float) -> bool:
     """Whether a line of usual length can be written without blocking."""
     watched = select.poll()
     try:

@@ -52,7 +52,10 @@ class StateLossCheck:
         return [Problem(LOST_STATE, LOST, self._advice)] if self._is_lost() else []
 
     async def run(self) -> None:
-        """Write the file when there is a commit, and notice when it is removed. Runs until cancelled."""
+        """Write the marker file once there is a commit, and log a loss or a recovery. Runs until cancelled.
+
+        An administrator accepts a loss by removing the file.
+        """
         while True:
             await asyncio.sleep(FIRST_COMMIT_POLL_S if self._expected is None else POLL_S)
             self._log_change()
@@ -66,6 +69,7 @@ class StateLossCheck:
     def write_marker(self) -> None:
         """Write the file, unless it exists or there is no commit yet. This blocks, but only once per directory."""
         if self._expected is None and (commit_ids := self._outbox.version_vector.commit_ids()):
+            # Any commit that the database has will do, so take the first one of a known term.
             self._expected = CommitId(commit_ids[0].term, 1)
             try:
                 save_private(self._path, msgspec.json.encode(self._expected).decode(), force=True)
@@ -85,7 +89,7 @@ class StateLossCheck:
 
 
 def expect_other_database(directory: Path) -> None:
-    """Call this when an administrator has replaced the database in this directory on purpose. Raises OSError."""
+    """Remove the marker file, so that a database that was replaced on purpose is not a loss. Raises OSError."""
     (directory / MARKER_NAME).unlink(missing_ok=True)
 
 

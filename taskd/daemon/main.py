@@ -87,24 +87,24 @@ def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, 
         gc.set_threshold(GARBAGE_THRESHOLD)
         daemon = Daemon(roles, config, lambda: load_config(config_path, os.environ, overrides))
         try:
-            return _run(daemon.run)
+            return _run_event_loop(daemon.run)
         except BaseExceptionGroup as group:
-            raise _first_known(group) or group from None
+            raise _first_taskd_error(group) or group from None
     except TaskdError as error:
         print(f"taskd: {error.message}", file=sys.stderr)  # noqa: T201  # the log may not be set up yet
         would_fail_again = isinstance(error, ObsoleteFormat | StateOfOtherCluster)
         return WRONG_SETTINGS if would_fail_again else 1
 
 
-def _first_known(group: BaseExceptionGroup[BaseException]) -> TaskdError | None:
-    """The error that ended the daemon, if all errors have a message for users."""
+def _first_taskd_error(group: BaseExceptionGroup[BaseException]) -> TaskdError | None:
+    """The first error of the group, if all are TaskdErrors. Otherwise None, because a bug needs its traceback."""
     known, unknown = group.split(TaskdError)
     while isinstance(known, BaseExceptionGroup):
         known = known.exceptions[0]  # type: ignore[assignment]  # a leaf at last
     return known if unknown is None and isinstance(known, TaskdError) else None
 
 
-def _run(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
+def _run_event_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
     try:
         import uvloop  # noqa: PLC0415  # not on every platform
     except ImportError:
@@ -149,12 +149,13 @@ class Daemon:
             config = self._config
             state = StateDirectory.opened(config.node, self._roles)
             stack.callback(state.close)
-            keys = await self._keys()
+            keys = await self._wait_for_keys()
             if keys is None:
                 return 0
             return await self._serve(stack, state, keys)
 
     def _on_stop(self) -> None:
+        """Handle TERM or INT: the first stops the daemon gracefully, and a second ends the wait for its tasks."""
         self._stop_wanted.set()
         if self._was_signalled:
             self._hurry_wanted.set()
@@ -171,7 +172,7 @@ class Daemon:
         else:
             self._reload_wanted.set()
 
-    async def _keys(self) -> Keys | None:
+    async def _wait_for_keys(self) -> Keys | None:
         """The cluster key. The first scheduler makes it; a worker waits for it. None: stopped meanwhile."""
         reported = ""
         while True:
@@ -190,7 +191,10 @@ class Daemon:
                 return None
 
     def _load_or_make_keys(self) -> Keys | None:
-        """Runs in another thread. Raises ConfigError."""
+        """Load the cluster key. If there is none, a scheduler creates one, and a worker gets None.
+
+        Runs in another thread. Raises ConfigError.
+        """
         keys = self._load_keys()
         if keys is not None or "scheduler" not in self._roles:
             return keys
@@ -215,6 +219,7 @@ class Daemon:
         return keys
 
     async def _serve(self, stack: AsyncExitStack, state: StateDirectory, keys: Keys) -> int:
+        """Start all parts, set up reloading, and run until the daemon stops. Returns the exit code."""
         resources = await self._open_resources(stack, state, keys)
         if resources is None:
             return 0
@@ -342,7 +347,10 @@ class Daemon:
             parts.background.start(self._reload(parts, reporter))
 
     async def _reload_for_client(self, parts: Parts, reporter: SystemdReporter) -> Reloaded:
-        """The reload continues if the client leaves."""
+        """Reload for `taskd reload`, and return the errors and the settings that need a restart.
+
+        The reload continues if the client leaves.
+        """
         await asyncio.shield(parts.background.start(self._reload(parts, reporter)))
         problems = self._problems_of_reload() + self._settings_check.errors()
         if self._https is not None:
@@ -359,7 +367,7 @@ class Daemon:
         """Read the keys, the certificate, the settings and the handlers again. If a disk hangs, another reload follows
         its recovery."""
         reporter.reloading()
-        parts.audit.close()
+        parts.audit.close()  # For log rotation: the next line opens the file again.
         found = await asyncio.gather(
             self._reload_keys(parts.mesh), self._reload_certificate(), self._reload_settings(parts)
         )
@@ -374,6 +382,7 @@ class Daemon:
         reporter.reloaded()
 
     async def _reload_certificate(self) -> Problem | None:
+        """Reload the HTTPS certificate, and return the problem if it is unusable. Https reports a disk that hangs."""
         try:
             if self._https is not None:
                 await self._https.reload()
@@ -410,8 +419,10 @@ class Daemon:
         log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(waiting))
 
     async def _reload_keys(self, mesh: Mesh) -> Problem | None:
-        """Use the content of the key file from now on, if this node can. Connections whose key is still accepted stay
-        open."""
+        """Read the key file again and switch to its keys. Returns the problem if they cannot be used.
+
+        Connections whose key is still accepted stay open.
+        """
         try:
             keys = await self._key_disk.run(self._load_keys)
             if keys is None:
@@ -428,7 +439,10 @@ class Daemon:
 
 
 def _reload_failed(text: str, error: Exception) -> Problem:
-    """A problem until the next reload, because the daemon would not start again with these files."""
+    """Log that a file could not be reloaded, and return the problem.
+
+    It stays listed until the next reload, because the daemon would not start again with this file.
+    """
     log("error", text, reason=str(error))
     return invalid_file_problem(text, error)
 

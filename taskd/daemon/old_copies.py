@@ -3,6 +3,10 @@
 An archive that only older copies name is marked as spare, and one that no row names is marked as expired. Schedulers do
 not fetch marked archives from each other, and the file process deletes them as soon as it needs their room. Any use
 removes a mark. Otherwise an expired archive is deleted after UNUSED_S.
+
+A *copy* is a checkpoint of the directory of a task with `resume`. It consists of several archives, one of which is its
+index. A *mark* is a special time of last use: SPARE_UTC or EXPIRED_UTC. An archive is *settled* when no worker's report
+that names it can still arrive; only then may it be marked.
 """
 
 from __future__ import annotations
@@ -38,7 +42,11 @@ class _Verdicts:
     left_in: dict[str, set[str]] = field(default_factory=dict)
 
     def add(self, row: TaskRow) -> NamedArchives:
-        """Note what one row keeps."""
+        """Record which archives a task needs and which are spare, and return all that it names.
+
+        An unfinished task needs its newest copies. A finished task or an array keeps them only until a retry supersedes
+        them.
+        """
         named = archives_of_task(row)
         self.needed |= named.needed
         self.spare |= named.spare
@@ -51,6 +59,7 @@ class _Verdicts:
         return named
 
     def is_needed(self, name: str) -> bool:
+        """Whether a task needs the archive, or has left it for a retry in a copy that is not superseded yet."""
         return name in self.needed or not self.superseded.issuperset(self.left_in.get(name, ()))
 
     def mark_for(self, name: str) -> float | None:
@@ -61,20 +70,23 @@ class _Verdicts:
 
 
 class OldCopies:
-    """`deleting` is held while an archive is deleted."""
+    """Marks and deletes the archives of old copies. `deleting` is held while an archive is deleted."""
 
     def __init__(self, deleting: asyncio.Lock) -> None:
         self._deleting = deleting
-        self._ids: dict[str, CopyId | None] = {}  # for each archive of the store; None unless it can become old
-        self._other_users: dict[str, bytes] = {}  # for an archive: a task that names it, and has not sent it
+        self._copy_ids: dict[str, CopyId | None] = {}  # for each stored archive; None unless it can become old
+        self._other_tasks: dict[str, bytes] = {}  # for an archive: a task that names it, and has not sent it
         self._expired_at: dict[str, float] = {}  # monotonic
 
     async def prune(self, archives: ArchiveStore, store: Store, metadata: MetadataRows) -> None:
-        """Take the next step for each old copy. Raises OSError, StoreError, Overloaded."""
+        """Mark the archives that are no longer needed, unmark those that are, and delete those expired for UNUSED_S.
+
+        Raises OSError, StoreError, Overloaded.
+        """
         used_utc = await asyncio.to_thread(self._read_archives, archives)
         if not used_utc:
             return
-        verdicts = await self._ask_own_tasks(store)
+        verdicts = await self._judge_by_known_tasks(store)
         verdicts.settled.update(name for name in used_utc if used_utc[name] in (RELEASED_UTC, EXPIRED_UTC))
         verdicts.needed |= await names_of_schedules(metadata)
         now = monotonic()
@@ -82,7 +94,8 @@ class OldCopies:
         self._expired_at = {name: self._expired_at.get(name, now) for name in expired}
         due = {name for name, at in self._expired_at.items() if now - at >= UNUSED_S}
         to_mark = {name for name in used_utc if verdicts.mark_for(name) not in (None, used_utc[name])}
-        await self._ask_all_tasks(to_mark | due, verdicts, store)
+        # Only archives that are about to be marked or deleted are worth a search of all tasks.
+        await self._judge_by_all_tasks(to_mark | due, verdicts, store)
         for name in used_utc:
             mark = verdicts.mark_for(name)
             if mark is None and verdicts.is_needed(name) and used_utc[name] in (EXPIRED_UTC, SPARE_UTC):
@@ -95,55 +108,60 @@ class OldCopies:
                     await asyncio.to_thread(archives.purge, name)
 
     def _read_archives(self, archives: ArchiveStore) -> dict[str, float]:
-        """The time of last use, or the mark, of each archive that belongs to a copy."""
-        known = self._ids
-        found = archives.all()
-        self._ids = {name: known[name] if name in known else archives.copy_id(name) for name, _, _ in found}
-        self._other_users = {name: task for name, task in self._other_users.items() if name in self._ids}
-        return {name: used_utc for name, used_utc, _ in found if self._ids[name] is not None}
+        """List the store, and return the time of last use, or the mark, of each archive that belongs to a copy.
 
-    async def _ask_own_tasks(self, store: Store) -> _Verdicts:
-        """Read the tasks that have sent the archives, and those that were found to name them."""
+        Also updates which copy each archive belongs to, and forgets archives that are gone.
+        """
+        known = self._copy_ids
+        found = archives.all()
+        self._copy_ids = {name: known[name] if name in known else archives.copy_id(name) for name, _, _ in found}
+        self._other_tasks = {name: task for name, task in self._other_tasks.items() if name in self._copy_ids}
+        return {name: used_utc for name, used_utc, _ in found if self._copy_ids[name] is not None}
+
+    async def _judge_by_known_tasks(self, store: Store) -> _Verdicts:
+        """Collect verdicts from the tasks that sent the archives, and from those that earlier searches have found."""
         by_task: defaultdict[bytes, dict[str, CopyId]] = defaultdict(dict)
-        for name, copy in self._ids.items():
+        for name, copy in self._copy_ids.items():
             if copy is not None:
                 by_task[copy.task_id][name] = copy
-                by_task[self._other_users.get(name, copy.task_id)][name] = copy
-        verdicts = _Verdicts(settled=set(self._other_users))  # Their senders may be purged.
+                by_task[self._other_tasks.get(name, copy.task_id)][name] = copy
+        verdicts = _Verdicts(settled=set(self._other_tasks))  # Their senders may be purged.
 
         def read(rows: list[TaskRow]) -> None:
             for row in rows:
-                self._read_task(row, by_task[row.id], verdicts)
+                self._judge_by_task(row, by_task[row.id], verdicts)
 
         tasks = list(by_task)
         for start in range(0, len(tasks), ROWS_AT_ONCE):
             await asyncio.to_thread(read, await store.rows(tasks[start : start + ROWS_AT_ONCE]))
         return verdicts
 
-    def _read_task(self, row: TaskRow, sent: dict[str, CopyId], verdicts: _Verdicts) -> None:
+    def _judge_by_task(self, row: TaskRow, sent: dict[str, CopyId], verdicts: _Verdicts) -> None:
+        """Add to `verdicts` what one task's row shows about `sent`, the archives that it has sent or names."""
         attempts = decode_record(row.record).attempts
         named = verdicts.add(row)
-        if named.of_newest <= self._ids.keys():
+        # Older copies are given up only if this store has all archives of the newest ones.
+        if named.of_newest <= self._copy_ids.keys():
             verdicts.superseded |= named.superseded
             verdicts.settled |= named.superseded  # The task that has sent them may be purged.
         else:  # An older copy is better than none, as long as it has room.
             verdicts.spare.update(sent)
         # Only the row of a retry shows that a copy is superseded. So it is read for as long as that copy is stored.
-        is_done = row.state == SUCCEEDED and self._ids.keys().isdisjoint(named.superseded)
+        is_done = row.state == SUCCEEDED and self._copy_ids.keys().isdisjoint(named.superseded)
         for name, copy in sent.items():
             if copy.task_id == row.id and is_settled(copy, attempts):
                 verdicts.settled.add(name)
             if is_done and name in named.needed:
-                self._ids[name] = None
+                self._copy_ids[name] = None  # The task keeps this archive, so later rounds skip it.
 
-    async def _ask_all_tasks(self, names: set[str], verdicts: _Verdicts, store: Store) -> None:
+    async def _judge_by_all_tasks(self, names: set[str], verdicts: _Verdicts, store: Store) -> None:
         """Search the whole database for these archives, because retries and other tasks may name them too."""
         async for row, named in tasks_that_name(names, store, Query()):
             if names.isdisjoint(named):
                 continue
             await asyncio.to_thread(verdicts.add, row)
             for name in named & names:
-                if (copy := self._ids[name]) is not None and copy.task_id != row.id:
-                    self._other_users[name] = row.id
+                if (copy := self._copy_ids[name]) is not None and copy.task_id != row.id:
+                    self._other_tasks[name] = row.id
                 if verdicts.is_needed(name):
                     names.discard(name)

@@ -43,7 +43,7 @@ class RemovalCheck:
         return [Problem("database", f"{self._text}, so nothing can be changed", ADVICE, subject="removed")]
 
     async def run(self) -> None:
-        """Check until cancelled."""
+        """Check every second whether the database still exists. If not, end the daemon once it has another copy."""
         shell = self._shell
         checks = 0  # in a row that have missed the database
         while True:
@@ -59,6 +59,10 @@ class RemovalCheck:
                 shell.store_lost(f"{self._text}. Start this scheduler again: it copies the tasks from the leader")
 
     def _has_other_copy(self, checks: int) -> bool:
+        """Whether another scheduler has all tasks. `checks` is how many checks in a row have missed the database.
+
+        A leader waits for LEADER_CHECKS, because its standby may have lost its database at the same moment.
+        """
         shell = self._shell
         assert shell.node.scheduler is not None
         if shell.leads:

@@ -37,7 +37,7 @@ class AccessCheck:
         self._lookups = asyncio.Semaphore(2)  # A user database or a disk that hangs must not use up threads.
 
     async def has_ended(self, access: Access) -> bool:
-        """Whether the node of this access reports that the token or the user is not accepted any more."""
+        """Ask the node where a schedule was created whether its user or token has lost access. False without answer."""
         request = ApiRequest("GET", ACCESS_PATH, {}, Caller(access.user, False, token=access.token))
         is_own = access.node_id == self._shell.node.info.node_id
         try:
@@ -59,6 +59,7 @@ class AccessCheck:
         return ApiResponse(200 if await asyncio.shield(lookup) else GONE)
 
     def _is_accepted(self, caller: Caller) -> bool:
+        """Whether this node still accepts the caller's token or, without a token, the local user. May block."""
         try:
             if not caller.token:
                 return self._may_connect(caller.user)

@@ -43,7 +43,7 @@ class Startup:
         self._timer: asyncio.TimerHandle | None = None
 
     def waits_for(self, what: str) -> None:
-        """Report ready, with this in the status. Watchdog pings follow until `end`."""
+        """Report ready with the status "waiting for …", and ping the watchdog until `end` is called."""
         self._notifier.ready(f"waiting for {what}")
         if self._timer is None:
             self._ping_watchdog()
@@ -76,7 +76,7 @@ class SystemdReporter:
         """Report until cancelled. Returns at once without a service manager."""
         if not self._notifier.is_heard:
             return
-        self._notifier.ready(self._text())
+        self._notifier.ready(self._refresh_status())
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_status())
             if self._notifier.watchdog_s is not None:
@@ -88,6 +88,7 @@ class SystemdReporter:
             self._report_status()
 
     async def _ping_watchdog(self, every_s: float) -> None:
+        """Ping the watchdog whenever the health check passes, so that systemd restarts a daemon that stays stuck."""
         while True:
             trouble = await self._health_check.why_not()
             if not trouble:
@@ -106,10 +107,10 @@ class SystemdReporter:
 
     def reloaded(self) -> None:
         """The settings were read."""
-        self._notifier.ready(self._text())
+        self._notifier.ready(self._refresh_status())
 
     def stopping(self, within_s: float) -> None:
-        """The daemon stops and asks for this much time."""
+        """Report that the daemon is stopping, and ask the service manager to wait for `within_s`."""
         running = self._worker.running_count if self._worker is not None else 0
         text = f"stopping: {_count(running)} to end" if running else "stopping"
         self._notifier.stopping(text, within_s)
@@ -117,10 +118,11 @@ class SystemdReporter:
     def _report_status(self) -> None:
         """Report the status if it has changed."""
         before = self._status
-        if self._text() != before:
+        if self._refresh_status() != before:
             self._notifier.status(self._status)
 
-    def _text(self) -> str:
+    def _refresh_status(self) -> str:
+        """Compute the status line, remember it, and return it."""
         self._status = status_text(self._service.status(), self._worker)
         return self._status
 
@@ -173,7 +175,10 @@ class HealthCheck:
         return ""
 
     async def _is_answered(self) -> bool:
-        """Any answer is enough, even a refusal: it shows that the request was processed."""
+        """Whether the daemon's own API socket answers a request in time.
+
+        Any answer is enough, even a refusal: it shows that the request was processed.
+        """
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 reader, writer = await asyncio.open_unix_connection(self._socket)

@@ -131,6 +131,10 @@ class DaemonService:
         return await self._relay.ask(request)
 
     async def own_reads(self) -> OwnReads:
+        """Which reads this node may answer from its own database, instead of relaying them to the leader.
+
+        If the leader was lost just now, this waits a moment for the next one, because our copy may be incomplete.
+        """
         shell = self._shell
         if shell.store is None:
             return OwnReads.NOTHING
@@ -152,16 +156,20 @@ class DaemonService:
         self._audit_log.record(request, response, self.now_utc())
 
     def key_ids(self) -> list[str]:
+        """The ids of the accepted cluster keys, the current one first."""
         return self._scheduler.signer.key_ids()
 
     def digests(self, text: str) -> list[bytes]:
+        """Keyed hashes of a text, one for each accepted cluster key. Only schedulers can compute them."""
         return self._scheduler.signer.digests(text)
 
     async def has_ended(self, access: Access, /) -> bool:
+        """Whether the user or token behind a schedule has lost access to the cluster."""
         return await self._access.has_ended(access)
 
     def status(self) -> ClusterView:
         visibility = "own" if self.api.reads_own else "all"
+        # Whose tasks users may read. Only a scheduler's setting counts.
         read = () if self._node.scheduler is None else (visibility,)
         view = replace(self._views.cluster(), read=read, moved_ports=self.moved_ports())
         return view.with_problems(self.problems.current())
@@ -182,6 +190,7 @@ class DaemonService:
         return self._metrics.text()
 
     def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
+        """Stream summaries of the cluster as JSON, for `GET /v1/live`."""
         return self.feed.read(caller)
 
     def backup(self) -> AsyncIterator[bytes]:
@@ -215,7 +224,7 @@ class DaemonService:
 
     @cached_property
     def archive_retention(self) -> ArchiveRetention:
-        """Only for a scheduler."""
+        """The part that deletes archives from the file store. Only a scheduler has one."""
         return ArchiveRetention(self._files, self._store, self._scheduler.metadata)
 
     async def clean_archives(self, order: CleanOrder, /) -> CleanedArchives:
@@ -226,6 +235,7 @@ class DaemonService:
 
     @asynccontextmanager
     async def keeping_archives(self, names: set[str], /) -> AsyncIterator[AbsentArchives]:
+        """Protect these archives while the block submits tasks that need them. Yields those that are missing."""
         with self._files.deletion.pins.pin(names):
             yield await self._files.deletion.absent(names, keeps=True) if names else {}
 

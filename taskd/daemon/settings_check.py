@@ -25,7 +25,7 @@ _USED_BY: dict[str, Role] = {
 
 
 def settings_disk() -> NamedPath:
-    """For a reader of the settings."""
+    """A new guard that reads the settings in a thread, and reports a problem if their disk hangs."""
     return NamedPath("the settings or of [worker] handler_path", "the settings cannot be read")
 
 
@@ -54,7 +54,7 @@ class SettingsCheck:
     @property
     def needs_restart(self) -> list[str]:
         """The keys that the last reload could not change."""
-        return self._used(changes(self._started_with, self._applied)[1])
+        return self._relevant(changes(self._started_with, self._applied)[1])
 
     def problems(self) -> list[Problem]:
         return [*self._listed, *self._disk.problems()]
@@ -64,12 +64,12 @@ class SettingsCheck:
         return [problem for problem in self._listed if problem.subject == INVALID]
 
     def reloaded(self, config: Config) -> None:
-        """A reload has applied what it can of these settings."""
+        """Record that a reload has applied these settings, and list those that still need a restart."""
         self._applied = config
         self._listed = self._found = self._differences(config)
 
     def reload_failed(self, error: Exception) -> None:
-        """A reload could not read the settings."""
+        """List at once that a reload could not read the settings."""
         self._listed = self._found = [invalid_file_problem(INVALID, error)]
 
     async def run(self) -> None:
@@ -88,17 +88,18 @@ class SettingsCheck:
             self._found = found
 
     def _differences(self, config: Config) -> list[Problem]:
+        """The problems to list if `config` has changes that wait for a restart, or for a reload."""
         found = []
-        if keys := self._used(changes(self._started_with, config)[1]):
+        if keys := self._relevant(changes(self._started_with, config)[1]):
             text = f"changed settings need a restart: {', '.join(keys)}"
             advice = "restart taskd there. For the system service: sudo systemctl restart 'taskd@*'"
             found.append(Problem("configuration", text, advice, subject="restart"))
-        if keys := self._used(changes(self._applied, config)[0]):
+        if keys := self._relevant(changes(self._applied, config)[0]):
             text = f"changed settings need a reload: {', '.join(keys)}"
             found.append(Problem("configuration", text, "on that machine: taskd reload", subject="reload"))
         return found
 
-    def _used(self, keys: list[str]) -> list[str]:
+    def _relevant(self, keys: list[str]) -> list[str]:
         """The keys that matter to the roles of this daemon."""
         unused = tuple(start for start, role in _USED_BY.items() if role not in self._roles)
         return [key for key in keys if not key.startswith(unused)]

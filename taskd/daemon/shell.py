@@ -109,7 +109,7 @@ class Shell:
         self.lacks_room = False  # The commit in progress waits for free space on the disk.
         self.is_store_removed = False  # The files of the database are gone, so commits are not durable.
         self._journal_fails = False
-        self._unwritten: list[AttemptEnded] = []
+        self._unwritten_ends: list[AttemptEnded] = []
         self._unsynced_since: float | None = None
         self._utc_offset_s = 0.0
         self._handlers = self._own_handlers()
@@ -130,6 +130,7 @@ class Shell:
         self._loop.call_soon(self._turn)
 
     def _own_handlers(self) -> dict[type[fx.Effect], Callable[[Any], None]]:
+        """The table of the effects that the shell carries out itself. `connect` adds the others."""
         subscriptions = self.subscriptions
         handlers: dict[type[fx.Effect], Callable[[Any], None]] = {
             fx.Send: self._send_with_failpoints if os.environ.get(failpoints.VARIABLE) else self._send,
@@ -162,19 +163,22 @@ class Shell:
     # -- In ------------------------------------------------------------------------------------------------------------
 
     def post_event(self, event: ev.Event) -> None:
-        """Pass an event to the node. Its effects are carried out before the loop waits again."""
+        """Pass an event to the node. Its effects are carried out before the loop waits again.
+
+        If this process was paused for longer than `stall_s`, the node gets the event Stalled first.
+        """
         if self._is_broken:
             return
         now = monotonic()
         paused_s = now - self._alive_at
-        if paused_s >= 0:
+        if paused_s >= 0:  # Before `run`, `_alive_at` is infinite, and pauses are not measured.
             self._alive_at = now
         try:
             if paused_s > self._stall_s:
                 self.node.handle(ev.Stalled(paused_s), now)
             self.node.handle(event, now)
         except Exception as error:
-            self._break(error)
+            self._exit_after_bug(error)
             return
         if not self._turn_is_due:
             self._turn_is_due = True
@@ -221,6 +225,7 @@ class Shell:
         return monotonic() + self._utc_offset_s
 
     def _on_read(self, event: ev.Event) -> None:
+        """Pass the result of a database read to the node."""
         if type(event) is ev.Reloaded:  # Other schedulers have written to the shared database.
             self.newest_id = max(self.newest_id, event.loaded.newest_id)
         self.post_event(event)
@@ -244,6 +249,7 @@ class Shell:
     # -- Out -----------------------------------------------------------------------------------------------------------
 
     def _turn(self) -> None:
+        """Carry out all effects that the node has collected, and set the timer for its next deadline."""
         self._turn_is_due = False
         if self._is_broken:
             return
@@ -254,9 +260,9 @@ class Shell:
                 handlers[type(effect)](effect)
             self._set_timer(now)
         except Exception as error:
-            self._break(error)
+            self._exit_after_bug(error)
 
-    def _break(self, error: Exception) -> None:
+    def _exit_after_bug(self, error: Exception) -> None:
         self._is_broken = True
         log_bug("this process is exiting because of a bug: please report it", error)
         self._exit(1, f"a bug: {error!r}")
@@ -283,6 +289,7 @@ class Shell:
         self.mesh.send(effect.node_id, effect.message)
 
     def _send_with_failpoints(self, effect: fx.Send) -> None:
+        """Send a message, with failpoints just before and after it leaves, where tests can crash the process."""
         name = type(effect.message).__name__
         failpoints.hit(f"send.before.{name}")
         self._send(effect)
@@ -291,6 +298,7 @@ class Shell:
         self._loop.call_soon(lambda: self._loop.call_soon(lambda: self._loop.call_soon(after)))
 
     def _commit(self, effect: fx.Commit) -> None:
+        """Hand a commit to `_write_commits`, and keep `newest_id` up to date with the rows that it adds."""
         for rows in (effect.inserted, effect.taken):
             if rows:
                 self.newest_id = max(self.newest_id, *map(_id_of, rows))
@@ -306,8 +314,12 @@ class Shell:
             future.set_result(Answered(effect.answer, effect.durability))
 
     def _write_journal(self, journal: Journal, runner: Runner, effect: fx.WriteJournal) -> None:
+        """Append to the worker's journal, and then let the runner release the attempts whose ends are written.
+
+        A failure is only logged. Those attempts are then released after the next successful write.
+        """
         failpoints.hit("journal.before")
-        self._unwritten += effect.ended
+        self._unwritten_ends += effect.ended
         try:
             journal.append(effect)
         except (OSError, StoreError) as error:
@@ -320,21 +332,22 @@ class Shell:
             if self._journal_fails:
                 log("info", "the journal can be written again")
             self._journal_fails = False
-            if self._unwritten:
-                runner.written_down(self._unwritten)
-                self._unwritten = []
+            if self._unwritten_ends:
+                runner.written_down(self._unwritten_ends)
+                self._unwritten_ends = []
         failpoints.hit("journal.after")
         if effect.ended and self._unsynced_since is None:
             self._unsynced_since = monotonic()
 
     def _follow(self, effect: fx.Follow) -> None:
-        has_led = self.leader == self.node.info.node_id != effect.leader
+        """Record the new leader, or that there is none, and wake the requests that wait for a change of leaders."""
+        has_stopped_leading = self.leader == self.node.info.node_id != effect.leader
         if effect.leader is None and self.leader is not None:
             self.leaderless_since = monotonic()
         self.leader = effect.leader
         self.term = effect.term
         self.subscriptions.leader_changed()
-        if has_led:
+        if has_stopped_leading:
             self.subscriptions.end_streams()  # The next leader sends the events from now on.
 
     def _exit(self, status: int, reason: str) -> None:
@@ -352,10 +365,11 @@ class Shell:
                 group.create_task(self._write_commits(self.store))
                 group.create_task(self._store_reader.run())
             if self.journal is not None:
-                group.create_task(self._keep_journal_safe(self.journal))
+                group.create_task(self._keep_syncing_journal(self.journal))
             group.create_task(self._watch_clock())
 
     async def _write_commits(self, store: Store) -> None:
+        """Write the node's commits one at a time, and post the outcome of each as an event. Runs until cancelled."""
         while True:
             commit = await self._commits.get()
             started_at = time.perf_counter()
@@ -400,8 +414,11 @@ class Shell:
         self.lacks_room = False
 
     async def _wait_while_store_is_removed(self) -> None:
-        """Hold a commit that would vanish with this process, and with it all effects: no task starts, and workers keep
-        their results. Another scheduler needs our commits to copy the tasks. Raises StoreError if the daemon stops."""
+        """Delay a commit while the database files are removed, because it would vanish with this process.
+
+        Its effects wait too: no task starts, and workers keep their results. The wait ends if another scheduler
+        connects, because that one needs our commits to copy the tasks. Raises StoreError if the daemon stops.
+        """
         is_logged = False
         while self.is_store_removed and not any("scheduler" in peer.node.roles for peer in self.mesh.peers()):
             if self.is_stopping:
@@ -412,6 +429,7 @@ class Shell:
             await asyncio.sleep(COMMIT_RETRY_S)
 
     async def _watch_clock(self) -> None:
+        """Measure the lag of the event loop, and notice pauses of the process and clock changes, until cancelled."""
         while True:
             due_at = self._loop.time() + CLOCK_CHECK_S
             await asyncio.sleep(CLOCK_CHECK_S)
@@ -422,13 +440,18 @@ class Shell:
             self._read_clock()
 
     def _read_clock(self) -> None:
+        """Measure the offset between UTC and the monotonic clock, and notify the node if it has changed."""
         # If this process is paused between the two clocks, the difference is too small. So the largest is the best.
         offset_s = max(time.time() - monotonic() for _ in range(CLOCK_READINGS))
         if abs(offset_s - self._utc_offset_s) > CLOCK_STEP_S:
             self._utc_offset_s = offset_s
             self.post_event(ev.ClockRead(offset_s))
 
-    async def _keep_journal_safe(self, journal: Journal) -> None:
+    async def _keep_syncing_journal(self, journal: Journal) -> None:
+        """Sync the journal when outcomes have waited JOURNAL_SYNC_S for a leader's acknowledgement, until cancelled.
+
+        Acknowledged outcomes are on the leader's disk, and need no sync here.
+        """
         worker = self.node.worker
         assert worker is not None
         while True:

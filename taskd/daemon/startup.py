@@ -82,7 +82,7 @@ class Background:
 
     @classmethod
     async def opened(cls, stack: AsyncExitStack) -> Background:
-        """When `stack` closes, all coroutines are cancelled and awaited."""
+        """Create a Background that belongs to `stack`. When that closes, all coroutines are cancelled and awaited."""
         background = cls(await stack.enter_async_context(asyncio.TaskGroup()))
         stack.callback(lambda: [task.cancel() for task in background._tasks])
         return background
@@ -127,8 +127,11 @@ class Parts:
 
 
 async def wait_for_users(config: Config, stop_wanted: asyncio.Event, startup: Startup) -> UserDirectory | None:
-    """The directory of users, once it has answered all that a daemon asks at its start. Later questions about these
-    users and groups cannot fail, because the last answers stay in use. Returns None if the daemon is stopped first."""
+    """Wait until the user directory (for example LDAP) has resolved the users and groups that the daemon needs.
+
+    The lookups fill the cache of the returned directory, so that they cannot fail later. Returns None if the daemon is
+    stopped first.
+    """
     users = UserDirectory()
     is_logged = False
     while not stop_wanted.is_set():
@@ -271,6 +274,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
         calls.on_message(node_id, message, key_role)
 
     def standing() -> Standing:
+        """Whether this node leads or may lead. The mesh reports that to nodes of another version."""
         return Standing(shell.node.leads_or_claims, shell.node.may_lead)
 
     mesh = Mesh(
@@ -298,6 +302,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
     service = _open_service(resources, shell, calls, audit)
 
     async def start_scheduled(run: ScheduledRun) -> None:
+        """Submit a due run of a schedule, and notify the node if the run was left out."""
         left_out = await start_run(run, service.api)
         if left_out is not None:
             shell.post_event(left_out)
@@ -479,7 +484,10 @@ async def join_cluster(parts: Parts) -> None:
 
 
 async def _report_first_answers(shell: Shell, mesh: Mesh) -> None:
-    """Let the scheduler claim. Until now, a leader may only have been slow to answer."""
+    """Notify the scheduler when the first attempts to reach the known addresses are over.
+
+    It does not claim leadership before that, because an existing leader may only be slow to answer.
+    """
     await mesh.wait_for_first_answers()
     shell.post_event(ev.DiallingChanged(is_dialling=False))
 

@@ -44,12 +44,12 @@ class StateDirectory:
         self.roles = tuple(roles)
         self._locks: list[int] = []
         try:
-            with _explained(path):
+            with _as_config_error(path):
                 path.mkdir(mode=0o700, parents=True, exist_ok=True)
                 if paths.is_in_memory(str(path)):
                     log("warning", "the state is in memory (tmpfs): a reboot deletes it", state_dir=str(path))
             for role in self.roles:
-                self._take(self.of(role))
+                self._create_and_lock(self.of(role))
         except BaseException:
             self.close()
             raise
@@ -62,7 +62,7 @@ class StateDirectory:
         cluster_name.refuse_other_cluster(path, settings.cluster)
         if settings.state_dir or not paths.is_of_host(str(path)):
             return cls(path, roles)
-        with _explained(path):
+        with _as_config_error(path):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
             check_for_earlier_state(path, roles)
         state = cls(path, roles)
@@ -70,7 +70,10 @@ class StateDirectory:
         return state
 
     def claim_for(self, cluster: str) -> None:
-        """Let the directories belong to this cluster from now on. Raises StateOfOtherCluster, ConfigError."""
+        """Record the cluster's name in each role's directory, so that a start in another cluster is refused.
+
+        Raises StateOfOtherCluster, ConfigError.
+        """
         cluster_name.refuse_other_cluster(self.path, cluster)
         for directory in map(self.of, self.roles):
             path = directory / cluster_name.FILE_NAME
@@ -97,8 +100,9 @@ class StateDirectory:
             os.close(lock)
         self._locks.clear()
 
-    def _take(self, directory: Path) -> None:
-        with _explained(directory):
+    def _create_and_lock(self, directory: Path) -> None:
+        """Create a role's directory if necessary, check that other users cannot change it, and lock it."""
+        with _as_config_error(directory):
             directory.mkdir(mode=0o700, exist_ok=True)
             status = directory.lstat()
             if stat.S_ISLNK(status.st_mode) and status.st_uid not in (0, os.geteuid()):
@@ -151,14 +155,14 @@ def identify(state: StateDirectory, wanted_id: int, now_utc: float) -> Identity:
 def known_identity(state: StateDirectory, now_utc: float) -> Identity | None:
     """The identity in the state directory; None if it is new. Raises ConfigError if the file is damaged."""
     path = state.main / paths.IDENTITY_NAME
-    with _explained(path):
+    with _as_config_error(path):
         try:
             raw = path.read_bytes()
         except FileNotFoundError:
             return None
     try:
         identity = msgspec.json.decode(raw, type=Identity)
-        instant_utc(identity.first_start, now_utc)
+        instant_utc(identity.first_start, now_utc)  # Raises ValueError if this is not a time.
     except (msgspec.DecodeError, ValueError) as error:
         raise ConfigError(
             f"{path} is damaged ({error}): restore it, or remove it and start once with --node-id and this node's id"
@@ -172,7 +176,7 @@ def write_identity(state: StateDirectory, identity: Identity | None) -> None:
     if identity is not None:
         save_private(path, msgspec.json.format(msgspec.json.encode(identity)).decode(), force=True)
         return
-    with _explained(path):
+    with _as_config_error(path):
         path.unlink(missing_ok=True)
 
 
@@ -215,7 +219,7 @@ def choose_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketPlace:
     path = socket_path(settings, roles)
     if not settings.socket:
         directory = os.path.dirname(path)
-        with _explained(Path(directory)):
+        with _as_config_error(Path(directory)):
             os.makedirs(directory, mode=0o755 if directory == paths.SYSTEM.runtime else 0o700, exist_ok=True)
     place = _claim(paths.checked_socket_path(path))
     if place is None:
@@ -225,7 +229,7 @@ def choose_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketPlace:
 
 def _claim(path: str) -> SocketPlace | None:
     """Reserve a path and remove the socket of a dead daemon. None if a live daemon uses it."""
-    with _explained(Path(path)), contextlib.ExitStack() as stack:
+    with _as_config_error(Path(path)), contextlib.ExitStack() as stack:
         # Check the lock, not whether the socket answers: a daemon that is still starting does not answer.
         lock = try_lock(Path(path + ".lock"))
         if lock is None:
@@ -256,7 +260,7 @@ def _holder(path: Path) -> str:
 
 
 @contextlib.contextmanager
-def _explained(path: Path) -> Iterator[None]:
+def _as_config_error(path: Path) -> Iterator[None]:
     """Turn an OSError into a ConfigError that names the path."""
     try:
         yield

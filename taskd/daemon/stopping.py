@@ -30,8 +30,9 @@ async def wait_until_stopped(
 ) -> bool:
     """Wait for the end of a node that is stopping. Returns False if it has not ended in time.
 
-    The supervisor limits each delivery of files. So the wait goes on while there is one, and the supervisor answers.
-    A task with `resume` may have a longer grace period than the worker. But no user's choice delays a shutdown.
+    `grace_s` is the worker's grace period, and `longest_grace_s` that of its tasks, which can be longer with `resume`.
+    The wait is extended while tasks deliver their files and the supervisor, which limits each delivery, answers. If the
+    whole machine shuts down, the tasks are cut short at `hurry_at`, so that no user can delay a shutdown.
     """
     reporter.stopping(longest_grace_s + 2 * STOP_MARGIN_S)
     hurry_at = time.monotonic() + max(grace_s, min(longest_grace_s, RESUME_GRACE_S))
@@ -51,13 +52,14 @@ async def wait_until_stopped(
                 log_at = now + LOG_EVERY_S
                 log("info", "waiting for the files of tasks", tasks=len(deliveries), progress=_describe(deliveries))
         waits_for_tasks = deliveries or now < grace_ends_at
-        if now >= hurry_at and waits_for_tasks and await _ask_systemd(systemctl):
+        if now >= hurry_at and waits_for_tasks and await _is_shutdown_confirmed(systemctl):
             shell.post_event(ev.StopHurried("the machine was shut down"))
         await asyncio.wait([shell.exited], timeout=CHECK_S)
     return True
 
 
-async def _ask_systemd(systemctl: NamedPath) -> bool:
+async def _is_shutdown_confirmed(systemctl: NamedPath) -> bool:
+    """Run `is_machine_shutting_down` in a thread, with a time limit. False if that fails."""
     try:
         return await asyncio.wait_for(systemctl.run(is_machine_shutting_down), SYSTEMCTL_S_MAX)
     except OSError:  # This includes the timeout.
@@ -84,5 +86,6 @@ def is_machine_shutting_down() -> bool:
 
 
 def _describe(deliveries: dict[AttemptKey, AttemptProgress]) -> str:
+    """The progress of the first few deliveries for the log, each with the short id of its task."""
     named = list(deliveries.items())[:TASKS_NAMED_MAX]
     return "; ".join(f"task {key.task_text[-8:]}: {progress.line}" for key, progress in named)

@@ -39,12 +39,15 @@ class StoreReader:
                 group.create_task(self._serve_reads())
 
     async def _serve_reads(self) -> None:
+        """Run queued reads one by one, and post their results. A read is retried while the store is unavailable."""
         while True:
             read = await self._wanted.get()
             try:
                 event = await self._read(read)
-                if self._store.is_shared and (leads := (await self._store.look(None)).term) != term_of(self._node):
-                    self._post_event(ev.LeaderSeen(leads))  # Another leader's rows must not count as ours.
+                if self._store.is_shared and (stored_term := (await self._store.look(None)).term) != term_of(
+                    self._node
+                ):
+                    self._post_event(ev.LeaderSeen(stored_term))  # Another leader's rows must not count as ours.
             except (StoreUnavailable, Overloaded):
                 await asyncio.sleep(AGAIN_S)
                 self.want(read)
@@ -87,7 +90,10 @@ class LeaderWatch:
         self._failing_since: float | None = None  # monotonic
 
     async def run(self) -> None:
-        """Look at the database until cancelled."""
+        """Poll the leader's heartbeat in the database, and post each new one to the node. Runs until cancelled.
+
+        If this node leads, the same query writes its heartbeat.
+        """
         before: LeaderHeartbeat | None = None
         while True:
             try:
@@ -98,13 +104,16 @@ class LeaderWatch:
                 self._post_event(ev.LeaderSeen(None))
             else:
                 self._failing_since = None
-                if heartbeat != before and heartbeat.term.epoch:
+                if heartbeat != before and heartbeat.term.epoch:  # Epoch 0: no scheduler has led yet.
                     self._post_event(ev.LeaderSeen(heartbeat.term, heartbeat.is_copied))
                 before = heartbeat
             await asyncio.sleep(LOOK_S)
 
     def problems(self) -> list[Problem]:
-        """A standby or an idle leader has no commit that could show that the database is away."""
+        """Report a shared database that has been unreadable for FAILING_S.
+
+        A standby or an idle leader makes no commits, so nothing else would notice.
+        """
         if self._failing_since is None or monotonic() < self._failing_since + FAILING_S:
             return []
         return [Problem("database", "cannot read the shared database", "on that machine: taskd store check URL")]

@@ -62,9 +62,10 @@ class TaskWatch:
         """Report a task that had already ended, unless `on_ended` has reported it meanwhile."""
         if change.id in self._open:
             self.drop([change.id])
-            self._keep(change)
+            self._buffer(change)
 
-    def _keep(self, change: Change) -> None:
+    def _buffer(self, change: Change) -> None:
+        """Store a task's end for `next`. Beyond WATCH_BYTES_MAX its report is left out, and read from disk later."""
         self._report_bytes += len(change.report)
         if self._report_bytes > WATCH_BYTES_MAX:
             change = replace(change, report=b"", omitted_bytes=len(change.report))
@@ -79,7 +80,7 @@ class TaskWatch:
     def on_ended(self, change: Change) -> None:
         """Called by Subscriptions when one of the tasks has ended."""
         self._open.discard(change.id)
-        self._keep(change)
+        self._buffer(change)
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
@@ -147,7 +148,7 @@ class _EventStream:
         return bool(self._pieces)
 
     def read(self) -> list[EventView]:
-        """The matching events of the next changes. Can be empty."""
+        """Take up to SLICE unread items, and return the events that pass the reader's filter, which may be none."""
         part = list(islice(self._pieces[0], SLICE))
         self._unread -= len(part)
         if len(part) < SLICE:
@@ -179,7 +180,7 @@ class Subscriptions:
     def unsubscribe(self, task_id: bytes, watch: TaskWatch) -> None:
         """Undo subscribe."""
         watches = self._watches.pop(task_id, ())
-        if watches is watch.alone:
+        if watches is watch.alone:  # No other watch waits for this task.
             return
         others = tuple(other for other in watches if other is not watch)
         if others:

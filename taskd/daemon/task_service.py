@@ -106,6 +106,7 @@ class DaemonTasks:
         return self._shell.store
 
     async def need_files(self, tasks: list[ev.NewTask], /) -> bool:
+        """Protect the files of these tasks from deletion, and return whether all are on a second scheduler."""
         return await self._files.deletion.keep_for(tasks)
 
     async def submit(
@@ -122,14 +123,20 @@ class DaemonTasks:
         return receipt if has_copies else Receipt(receipt.known, "local")
 
     async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None, may_use_reserve: bool) -> Receipt:
+        """Accept a list by its length: a short one at once, a longer one in its owner's turn, a huge one in parts."""
         if len(tasks) <= FEW or run is not None:
-            return await self._take(tasks, may_use_reserve, run=run)
+            return await self._accept(tasks, may_use_reserve, run=run)
         if len(tasks) <= WHOLE_TASKS:
             async with self._writing.hold(tasks[0].spec.owner, len(tasks)):
-                return await self._take(tasks, may_use_reserve)
+                return await self._accept(tasks, may_use_reserve)
         return await self._submit_in_parts(tasks, may_use_reserve)
 
     async def _submit_in_parts(self, tasks: list[ev.NewTask], may_use_reserve: bool) -> Receipt:
+        """Accept a long list in parts of PART_TASKS, so that other users' tasks can be written in between.
+
+        Each part carries the demand of the remaining parts, for which the leader reserves capacity. If a later part
+        still fails, the error states how many tasks were accepted.
+        """
         owner = tasks[0].spec.owner
         parts = [tasks[start : start + PART_TASKS] for start in range(0, len(tasks), PART_TASKS)]
         demands, accepted = await self._demands(owner, parts)
@@ -140,7 +147,7 @@ class DaemonTasks:
             for number, part in enumerate(parts):
                 rest = rest.without(demands[number])
                 async with self._writing.hold(owner, len(part)):
-                    receipt = await self._take(
+                    receipt = await self._accept(
                         part, may_use_reserve, rest=rest if rest.tasks else None, list_id=list_id, is_first=not number
                     )
                 known |= receipt.known
@@ -156,14 +163,16 @@ class DaemonTasks:
         return Receipt(known, receipt.durability)  # If the last part is copied, so are all parts before it.
 
     async def _demands(self, owner: str, parts: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
-        """What each part needs, and how many tasks at the beginning of the list are already accepted. If a list is sent
-        again, its known tasks do not count against the limits."""
+        """Return what each part counts against the leader's limits, and how many leading tasks are already stored.
+
+        Tasks are already stored if the list is sent again. They do not count against the limits.
+        """
         demands = []
         scheduling_classes: set[SchedulingClassKey] = set()
         accepted = 0
         for number, part in enumerate(parts):
-            found = await self._known(part)
-            if accepted == number * PART_TASKS:
+            found = await self._stored_ids(part)
+            if accepted == number * PART_TASKS:  # All earlier parts are stored completely.
                 accepted += next((place for place, task in enumerate(part) if task.id not in found), len(part))
             demand = demand_of(owner, [task.spec for task in part if task.id not in found])
             # Each scheduling class is listed once. Beyond CLASSES_MAX the list is refused in any case.
@@ -177,7 +186,7 @@ class DaemonTasks:
             await asyncio.sleep(0)
         return demands, accepted
 
-    async def _take(
+    async def _accept(
         self,
         tasks: list[ev.NewTask],
         may_use_reserve: bool,
@@ -187,13 +196,15 @@ class DaemonTasks:
         list_id: int = 0,
         is_first: bool = True,
     ) -> Receipt:
-        """Accept all tasks that are not known, or none. The last three arguments are for parts of a long list: see
-        ev.Submitted."""
+        """Submit the tasks that are not stored yet to the node, all or none, and wait until they are durable.
+
+        `rest`, `list_id` and `is_first` are for the parts of a long list: see ev.Submitted.
+        """
         shell = self._shell
         term = self._shell.term
         # A task may be accepted and end while the store is read.
         with self._scheduler.outbox.recent_changes.reading():
-            known = await self._known(tasks)
+            known = await self._stored_ids(tasks)
             if shell.term != term:
                 raise NoLeader()  # `known` lacks the tasks that another leader has accepted meanwhile.
             new = [task for task in tasks if task.id not in known] if known else tasks
@@ -209,7 +220,7 @@ class DaemonTasks:
         durability = answered.durability or self._scheduler.durability
         return Receipt(known, "replicated" if durability == "replicated" else "local")
 
-    async def _known(self, tasks: list[ev.NewTask]) -> set[bytes]:
+    async def _stored_ids(self, tasks: list[ev.NewTask]) -> set[bytes]:
         """The ids of the tasks that are already stored. Ids are ordered by time, so an id above all stored ids is new
         and needs no disk read."""
         ids = [task.id for task in tasks]
@@ -220,6 +231,7 @@ class DaemonTasks:
         return found
 
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
+        """Ask workers to end these attempts as preempted. Returns the ids of the tasks whose worker was asked."""
         reached: list[bytes] = (await self._shell.ask(lambda call: ev.RequeueRequested(call, keys))).value
         return reached
 
@@ -230,6 +242,7 @@ class DaemonTasks:
         return reached
 
     async def enter(self, key: AttemptKey, stream: str) -> bool:
+        """Ask the worker of a running attempt to connect it to a stream. False if the worker is not connected."""
         return bool((await self._shell.ask(lambda call: ev.EnterRequested(call, key, stream))).value)
 
     async def ask_directories(self, worker: int, query: DirectoryQuery, /) -> bytes:
@@ -238,11 +251,13 @@ class DaemonTasks:
         return await directories.ask(self._calls, worker, query)
 
     async def stored_series(self, worker: int, query: SeriesQuery, /) -> bytes:
+        """The curves of metrics in output that a worker has stored, as msgpack."""
         if worker == self._node.info.node_id:
             return await self._curves.read_attempt(query)
         return await ask_node(self._calls, worker, CURVES_PATH, query)
 
     async def recorded_series(self, stream: RecordedStream, points_max: int, /) -> bytes:
+        """The curves of metrics in output that is part of a task's report, as msgpack."""
         return await self._curves.read(stream, points_max)
 
     def newest_metrics(self, id: bytes, /) -> dict[str, float]:
@@ -250,10 +265,15 @@ class DaemonTasks:
         return task.progress.metrics if task is not None and task.progress is not None else {}
 
     def progress(self, array: bytes) -> dict[str, int] | None:
+        """The counts of an array's entries; None if the array is not open."""
         progress = self._scheduler.progress(array)
         return None if progress is None else asdict(progress)
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
+        """The progress of a running task, with any problem in storing its files, and what it has resumed from.
+
+        None if there is nothing to show, or if the task does not belong to `user`. An empty `user` may see all tasks.
+        """
         task = self._scheduler.task_cache.tasks.get(id)
         if task is None or user not in ("", task.spec.owner):
             return None
@@ -268,6 +288,7 @@ class DaemonTasks:
         return ProgressView(progress.fraction, progress.text, progress.phase or None, progress.idle_s, problem, origin)
 
     def held_up(self) -> dict[bytes, bytes]:
+        """The tasks that cannot store their files or whose setup takes long, each with its array. Briefly cached."""
         if monotonic() >= self._held_up_at + HELD_UP_CACHE_S:
             self._held_up_at = monotonic()
             self._held_up = self._find_held_up()
@@ -288,6 +309,7 @@ class DaemonTasks:
         return {task.id: task.spec.entry.array if task.spec.entry is not None else b"" for task in tasks}
 
     async def count(self, array: TaskRow) -> dict[str, int]:
+        """The counts of an array's entries: from memory while the array is open, and otherwise from the database."""
         states, _ = await self._store.entries(array.id)
         counts = [states.get(state, 0) for state in range(max(TaskState) + 1)]
         return self.progress(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
@@ -296,20 +318,24 @@ class DaemonTasks:
         return await self._store.newest(owner, KEY_WINDOW_MS, self._shell.utc(), only_arrays=only_arrays)
 
     async def watch(self, ids: list[bytes]) -> Watch:
+        """Return a watch for the ends of these tasks, including those that have already ended. It must be closed.
+
+        The watch subscribes before the database is read, so that no end is missed.
+        """
         watch = TaskWatch(self._shell.subscriptions, self._await_copies)
         try:
             parts = [ids[start : start + FEW] for start in range(0, len(ids), FEW)]
-            unsure = await self._time_slicer.each(lambda part: self._listen(watch, part), parts)
+            unsure = await self._time_slicer.each(lambda part: self._subscribe(watch, part), parts)
             left = [task_id for part in unsure for task_id in part]
             for start in range(0, len(left), ROWS_AT_ONCE):
-                await self._look(watch, left[start : start + ROWS_AT_ONCE])
+                await self._add_stored_ends(watch, left[start : start + ROWS_AT_ONCE])
                 await asyncio.sleep(0)
         except BaseException:
             watch.close()
             raise
         return watch
 
-    def _listen(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
+    def _subscribe(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
         """Watch these tasks. Returns the ids of tasks that may have already ended, or may not exist."""
         watch.add_open(ids)
         task_cache = self._scheduler.task_cache
@@ -320,8 +346,11 @@ class DaemonTasks:
                 not_in_memory.append(task_id)
         return not_in_memory
 
-    async def _look(self, watch: TaskWatch, ids: list[bytes]) -> None:
-        """Report the tasks that have ended. Subscriptions notifies the watch of a task that ends during the read."""
+    async def _add_stored_ends(self, watch: TaskWatch, ids: list[bytes]) -> None:
+        """Read these tasks from the database. Pass those that have ended to the watch, and drop unknown ids from it.
+
+        A task that ends during the read reaches the watch through its subscription.
+        """
         with self._scheduler.outbox.recent_changes.reading():
             rows = await self._store.rows(ids)
         for row in rows:
@@ -332,12 +361,13 @@ class DaemonTasks:
             watch.drop([task_id for task_id in without_row if not self._may_get_row(task_id)])
 
     def _may_get_row(self, task_id: bytes) -> bool:
-        """Whether a task whose row was not found may still exist."""
+        """Whether a task whose row was not found may still exist: a future entry, or a task that is being written."""
         if is_entry(task_id):
             return True  # It may be still to come, which the caller has checked.
         return self._scheduler.outbox.is_outdated(task_id, None)
 
     def is_provisional(self, commit_id: CommitId) -> bool:
+        """Whether a result in this commit may still be replaced, because another scheduler may lack the commit."""
         return self._scheduler.is_provisional(commit_id)
 
     async def _await_copies(self, changes: list[Change]) -> None:
@@ -350,6 +380,7 @@ class DaemonTasks:
         return node_tasks(worker) if worker is not None else []
 
     async def explain(self, id: bytes) -> Explanation | None:
+        """Why a task is waiting. None if it has ended or is unknown."""
         task = self._scheduler.task_cache.tasks.get(id)
         if task is None:
             unfinished = [row for row in await self._store.rows([id]) if row.state < TaskState.SUCCEEDED]
@@ -359,12 +390,14 @@ class DaemonTasks:
         return _explanation(id_text(id), task.state, explain(self._scheduler, task))
 
     def explain_spec(self, spec: TaskSpec) -> Explanation:
+        """Why a ready task with this spec would wait."""
         scheduling_class = self._scheduler.task_cache.queue.class_of(spec)
         return _explanation("", TaskState.QUEUED, explain_ready(self._scheduler, scheduling_class))
 
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
+        """Yield an attempt's output as (offset, bytes), from this node or from the worker that has it."""
         is_here = worker == self._node.info.node_id
         try:
             if is_here and self._work is not None:
@@ -398,9 +431,11 @@ class DaemonTasks:
         return await self._store.ending_in(suffix, limit)
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
+        """The ids of the Slurm jobs with this number."""
         return await self._store.jobs(number, limit)
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+        """Add up the resource usage of the next slice of tasks. Reports take turns, so that other reads get through."""
         async with self._usage_turn:
             return await self._store.usage(query, after)
 

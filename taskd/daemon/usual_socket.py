@@ -61,6 +61,7 @@ class UsualSocket:
             self._error = ""
 
     def _first_that_answers(self) -> str | None:
+        """The path of the scheduler's socket if it answers, or else of the worker's. None if neither does."""
         for role in ("scheduler", "worker"):
             path = self._own.with_name(paths.ROLE_SOCKET_NAMES[role])
             if path == self._own:
@@ -72,7 +73,10 @@ class UsualSocket:
 
 
 def _set_link(link: Path, target: str | None) -> None:
-    """Replace a link or a dead socket in one step; None removes it. Any other file stays. Raises OSError."""
+    """Point `link` at `target` atomically, or remove it if `target` is None. Raises OSError.
+
+    Only a link or a dead socket is replaced, never another file.
+    """
     if link.exists() and not link.is_symlink():
         if not link.is_socket():
             raise FileExistsError(f"another file has taken its place ({link.name})")

@@ -44,6 +44,7 @@ async def connected(url: str) -> AsyncIterator[Connection]:
 
 
 def _explained(error: Exception, url: str) -> TaskdError:
+    """Turn a database error into a ConfigError with advice, or into Unavailable if a retry may help."""
     name = url.partition("?")[0].rpartition("/")[2] or "DATABASE"
     text = str(error).partition("\n")[0] or type(error).__name__
     create = f"run `taskd forward --sql APPLICATION_ROLE postgresql://YOUR_ROLE@ | psql {name}` as its administrator"

@@ -85,7 +85,8 @@ class Forwarder:
             await self._taskd.close()
 
     async def _run(self) -> None:
-        trouble: str | None = ""
+        """Poll the table and forward its tasks for ever, reconnecting after errors. Each change is logged once."""
+        last_error: str | None = ""  # None while all is well; empty at first, so that the first success is logged
         is_done = True
         while True:
             try:
@@ -95,20 +96,20 @@ class Forwarder:
                         is_done = await self._forward(database)
                         if was_done and not is_done:
                             self._say("tasks are on one disk only, so their rows stay: see `taskd cluster status`")
-                        if trouble is not None:
+                        if last_error is not None:
                             self._say(f"forwarding tasks of these types: {', '.join(self._types)}")
-                            trouble = None
-                        self._report()
+                            last_error = None
+                        self._log_count_if_due()
                         await asyncio.sleep(POLL_S if is_done else AGAIN_S)
             except ConfigError:
                 raise
             except TaskdError as error:
-                if error.message != trouble:
+                if error.message != last_error:
                     self._say(f"{error.message.rstrip('.')}; trying again until it works")
-                trouble = error.message
+                last_error = error.message
             await asyncio.sleep(AGAIN_S)
 
-    def _report(self) -> None:
+    def _log_count_if_due(self) -> None:
         if self._submitted and time.monotonic() >= self._next_report_at:
             self._say(f"submitted tasks: {self._submitted}")
             self._submitted = 0
@@ -199,7 +200,10 @@ class Forwarder:
 
 
 def _is_about_a_task(error: ApiError) -> bool:
-    """Whether a task is invalid. Other errors, such as a full disk, are temporary or affect all tasks."""
+    """Whether a task is invalid. Other errors, such as a full disk, are temporary or affect all tasks.
+
+    A field such as `[3].params` points to one task of the submitted list.
+    """
     return error.status in (400, 404, 409, 413) or (error.field or "").startswith("[")
 
 

@@ -96,6 +96,7 @@ def send(message: NotifyMessage, address: str) -> None:
 
 
 def _cause(records: list[logging.LogRecord]) -> str:
+    """Explain a failure by searching Apprise's log for known patterns, without quoting the log."""
     text = "\n".join(record.getMessage() for record in records)
     for pattern, cause in CAUSES.items():
         if re.search(pattern, text):

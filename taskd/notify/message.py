@@ -40,6 +40,7 @@ def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failu
             tasks.append(result)
         else:
             entries[tasks[-1].id].append(result)
+    # In the counts, an array stands for its entries.
     units = [unit for task in tasks for unit in entries.get(task.id, [task])]
     is_success = all(result.state == "succeeded" for result in (*tasks, *units))
     # A sweep stays cancelled after a retry of only some of its tasks, but the end of that retry is news.
@@ -69,6 +70,7 @@ def _is_cancelled_by_owner(tasks: Sequence[Result]) -> bool:
 
 
 def _has_failed(task: Result) -> bool:
+    """Whether a task has not succeeded, for any reason other than a cancellation by its owner."""
     if task.state == "cancelled":
         return task.reason_code in ("dependency", "administrator")
     return task.state != "succeeded"
@@ -83,13 +85,15 @@ def _state(result: Result) -> str:
 
 
 def _reasons(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> list[str]:
+    """The lines that explain why tasks did not succeed, for at most TASKS_MAX tasks. `entries` is by array id."""
     by_task = []
     for task in sorted(tasks, key=lambda task: task.state == "cancelled"):  # Causes come before their effects.
         reasons = failure_lines(entries.get(task.id, ()), REASONS_MAX)
+        # For a single array without a reason of its own, the line with the counts already shows its state.
         is_in_counts = len(tasks) == 1 and task.id in entries and not task.reason_code
         if not reasons and task.state != "succeeded" and not is_in_counts:
             reasons = [reason_of(task) or _state(task)]
-        prefix = f"{task.name or _short(task)}: " if len(tasks) > 1 else ""
+        prefix = f"{task.name or _short_id(task)}: " if len(tasks) > 1 else ""
         if reasons:
             by_task.append([prefix + reason for reason in reasons])
     lines = [line for reasons in by_task[:TASKS_MAX] for line in reasons]
@@ -99,8 +103,9 @@ def _reasons(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> list[
 
 
 def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: bool, is_success: bool) -> list[str]:
+    """The lines that suggest commands to look at the tasks, fetch their files, and retry them."""
     if len(tasks) == 1:
-        which = _short(tasks[0])
+        which = _short_id(tasks[0])
         look = f"taskd results {which}" if has_array else f"taskd logs {which}"
     elif subject.run:
         which = f"--label {shlex.quote(f'run={subject.run}')}"
@@ -117,7 +122,7 @@ def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: 
     return commands
 
 
-def _short(task: Result) -> str:
+def _short_id(task: Result) -> str:
     return task.id[-8:]
 
 

@@ -189,8 +189,10 @@ class Gateway:
         return _json({"secret": secret})
 
     async def _returned_files(self, request: web.BaseRequest, task_id: str, place: str | None) -> web.StreamResponse:
-        """The list of the files that a task has returned, or the file at this place in that list. With the place
-        "left", the file in the task's directory that the query names.
+        """Serve the files of a task.
+
+        Without `place`, the answer lists the returned files. A number selects the file with that index in the list.
+        "left" selects the file that the query names, from the task's directory on its worker.
 
         A browser sends the secret only for a script of the dashboard, so a file can never be opened as a page.
         """
@@ -249,14 +251,14 @@ class _OwnConnection(HttpConnection):
         self._admits = admits
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Ask the kernel who has connected."""
+        """Serve the connection if it comes from an admitted user, and abort it otherwise."""
         if self._admits(transport):
             super().connection_made(transport)
         elif isinstance(transport, asyncio.Transport):
             transport.abort()
 
     def malformed_error(self, reason: str) -> TaskdError:
-        """The usual cause is a browser that tries HTTPS."""
+        """The error for bytes that are not HTTP. The usual cause is a browser that tries HTTPS."""
         return InvalidRequest("this is not valid HTTP; use http://")
 
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:

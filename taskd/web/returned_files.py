@@ -76,13 +76,14 @@ class ReturnedArchives:
 
     async def of(self, task_id: str) -> ReturnedArchive:
         """The archive of a task. Raises NotFound, Forbidden, and another TaskdError if it cannot be downloaded."""
-        return await _in_thread(lambda: self._of(task_id))
+        return await _in_thread(lambda: self._cached_or_downloaded(task_id))
 
     async def of_left_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
         """An archive with one file of the task's directory, as it is now. Raises TooLarge, and the errors of `of`."""
-        return await _in_thread(lambda: self._pack(task_id, name, bytes_max))
+        return await _in_thread(lambda: self._download_left_file(task_id, name, bytes_max))
 
-    def _pack(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
+    def _download_left_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
+        """Have the worker pack one file of the task's directory, and download that archive. Blocks."""
         api = self._files.api
         pattern = "?".join(map(as_pattern, name.split("?")))  # In a list, `?` stands for a byte that is not UTF-8.
         packed = msgspec.json.decode(api.request(endpoints.pack_directory(task_id, [pattern], None)), type=PackedFiles)
@@ -101,7 +102,8 @@ class ReturnedArchives:
             raise NotFound("; ".join(packed.warnings) or f"the directory of the task has no such file now: {name}")
         return archive
 
-    def _of(self, task_id: str) -> ReturnedArchive:
+    def _cached_or_downloaded(self, task_id: str) -> ReturnedArchive:
+        """The archive that a task has returned. It is downloaded unless it is the one that was used last. Blocks."""
         with self._lock:
             call = endpoints.results(task_id)
             returned = None if is_array(task_id) else decode_result(self._files.api.request(call)).files

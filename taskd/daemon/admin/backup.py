@@ -78,7 +78,10 @@ class Backups:
             self._is_busy = False
 
     async def _snapshot_of_open_files(self) -> Snapshot:
-        """A new process would find no database at the path, or another one."""
+        """Copy a database whose files were removed, through the store that still has them open.
+
+        A new process would find no database at the path, or another one.
+        """
         _remove(self._target)
         self._target.touch(0o600, exist_ok=False)
         await self._store.copy_into(self._target)

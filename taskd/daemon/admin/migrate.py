@@ -75,6 +75,7 @@ def move_back(state_dir: Path, url: str) -> int | None:
         copy.unlink(missing_ok=True)  # Left by an interrupted move.
 
         def replace() -> None:
+            """Put the finished copy in the place of the scheduler's database."""
             if database.exists():
                 move_aside(database)
             copy.rename(database)
@@ -83,6 +84,8 @@ def move_back(state_dir: Path, url: str) -> int | None:
         try:
             return asyncio.run(copies.move_back(copy, url, replace))
         except MovedBack:
+            # Another scheduler has taken the tasks. Set our outdated database aside, and start empty. But keep a
+            # database that was never moved to PostgreSQL.
             if database.exists():  # A scheduler that has joined after the move has none.
                 with contextlib.closing(open_reader(database)) as old:
                     if queries.moved_to(old) is None:

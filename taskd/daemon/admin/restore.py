@@ -108,7 +108,7 @@ def not_restored(directory: Path, config: Config) -> list[str]:
 
 
 def _copy(source: BackupFile, directory: Path) -> Path:
-    """The database of a backup as a file next to its final place, checked and durable."""
+    """Extract the backup's database into a temporary file in `directory`, verify and sync it, and return its path."""
     copy = directory / f"restoring-{secrets.token_hex(4)}"
     try:
         with open(copy, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
@@ -141,7 +141,7 @@ def _has_files(database: Path) -> bool:
 
 
 def make_durable(directory: Path, state_dir: Path) -> None:
-    """Make the names of files durable. If root has made them, give them to the daemon's own user."""
+    """Sync `directory`, so that renames survive a crash. If root runs this, the owner of `state_dir` gets the files."""
     # Use a descriptor, not a path: the daemon's user owns the directory and could replace a path by a link meanwhile.
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:

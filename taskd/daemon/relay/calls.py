@@ -43,19 +43,22 @@ class _OutgoingCall:
         self._unreported_bytes = 0  # read, but not reported to the other node so far
         self._is_over = False
         self._release = release
-        self._taken = taken
+        self._report_taken = taken
 
     def __aiter__(self) -> _OutgoingCall:
         return self
 
     async def __anext__(self) -> bytes:
-        """Raises PeerLost, BrokenOff or Unavailable if the answer broke."""
+        """Return the next part of the answer. Raises PeerLost, BrokenOff or Unavailable if the answer broke.
+
+        The bytes that were read are reported to the sender from time to time, which allows it to send more.
+        """
         part = None if self._is_over else await self.parts.get()
         if isinstance(part, bytes):
             self.waiting_bytes -= len(part)
             self._unreported_bytes += len(part)
             if self._unreported_bytes >= TAKEN_BYTES_MIN:
-                self._taken(self._unreported_bytes)
+                self._report_taken(self._unreported_bytes)
                 self._unreported_bytes = 0
             return part
         self.end(is_whole=True)
@@ -65,7 +68,7 @@ class _OutgoingCall:
         raise part
 
     def end(self, *, is_whole: bool) -> None:
-        """Stop reading. Can be called more than once."""
+        """Stop reading. Unless the answer `is_whole`, the other node is asked to stop sending. Can be repeated."""
         self._is_over = True
         self._release(is_whole)
 
@@ -85,7 +88,7 @@ class Calls:
         self._mesh = mesh
         self._answer: Answer = _not_ready
         self._group = group
-        self._asked: dict[tuple[int, int], _OutgoingCall] = {}
+        self._outgoing: dict[tuple[int, int], _OutgoingCall] = {}
         self._inbox = Inbox(self._refuse)
         self._last_call = 0
 
@@ -96,7 +99,7 @@ class Calls:
     @property
     def open(self) -> int:
         """The number of calls in progress, in both directions."""
-        return len(self._asked) + self._inbox.open
+        return len(self._outgoing) + self._inbox.open
 
     # -- Making calls --------------------------------------------------------------------------------------------------
 
@@ -108,9 +111,11 @@ class Calls:
             raise Forbidden(f"the user name {request.caller.user!a} has unprintable characters: rename this user")
         self._last_call += 1
         call = self._last_call
-        asked = self._asked[node_id, call] = _OutgoingCall(
+        asked = self._outgoing[node_id, call] = _OutgoingCall(
             lambda is_whole: self._release(node_id, call, is_whole=is_whole),
-            lambda size_bytes: (node_id, call) in self._asked and self._mesh.send(node_id, msg.Taken(call, size_bytes)),
+            lambda size_bytes: (
+                (node_id, call) in self._outgoing and self._mesh.send(node_id, msg.Taken(call, size_bytes))
+            ),
         )
         try:
             await self._send_request(node_id, call, request)
@@ -130,6 +135,7 @@ class Calls:
         return ApiResponse(first.status, first.content_type, first.body)
 
     async def _send_request(self, node_id: int, call: int, request: ApiRequest) -> None:
+        """Send a request, and a large body in chunks at the speed of the connection. Raises PeerLost."""
         target = request.path + ("?" + urlencode(request.query) if request.query else "")
         body = request.body
         caller = request.caller
@@ -159,8 +165,8 @@ class Calls:
 
     def _release(self, node_id: int, call: int, *, is_whole: bool) -> None:
         """Forget a call, and notify the other node if more of its answer would come."""
-        if self._asked.pop((node_id, call), None) is not None and not is_whole:
-            self._mesh.send(node_id, msg.Abandon(call, True))
+        if self._outgoing.pop((node_id, call), None) is not None and not is_whole:
+            self._mesh.send(node_id, msg.Abandon(call, is_caller=True))
 
     # -- Messages ------------------------------------------------------------------------------------------------------
 
@@ -168,12 +174,12 @@ class Calls:
         """A message from a peer that belongs to a call. Messages for unknown calls are ignored. `key_role`: the role
         whose key the peer has proved to have."""
         incoming = self._inbox.get(node_id, message.call)
-        asked = self._asked.get((node_id, message.call))
+        asked = self._outgoing.get((node_id, message.call))
         match message:
             case msg.Request():
-                self._answer_whole(self._inbox.begin(node_id, message), key_role)
+                self._answer_if_complete(self._inbox.begin(node_id, message), key_role)
             case msg.RequestPart():
-                self._answer_whole(self._inbox.add_part(node_id, message), key_role)
+                self._answer_if_complete(self._inbox.add_part(node_id, message), key_role)
             case msg.Taken() if incoming is not None:
                 incoming.ahead_bytes = max(0, incoming.ahead_bytes - message.size_bytes)
                 incoming.may_send.set()
@@ -188,6 +194,7 @@ class Calls:
                 self._on_response_part(node_id, message, asked)
 
     def _on_response_part(self, node_id: int, message: msg.ResponsePart, asked: _OutgoingCall) -> None:
+        """Queue a part of an answer for its reader. The call fails if the sender ignores the flow control window."""
         asked.waiting_bytes += len(message.body)
         if asked.waiting_bytes > msg.ANSWER_BYTES_AHEAD_MAX + msg.CHUNK_BYTES_MAX:
             self._release(node_id, message.call, is_whole=False)
@@ -200,15 +207,15 @@ class Calls:
 
     def peer_down(self, node_id: int) -> None:
         """A peer is gone, and all calls to and from it have ended."""
-        for (peer, _), asked in self._asked.items():
+        for (peer, _), asked in self._outgoing.items():
             if peer == node_id:
                 asked.parts.put_nowait(PeerLost(f"the connection to node {node_id} is gone"))
         self._inbox.peer_down(node_id)
 
     # -- Answering calls -----------------------------------------------------------------------------------------------
 
-    def _answer_whole(self, incoming: Incoming | None, origin: msg.Role) -> None:
-        """Start to answer a call that has arrived completely."""
+    def _answer_if_complete(self, incoming: Incoming | None, origin: msg.Role) -> None:
+        """Start to answer a call. `incoming` is None if the call is still incomplete, or was refused."""
         if incoming is not None:
             incoming.task = task = self._group.create_task(self._answer_call(incoming, origin))
             # A callback, because a coroutine that is cancelled before its first step runs no `finally`.
@@ -216,9 +223,10 @@ class Calls:
 
     def _refuse(self, node_id: int, call: int, error: TaskdError) -> None:
         response = error_response(error)
-        self._mesh.send(node_id, msg.Response(call, response.status, response.content_type, response.body, True))
+        self._mesh.send(node_id, msg.Response(call, response.status, response.content_type, response.body, last=True))
 
     async def _answer_call(self, incoming: Incoming, origin: msg.Role) -> None:
+        """Turn a received call into an API request, handle it, and send the response back."""
         node_id = incoming.node_id
         message = incoming.request
         path, _, query = message.target.partition("?")
@@ -243,9 +251,10 @@ class Calls:
             if not isinstance(error, TaskdError | OSError):
                 # A bug that affects one call. Other calls and the daemon continue.
                 log("error", "a call from another node failed", node=node_id, path=path, reason=repr(error))
-            self._mesh.send(node_id, msg.Abandon(message.call, False))  # Shows the caller that the end is missing.
+            self._mesh.send(node_id, msg.Abandon(message.call, is_caller=False))  # The answer is incomplete.
 
     async def _send_response(self, incoming: Incoming, response: ApiResponse) -> None:
+        """Send a short response as one message. A long one or a stream follows in parts, ended by an empty part."""
         node_id = incoming.node_id
         call = incoming.request.call
         stream = response.stream
@@ -262,7 +271,7 @@ class Calls:
                     await self._send_parts(incoming, part)
             finally:
                 await close_stream(stream)
-        self._mesh.send(node_id, msg.ResponsePart(call, b"", True))
+        self._mesh.send(node_id, msg.ResponsePart(call, b"", last=True))
 
     async def _send_parts(self, incoming: Incoming, body: bytes) -> None:
         """Send bytes of an answer, at the speed of its reader and of the connection."""
@@ -273,4 +282,4 @@ class Calls:
                 await incoming.may_send.wait()
             incoming.ahead_bytes += len(part)
             await self._mesh.drained(incoming.node_id)
-            self._mesh.send(incoming.node_id, msg.ResponsePart(incoming.request.call, part, False))
+            self._mesh.send(incoming.node_id, msg.ResponsePart(incoming.request.call, part, last=False))

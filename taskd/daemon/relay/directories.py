@@ -22,7 +22,10 @@ _decode_query = msgspec.msgpack.Decoder(DirectoryQuery).decode
 
 
 async def ask(calls: Calls, worker: int, query: DirectoryQuery) -> bytes:
-    """The answer of another node, as msgpack. Raises NotFound, Unavailable."""
+    """Send a query to a worker, and return its answer as msgpack. Raises NotFound, Unavailable.
+
+    A worker that is not connected gets RECONNECT_S to come back.
+    """
     for _ in range(round(RECONNECT_S / PAUSE_S)):
         with suppress(PeerLost):
             return await ask_node(calls, worker, PATH, query)

@@ -39,6 +39,7 @@ class ExecutorEnds:
         return ApiResponse(body=b"{}")
 
     async def _ask(self, worker: int, request: ApiRequest) -> None:
+        """Send the request to one worker. Failures are ignored, because idle processes also end by themselves."""
         with suppress(TaskdError, TimeoutError):
             response = await asyncio.wait_for(self._calls.ask(worker, request), ANSWER_S)
             if response.stream is not None:

@@ -68,7 +68,7 @@ class Inbox:
             loop = asyncio.get_running_loop()
             incoming.timer = loop.call_later(BODY_TIMEOUT_S, self._give_up, incoming, TooSlow())
             self._unfinished[incoming] = None
-        return self._count_bytes(incoming, len(request.body), is_whole=request.last)
+        return self._admit_bytes(incoming, len(request.body), is_whole=request.last)
 
     def add_part(self, node_id: int, part: msg.RequestPart) -> Incoming | None:
         """Add more of a call's body. Returns the call if it is complete."""
@@ -78,12 +78,13 @@ class Inbox:
         if not isinstance(incoming.body, bytearray):
             incoming.body = bytearray(incoming.body)
         incoming.body += part.body
-        return self._count_bytes(incoming, len(part.body), is_whole=part.last)
+        return self._admit_bytes(incoming, len(part.body), is_whole=part.last)
 
-    def _count_bytes(self, incoming: Incoming, by_bytes: int, *, is_whole: bool) -> Incoming | None:
+    def _admit_bytes(self, incoming: Incoming, by_bytes: int, *, is_whole: bool) -> Incoming | None:
+        """Count received bytes, and refuse the call if they exceed a limit. Returns the call if it is complete."""
         incoming.size_bytes += by_bytes
         self._size_bytes += by_bytes
-        error = self._check_limits(incoming) if incoming.size_bytes else None
+        error = self._enforce_limits(incoming) if incoming.size_bytes else None
         if error is not None:
             self._give_up(incoming, error)
             return None
@@ -92,8 +93,11 @@ class Inbox:
         self._stop_receiving(incoming)
         return incoming
 
-    def _check_limits(self, incoming: Incoming) -> TaskdError | None:
-        """The error if this call exceeds a limit. Drops calls that have been incomplete for too long."""
+    def _enforce_limits(self, incoming: Incoming) -> TaskdError | None:
+        """Return the error if this call exceeds a size limit.
+
+        If all bodies together are too large, other calls that have been incomplete for too long are dropped first.
+        """
         if incoming.size_bytes > BODY_BYTES_MAX:
             return TooLarge(f"a relayed body is limited to {BODY_BYTES_MAX} bytes")
         if sum(other.size_bytes for other in self._calls[incoming.node_id].values()) > BODIES_PER_PEER_BYTES_MAX:

@@ -46,6 +46,7 @@ def answer_output(request: ApiRequest, read_output: ReadOutput | None, failures:
 
 
 async def _encode(chunks: AsyncIterator[tuple[int, bytes]], failures: FailedRequests) -> AsyncIterator[bytes]:
+    """Yield each chunk of output as a frame with its offset, and record in `failures` whether reading has worked."""
     try:
         async for offset, data in chunks:
             yield framed(offset.to_bytes(_OFFSET_BYTES) + data)

@@ -31,7 +31,7 @@ END_WAIT_S = 2.0  # Time to wait for a new leader after an event stream has ende
 
 # Identifies the lines that must be passed on only once: a task's result, and the list of accepted tasks. Lines with
 # counts can repeat, so they do not match.
-_NAME = re.compile(rb'^\{"(?:id":"[0-9a-f-]{36}"(?!,"count")|ids":)', re.MULTILINE)
+_LINE_ID = re.compile(rb'^\{"(?:id":"[0-9a-f-]{36}"(?!,"count")|ids":)', re.MULTILINE)
 _ERROR_LINE = re.compile(rb'^\{"error":.*\n', re.MULTILINE)
 
 
@@ -51,7 +51,7 @@ class Relay:
         response = await relayed.answer()
         if response.stream is None:
             return response
-        parts = _parts(relayed, response)
+        parts = _stream_across_leaders(relayed, response)
         await anext(parts)  # Closing a generator that has not started would not close the answer of the leader.
         return ApiResponse(response.status, response.content_type, stream=parts)
 
@@ -65,30 +65,38 @@ class _RelayedRequest:
         self._relay = relay
         self._clock = asyncio.get_running_loop().time
         self._started_at = self._clock()
-        self._trouble_ends_at: float | None = None
+        self._give_up_at: float | None = None
         self._pause_s = PAUSE_FIRST_S
-        self._asked: object = None  # the term that was asked last
-        self._broken: object = None  # a term that is not asked again
+        self._last_asked: object = None  # the term that was asked last
+        self._broken_off_by: object = None  # a term that is not asked again
 
     @property
     def _leadership(self) -> object:
+        """The current leader and its term, as a value to compare: it differs after each election."""
         return (self.shell.leader, self.shell.term)
 
     async def answer(self) -> ApiResponse:
-        """The answer of this leader or the next one. Raises NoLeader, Unavailable, Stopping."""
-        request = self.request if self._asked is None else shortened(self.request, self._clock() - self._started_at)
+        """Send the request to the leader, and retry until it or a later leader answers.
+
+        When this is called again for a broken stream, the request's waiting time is reduced by the time that has
+        passed. Raises NoLeader, Unavailable, Stopping.
+        """
+        request = (
+            self.request if self._last_asked is None else shortened(self.request, self._clock() - self._started_at)
+        )
         while True:
             started_at = self._clock()
-            self._asked = self._leadership
-            response = await self._ask(request) if self._asked != self._broken else None
+            self._last_asked = self._leadership
+            response = await self._ask_once(request) if self._last_asked != self._broken_off_by else None
             if response is not None:
-                self._trouble_ends_at = None  # If a stream breaks later, the time starts again.
+                self._give_up_at = None  # If a stream breaks later, the time starts again.
                 return response
             if self.shell.exited.done():
                 raise Stopping()
             await self._wait(started_at)
 
-    async def _ask(self, request: ApiRequest) -> ApiResponse | None:
+    async def _ask_once(self, request: ApiRequest) -> ApiResponse | None:
+        """Ask the current leader. None if there is none, if it no longer leads, or if the call breaks off."""
         leader = self.shell.leader
         try:
             if leader is None:
@@ -101,7 +109,7 @@ class _RelayedRequest:
             return None
         except BrokenOff:
             # The cause may be a bug in the leader, which another request would only trigger again.
-            self._broken = self._asked
+            self._broken_off_by = self._last_asked
             return None
         return None if says_no_leader(response) else response
 
@@ -109,28 +117,31 @@ class _RelayedRequest:
         """Wait for another leader, or for a moment before the same one is asked again."""
         now = self._clock()
         # If the request was being answered for a long time, this failure is a new one, and gets the full wait.
-        if self._trouble_ends_at is None or now - started_at > LEADER_WAIT_S:
-            self._trouble_ends_at = now + LEADER_WAIT_S
+        if self._give_up_at is None or now - started_at > LEADER_WAIT_S:
+            self._give_up_at = now + LEADER_WAIT_S
             self._pause_s = PAUSE_FIRST_S
-        left_s = self._trouble_ends_at - now
+        left_s = self._give_up_at - now
         if left_s <= 0:
             raise NoLeader()
-        if self._leadership != self._asked:
+        if self._leadership != self._last_asked:
             return
-        has_other = self.shell.leader is not None and self._asked != self._broken
-        await self.shell.subscriptions.wait_for_leader(min(self._pause_s, left_s) if has_other else left_s)
+        may_ask_again = self.shell.leader is not None and self._last_asked != self._broken_off_by
+        await self.shell.subscriptions.wait_for_leader(min(self._pause_s, left_s) if may_ask_again else left_s)
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
 
     async def has_leader_changed(self) -> bool:
         """Whether the leader that was asked last no longer leads. Waits a moment for that."""
-        if self._leadership == self._asked and not self.shell.exited.done():
+        if self._leadership == self._last_asked and not self.shell.exited.done():
             await self.shell.subscriptions.wait_for_leader(END_WAIT_S)
-        return self._leadership != self._asked and not self.shell.exited.done()
+        return self._leadership != self._last_asked and not self.shell.exited.done()
 
 
-async def _parts(relayed: _RelayedRequest, response: ApiResponse) -> AsyncIterator[bytes]:
-    """A streamed answer, after an empty part. If it breaks before anything was passed on, the next leader is asked. The
-    next leader also continues results and events."""
+async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse) -> AsyncIterator[bytes]:
+    """Yield an empty part, and then the leader's streamed answer. If that breaks off, ask the next leader.
+
+    Results continue without duplicates, and events continue with those of the new leader. Any other stream is requested
+    again only if nothing has been passed on yet.
+    """
     resumes = find_route(relayed.request.method, relayed.request.path)[0].resumes
     results = _Results() if resumes == "results" and response.content_type == LINES else None
     source = response.stream
@@ -162,13 +173,13 @@ async def _parts(relayed: _RelayedRequest, response: ApiResponse) -> AsyncIterat
             source = response.stream
             if results is not None:
                 results.restart()
-            if resumes == "events" and (change := _change(relayed)):
+            if resumes == "events" and (change := _leader_change_event(relayed)):
                 yield change
     finally:
         await close_stream(source)
 
 
-def _change(relayed: _RelayedRequest) -> bytes:
+def _leader_change_event(relayed: _RelayedRequest) -> bytes:
     """The event that announces a new leader, if this request asks for such events."""
     shell = relayed.shell
     if shell.leader is None or shell.term is None:
@@ -192,7 +203,10 @@ class _Results:
         self._half_line = b""
 
     def passed(self, part: bytes) -> bytes:
-        """The complete lines that the client has not received yet."""
+        """Take the next part of the stream, and return the complete lines that the client has not received yet.
+
+        An Unavailable error is not passed on. It sets `end_early`, so that the request is repeated.
+        """
         data = self._half_line + part
         end = data.rfind(b"\n") + 1
         lines = data[:end]
@@ -202,12 +216,13 @@ class _Results:
             self.end_early = True
             lines = lines[: error_line.start()]
         if not self._is_first:
-            return b"".join(line for line in lines.splitlines(keepends=True) if self._is_new(line))
-        self._ids.update(_NAME.findall(lines))
+            return b"".join(line for line in lines.splitlines(keepends=True) if self._note_if_new(line))
+        self._ids.update(_LINE_ID.findall(lines))
         return lines
 
-    def _is_new(self, line: bytes) -> bool:
-        found = _NAME.match(line)
+    def _note_if_new(self, line: bytes) -> bool:
+        """Remember the id of a line, and return whether it was new. A line without an id always counts as new."""
+        found = _LINE_ID.match(line)
         if found is None:
             return True
         is_new = found[0] not in self._ids

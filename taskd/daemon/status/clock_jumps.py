@@ -18,7 +18,10 @@ class ClockJumps:
         self._jumped_at = 0.0  # monotonic
 
     def problems(self, offset_s: float, now: float) -> list[Problem]:
-        """A jump is a problem until the clock has jumped back, or for ACCEPTED_AFTER_S."""
+        """Record the current offset, and report a jump of the clock.
+
+        A jump is a problem until the clock has jumped back, or for ACCEPTED_AFTER_S.
+        """
         if abs(offset_s - self._offset_s) >= JUMP_S_MIN:
             self._jumped_at = now
         self._offset_s = offset_s

@@ -87,20 +87,20 @@ class ClusterProblems:
         ]
 
     def find(self) -> Iterator[Found]:
-        """All other problems, the most urgent ones first."""
+        """The problems that are quick to find: of the leader, the nodes and replication. The most urgent come first."""
         scheduler = self._shell.node.scheduler
         if self._shell.leader is None:
             yield None, self._no_leader(scheduler)
         elif scheduler is not None and self._shell.leads:
             if (refusal := self._views.refusal()) is not None:
                 yield None, refusal
-            yield from self._workers(scheduler)
-            yield from self._copies(scheduler)
+            yield from self._no_usable_worker(scheduler)
+            yield from self._missing_replicas(scheduler)
             yield from self._lost_nodes(scheduler)
             yield from self._stopped_workers(scheduler)
             yield from self._flapping_nodes(scheduler)
-            yield from self._versions()
-        yield from self._clocks()
+            yield from self._other_versions()
+        yield from self._clock_offsets()
 
     def _no_leader(self, scheduler: Scheduler | None) -> Problem:
         causes = self._views.dial_causes()
@@ -108,7 +108,7 @@ class ClusterProblems:
         advice = VERSION_ADVICE if is_waiting else _advice_without_leader(causes)
         return Problem(NO_LEADER, self._views.why_nobody_leads(), advice)
 
-    def _workers(self, scheduler: Scheduler) -> Iterator[Found]:
+    def _no_usable_worker(self, scheduler: Scheduler) -> Iterator[Found]:
         workers = [worker for worker in scheduler.registry if worker.is_connected]
         if not workers:
             yield None, Problem("no_worker", "no worker is connected", "start one: taskd start --role worker")
@@ -117,7 +117,8 @@ class ClusterProblems:
             text = f"every connected worker is drained ({names}): no task can start"
             yield None, Problem("no_worker", text, f"taskd node resume {workers[0].name}")
 
-    def _copies(self, scheduler: Scheduler) -> Iterator[Found]:
+    def _missing_replicas(self, scheduler: Scheduler) -> Iterator[Found]:
+        """Report that no standby is in sync with the tasks, and that archives may be missing on a scheduler."""
         others = [view for view in self._views.schedulers() if view.replication != "leading"]
         if others and scheduler.durability == "local" and not scheduler.outbox.is_shared:
             stages = ", ".join(f"{it.name} is {STAGES.get(it.replication or '', 'away')}" for it in others)
@@ -128,7 +129,10 @@ class ClusterProblems:
             yield node_id, Problem("file_copies", text, "run `taskd doctor` on each scheduler")
 
     def _lost_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
-        """Workers that have left without a goodbye, and schedulers that are away. A drained worker may be in repair."""
+        """Report the workers and schedulers that should be connected, and have been away for RECONNECT_S.
+
+        Stopped and drained workers are left out. A new leader first gives all nodes that time to find it.
+        """
         if self._leads_since is None or monotonic() < self._leads_since + RECONNECT_S:
             return
         seen_utc_by_id = {
@@ -167,7 +171,10 @@ class ClusterProblems:
                 )
 
     def _flapping_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
-        """Nodes that are lost again and again. With the kind of a lost node, a long gap is not a new problem."""
+        """Report the nodes that keep losing their connection.
+
+        The kind is that of a lost node, so that a longer gap is not announced as a new problem.
+        """
         node_ids = {worker.node_id for worker in _workers_in_service(scheduler)}
         node_ids.update(view.node_id for view in self._views.schedulers())
         advice = "check the network of that machine, and whether its daemon keeps exiting: sudo journalctl -u 'taskd*'"
@@ -176,14 +183,14 @@ class ClusterProblems:
             if scheduler.flaps.is_flapping(node_id, now):
                 yield node_id, Problem("node_lost", "keeps losing its connection", advice)
 
-    def _versions(self) -> Iterator[Found]:
+    def _other_versions(self) -> Iterator[Found]:
         own = self._shell.node.info.version
         for peer in self._peers():
             if peer.node.version != own:
                 text = f"this node runs version {peer.node.version}, but the leader runs version {own}"
                 yield peer.node.node_id, Problem("other_version", text, VERSION_ADVICE)
 
-    def _clocks(self) -> Iterator[Found]:
+    def _clock_offsets(self) -> Iterator[Found]:
         own = self._shell.node.info.name  # Name this node, because the user may have asked another one.
         for peer in self._peers():
             offset_s = peer.clock_offset_s or 0.0
@@ -202,6 +209,7 @@ def _workers_in_service(scheduler: Scheduler) -> Iterator[KnownWorker]:
 
 
 def _deadlocks(leader: Leader, now_utc: float) -> Iterator[Found]:
+    """Report tasks that have waited DEADLOCK_S for capacity held by the very tasks that submitted them."""
     for deadlock in find_deadlocks(leader):
         if now_utc < deadlock.since_utc + DEADLOCK_S:
             continue
@@ -232,7 +240,10 @@ def _idle_reservations(leader: Leader, now_utc: float) -> Iterator[Found]:
 
 
 def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[Found]:
-    """One problem for each machine and owner. A full store is the problem of the leader, not of the worker."""
+    """Report tasks that do not start or make no progress.
+
+    One problem for each machine and owner. A full store is the problem of the leader, not of the worker.
+    """
     for stalled in stalled_tasks(leader, now_utc):
         text, remedy = SYMPTOMS[stalled.symptom]
         problem = Problem(
@@ -248,7 +259,7 @@ def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[Found]:
 
 
 def _overdue_copies(leader: Leader) -> Iterator[Found]:
-    """One problem for each worker and owner."""
+    """Report tasks with `resume` whose directory has no recent copy. One problem for each worker and owner."""
     tasks = {(it.record.attempts[-1].worker, it.spec.owner): it for it in leader.lifecycle.with_copy_problems()}
     for (node_id, owner), task in tasks.items():
         text = f"a task of {owner} with --resume has no recent copy, so its work would be lost with this machine"
@@ -275,7 +286,10 @@ def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
 
 
 def _failing_workers(leader: Leader) -> Iterator[Found]:
-    """One problem for each worker and owner. The type and the error belong to a task, so they are private."""
+    """Report workers on which an owner's tasks keep failing.
+
+    One problem for each worker and owner. The type and the error belong to a task, so they are private.
+    """
     for failing in leader.failing_workers.listed():
         text = f"{FAILING[failing.kind]} of {failing.owner} fail here"
         if failing.succeeds_elsewhere:
@@ -300,7 +314,10 @@ def _unknown_tasks(leader: Leader) -> Iterator[Found]:
 
 
 def _stuck_schedules(leader: Leader, now_utc: float) -> Iterator[Found]:
-    """One problem for each owner, so that one user cannot fill the list. Names of schedules are private."""
+    """Report schedules that cannot run.
+
+    One problem for each owner, so that one user cannot fill the list. Names of schedules are private.
+    """
     by_owner: dict[str, list[StuckSchedule]] = defaultdict(list)
     for stuck in leader.schedules.stuck(now_utc):
         by_owner[stuck.owner].append(stuck)

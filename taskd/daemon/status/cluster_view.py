@@ -86,7 +86,7 @@ class ClusterViews:
         self._state_dir = state_dir
         self._supervisor = supervisor
         # Schedulers by id: their names, and when they were last connected, UTC.
-        self._noticed: dict[int, _Sighting] = {}
+        self._sightings: dict[int, _Sighting] = {}
         self._peers_seen_utc: dict[int, float] = {}  # when each node was last connected to this node
 
     @property
@@ -139,44 +139,48 @@ class ClusterViews:
         if scheduler is not None:
             connected[own.node_id] = own.name
             standbys = {view.node_id: view for view in scheduler.standbys(monotonic())}
-        self._notice(connected)
+        self._update_sightings(connected)
         views = [
             self._scheduler_view(node_id, name, node_id in connected, seen_utc, standbys.get(node_id))
-            for node_id, (name, seen_utc) in self._noticed.items()
+            for node_id, (name, seen_utc) in self._sightings.items()
         ]
         return sorted(views, key=lambda view: (view.replication != "leading", view.node_id))
 
-    def _notice(self, connected: dict[int, str]) -> None:
-        """Remember which schedulers are connected, and which ones the cluster remembers. The cluster stores this
-        only now and then, so this node's own observations may be newer."""
+    def _update_sightings(self, connected: dict[int, str]) -> None:
+        """Update when each scheduler was last seen, and drop unregistered ones that have been away for AWAY_MAX_S.
+
+        The database has these times too, but is updated only now and then, so this node may know newer ones.
+        """
         now_utc = self._shell.utc()
         for node_id, name in connected.items():
-            self._noticed[node_id] = _Sighting(name, now_utc)
+            self._sightings[node_id] = _Sighting(name, now_utc)
         scheduler = self._node.scheduler
         if scheduler is not None:
-            self._notice_stored(scheduler)
-        for node_id, sighting in list(self._noticed.items()):
+            self._merge_stored_sightings(scheduler)
+        for node_id, sighting in list(self._sightings.items()):
             if sighting.seen_utc > now_utc - AWAY_MAX_S:
                 continue
             # A scheduler that the cluster has stored stays until it is forgotten. Workers do not hear of that.
             if scheduler is None or not scheduler.nodes.is_scheduler(node_id):
-                del self._noticed[node_id]
+                del self._sightings[node_id]
 
-    def _notice_stored(self, scheduler: Scheduler) -> None:
+    def _merge_stored_sightings(self, scheduler: Scheduler) -> None:
         """Take over what the cluster has stored about schedulers, where it is newer than this node's observations."""
         for row in scheduler.nodes.values():
-            sighting = self._noticed.get(row.node_id)
+            sighting = self._sightings.get(row.node_id)
             if sighting is not None and sighting.seen_utc >= row.seen_utc:
                 continue
             if not row.roles:  # The node was forgotten after we last saw it.
-                self._noticed.pop(row.node_id, None)
+                self._sightings.pop(row.node_id, None)
             elif "scheduler" in row.roles:
-                self._noticed[row.node_id] = _Sighting(row.name, row.seen_utc)
+                self._sightings[row.node_id] = _Sighting(row.name, row.seen_utc)
 
     def _scheduler_view(
         self, node_id: int, name: str, is_connected: bool, seen_utc: float, standby: StandbyView | None
     ) -> SchedulerView:
+        """Describe one scheduler. `standby` is its progress in replication, which only the leader knows."""
         stage = self._replication(node_id, is_connected, standby)
+        # The lag in commits and in seconds; None if it is unknown.
         lag: tuple[int | None, float | None] = (0, 0.0) if stage == "leading" else (None, None)
         if stage != "leading" and standby is not None and standby.stage in ("in_sync", "stalled"):
             lag = standby.lag_commits, standby.lag_s
@@ -185,6 +189,7 @@ class ClusterViews:
         return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), away_seen_utc, copied)
 
     def _replication(self, node_id: int, is_connected: bool, standby: StandbyView | None) -> Replication | None:
+        """A scheduler's stage of replication, or None if this node cannot know it."""
         scheduler = self._node.scheduler
         is_self = node_id == self._node.info.node_id
         if node_id == self._shell.leader:
@@ -201,6 +206,7 @@ class ClusterViews:
         return "catching_up" if self._shell.leads else None
 
     def _may_lead(self, node_id: int) -> bool:
+        """Whether a scheduler is eligible to lead. A node that is only a worker knows that of the leader alone."""
         scheduler = self._node.scheduler
         if scheduler is None:
             return node_id == self._shell.leader
@@ -211,6 +217,7 @@ class ClusterViews:
     # -- Nodes ---------------------------------------------------------------------------------------------------------
 
     def is_away(self, node_id: int) -> bool:
+        """Whether a worker is known to be disconnected. Only the leader knows that."""
         worker = self._scheduler.registry.get(node_id)
         return self._shell.leads and (worker is None or not worker.is_connected)
 
@@ -219,7 +226,7 @@ class ClusterViews:
 
         A leader that dies cannot store when it has last seen them, and the stored times may be a day old.
         """
-        self.schedulers()
+        self.schedulers()  # This updates when each scheduler was last seen.
         known = self._scheduler.nodes
         seen_utc = self._peers_seen_utc | {peer.node.node_id: self._shell.utc() for peer in self._peers()}
         self._peers_seen_utc = {node_id: at_utc for node_id, at_utc in seen_utc.items() if node_id in known}
@@ -245,6 +252,7 @@ class ClusterViews:
         return sorted(views, key=lambda view: (not view.is_leader, "scheduler" not in view.roles, view.node_id))
 
     def worker_sizes(self) -> dict[int, WorkerSize]:
+        """The CPUs and GPUs of each worker, for usage reports. Workers never seen with slots are left out."""
         return {worker.node_id: _size_of(worker) for worker in self._scheduler.registry if worker.slot_cpus}
 
     async def drain(self, node_id: int, reason: str | None) -> None:
@@ -261,6 +269,7 @@ class ClusterViews:
         peer: PeerView | None,
         replica: SchedulerView | None,
     ) -> NodeView:
+        """Combine all that is known about a node. A source is None if the node is away, or lacks that role."""
         is_self = node_id == self._node.info.node_id
         is_connected = is_self or peer is not None
         running = 0
@@ -315,10 +324,16 @@ class ClusterViews:
         if is_self:
             scheduler = self._node.scheduler
             files_port = scheduler.leadership.files_port if scheduler is not None else 0
-            return _Link("local", 0.0, 0.0, files_port, self._shell.mesh.fingerprint)
+            return _Link(
+                "local",
+                clock_offset_s=0.0,
+                round_trip_s=0.0,
+                files_port=files_port,
+                fingerprint=self._shell.mesh.fingerprint,
+            )
         if peer is not None:
             return _Link(peer.address, peer.clock_offset_s, peer.round_trip_s, peer.files_port, peer.newest_fingerprint)
-        return _Link("", None, None, 0, "")
+        return _Link(address="", clock_offset_s=None, round_trip_s=None, files_port=0, fingerprint="")
 
     # -- Queues and limits ---------------------------------------------------------------------------------------------
 
@@ -358,16 +373,19 @@ class ClusterViews:
         return find_handler(type, self._scheduler.registry)
 
     def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
+        """Whether a worker would refuse this task because of its owner or its origin."""
         known = self._scheduler.registry.get(worker)
         return known is not None and bool(known.refuses & kinds_of(spec.type, spec.owner, spec.origin))
 
     def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
+        """Whether a worker is connected and not drained, but could never run this task."""
         known = self._scheduler.registry.get(worker)
         if known is None or not known.is_connected or known.drain_reason is not None:
             return False
         return not known.could_run_later(SchedulingClass(spec))
 
     def is_scheduler_away(self) -> bool:
+        """Whether a recently seen scheduler is not in sync now. It may have files that are missing here."""
         leader = self._scheduler.leader
         in_sync = leader.standbys.in_sync if leader is not None else []
         present = (self._node.info.node_id, *in_sync)
@@ -534,11 +552,12 @@ def _supervisor_view(supervisor: SupervisorClient) -> SupervisorView:
 
 
 def _size_of(worker: KnownWorker) -> WorkerSize:
+    """A worker's CPUs and GPUs in whole units, and how many calls of each handler share a slot."""
     capacity = worker.offer.full_capacity
     concurrency = {type: SLOT_PARTS // parts for type, parts in worker.slot_parts.items()}
     return WorkerSize(
-        worker.slot_cpus / THOUSANDTHS_PER_UNIT,
-        capacity.get("cpus", 0) / THOUSANDTHS_PER_UNIT,
-        capacity.get("gpus", 0) / THOUSANDTHS_PER_UNIT,
-        concurrency,
+        cpus_per_slot=worker.slot_cpus / THOUSANDTHS_PER_UNIT,
+        cpus=capacity.get("cpus", 0) / THOUSANDTHS_PER_UNIT,
+        gpus=capacity.get("gpus", 0) / THOUSANDTHS_PER_UNIT,
+        concurrency=concurrency,
     )

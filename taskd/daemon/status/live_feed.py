@@ -1,6 +1,8 @@
 """The digest of `GET /v1/live`, made twice a second for all readers. summary.py computes its content.
 
 Without readers, only the curves of the last minutes are kept.
+
+A *digest* is a summary of the cluster. Its *curves* are time series of running, waiting, ended and failed tasks.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ class LiveFeed:
         self._sent_at = 0.0
         self._next_step_at = 0.0
         self._waits_due_at = 0.0
-        self._before: tuple[Live, int] | None = None
+        self._sent_content: tuple[Live, int] | None = None
         self._ended = (0.0, 0, 0)  # when this was counted; how many tasks had ended and failed
         self._rates = (0.0, 0.0)
         self._waits: list[LiveWait] = []
@@ -69,7 +71,7 @@ class LiveFeed:
                 self._refresh(scheduler, time.monotonic())
             else:
                 self._curves = LiveCurves(STEP_S, [], [], [], [])
-                self._wake()  # Readers ask the next leader.
+                self._wake_readers()  # Readers ask the next leader.
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._wanted.wait(), PERIOD_S if self._readers else STEP_S)
 
@@ -89,32 +91,35 @@ class LiveFeed:
             self._readers -= 1
 
     def _encoded_for(self, caller: Caller, live: Live) -> bytes:
+        """The digest as JSON, with the problems as this caller may see them. Callers with equal views share it."""
         problems = visible_problems(live.problems, caller.user, is_admin=caller.is_admin)
         if problems not in self._encoded:
             self._encoded[problems] = encode(replace(live, problems=problems))
         return self._encoded[problems]
 
     def _refresh(self, scheduler: Scheduler, now: float) -> None:
+        """Make a new digest, and wake the readers if it has changed or the last one is SAME_S old."""
         self._refreshed_at = now
         cluster = self._cluster()
         if now >= self._waits_due_at:
             self._waits = why_tasks_wait(scheduler, cluster.tasks, hides_types=self._reads_own)
             self._waits_due_at = now + WAITS_PAUSE_FACTOR * (time.monotonic() - now)
-        self._count_ended(scheduler, now)
+        self._update_rates(scheduler, now)
         live = digest(scheduler, cluster, self._shell.utc(), self._rates, self._waits, self._curves)
         if now >= self._next_step_at:
             self._next_step_at = now + STEP_S - PERIOD_S / 2
             self._extend_curves(live.slots[0], sum(wait.count for wait in live.waits))
         # Count finished tasks too: a short task may change no figure, but pages reload their lists only on a digest.
-        same = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
-        if self._latest is None or same != self._before or now > self._sent_at + SAME_S:
-            self._before = same
+        content = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
+        if self._latest is None or content != self._sent_content or now > self._sent_at + SAME_S:
+            self._sent_content = content
             self._sent_at = now
             self._latest = live
             self._encoded = {}
-            self._wake()
+            self._wake_readers()
 
     def _extend_curves(self, running: int, waiting: int) -> None:
+        """Add a point to each curve, and keep the last STEPS points."""
         curves = self._curves
         curves.running.append(running)
         curves.waiting.append(waiting)
@@ -123,7 +128,7 @@ class LiveFeed:
         for curve in (curves.running, curves.waiting, curves.ended, curves.failed):
             del curve[:-STEPS]
 
-    def _count_ended(self, scheduler: Scheduler, now: float) -> None:
+    def _update_rates(self, scheduler: Scheduler, now: float) -> None:
         """Update the rates: how many tasks end and fail per second."""
         counted_at, ended_before, failed_before = self._ended
         if now < counted_at + RATES_S:
@@ -138,7 +143,7 @@ class LiveFeed:
         took_s = now - counted_at
         self._rates = (round((ended - ended_before) / took_s, 1), round((failed - failed_before) / took_s, 1))
 
-    def _wake(self) -> None:
+    def _wake_readers(self) -> None:
         made = self._made
         self._made = asyncio.Event()
         made.set()

@@ -84,6 +84,8 @@ def _running(worker: KnownWorker) -> Iterator[Task]:
 
 
 def _in_slots(worker: KnownWorker) -> Iterator[Task]:
-    """The tasks that occupy the worker's slots, without its waiting tasks, which can be thousands. A closed worker has
-    no slots and no waiting tasks."""
+    """The tasks that occupy the worker's slots: the first of its assigned tasks. Thousands more may wait there.
+
+    A closed worker offers 0 slots and has no waiting tasks, so all its tasks count.
+    """
     return islice(worker.without_deliveries(), worker.offer.slots or None)

@@ -60,7 +60,7 @@ class NodeCollector(Collector):
             "taskd_peer_reconnects", "Connections that were opened again.", value=self._reconnects()
         )
         yield _histogram("taskd_event_loop_lag_seconds", "How late the event loop wakes.", shell.loop_lag)
-        yield _each(
+        yield _with_samples(
             GaugeMetricFamily(
                 "taskd_clock_offset_seconds", "Offset of each peer's clock from this node's.", labels=["node"]
             ),
@@ -68,7 +68,7 @@ class NodeCollector(Collector):
         )
         text = "Current problems: all of them on the leader, otherwise those of this node."
         problems = Counter((problem.kind, problem.node) for problem in self._problems())
-        yield _each(GaugeMetricFamily("taskd_problems", text, labels=["kind", "node"]), problems.items())
+        yield _with_samples(GaugeMetricFamily("taskd_problems", text, labels=["kind", "node"]), problems.items())
         if (worker := shell.node.worker) is not None:
             states = {
                 ("running",): worker.running_count,
@@ -76,11 +76,11 @@ class NodeCollector(Collector):
                 ("unacknowledged",): worker.unacknowledged_count,
             }
             held = GaugeMetricFamily("taskd_worker_attempts", "Attempts at this worker.", labels=["state"])
-            yield _each(held, states.items())
+            yield _with_samples(held, states.items())
         if shell.node.scheduler is not None:
-            yield from self._scheduler(shell.node.scheduler, is_leader)
+            yield from self._scheduler_metrics(shell.node.scheduler, is_leader)
 
-    def _scheduler(self, scheduler: Scheduler, is_leader: bool) -> Iterator[Metric]:
+    def _scheduler_metrics(self, scheduler: Scheduler, is_leader: bool) -> Iterator[Metric]:
         stats = scheduler.stats
         shell = self._shell
         submitted = CounterMetricFamily("taskd_tasks_submitted", "Tasks accepted.", labels=["type", "queue"])
@@ -88,7 +88,7 @@ class NodeCollector(Collector):
         finished = CounterMetricFamily("taskd_tasks_finished", "Tasks ended.", labels=["type", "queue", "outcome"])
         yield self._by_type(finished, (((*names, end.word), count) for (*names, end), count in stats.finished.items()))
         lost = CounterMetricFamily("taskd_attempts_lost", "Attempts lost with their worker.", labels=["cause"])
-        yield _each(lost, (((cause,), count) for cause, count in stats.lost.items()))
+        yield _with_samples(lost, (((cause,), count) for cause, count in stats.lost.items()))
         yield CounterMetricFamily("taskd_retries", "Attempts that were retries.", value=stats.retries)
         yield CounterMetricFamily(
             "taskd_stale_results_rejected", "Results of attempts that had already ended.", value=stats.late_results
@@ -102,17 +102,18 @@ class NodeCollector(Collector):
         text = "Whether this scheduler holds everything that the leader does."
         yield GaugeMetricFamily("taskd_in_sync", text, value=scheduler.is_in_sync)
         if is_leader:
-            yield from self._live(scheduler)
-            yield from self._machines(scheduler)
-            yield from self._copies(scheduler)
+            yield from self._task_and_worker_metrics(scheduler)
+            yield from self._machine_metrics(scheduler)
+            yield from self._replication_metrics(scheduler)
 
     def _by_type(self, family: CounterMetricFamily, counts: Iterable[tuple[Sequence[str], int]]) -> Metric:
+        """Fill a counter whose first label is the task type. If types are private, add them up under an empty type."""
         sums = Counter[tuple[str, ...]]()
         for (type, *others), count in counts:
             sums["" if self._hides_types else type, *others] += count
-        return _each(family, sums.items())
+        return _with_samples(family, sums.items())
 
-    def _machines(self, scheduler: Scheduler) -> Iterator[Metric]:
+    def _machine_metrics(self, scheduler: Scheduler) -> Iterator[Metric]:
         text = "The measured load of a worker's whole machine, from 0 to 1."
         load = GaugeMetricFamily("taskd_node_used_ratio", text, labels=["node", "resource"])
         disk = GaugeMetricFamily("taskd_node_disk_free_bytes", "Free space where tasks run.", labels=["node"])
@@ -128,7 +129,7 @@ class NodeCollector(Collector):
                 outside.add_metric([worker.name], len(gpus_outside(worker.usage)))
         yield from (load, disk, outside)
 
-    def _copies(self, scheduler: Scheduler) -> Iterator[Metric]:
+    def _replication_metrics(self, scheduler: Scheduler) -> Iterator[Metric]:
         is_replicated = scheduler.durability == "replicated"
         yield GaugeMetricFamily("taskd_durability", "Whether accepted tasks are on two disks.", value=is_replicated)
         standbys = scheduler.standbys(monotonic())
@@ -137,33 +138,35 @@ class NodeCollector(Collector):
         rows = {standby.node_id: scheduler.nodes.get(standby.node_id) for standby in standbys}
         names = {node_id: (row.name if row is not None else str(node_id),) for node_id, row in rows.items()}
         commits = GaugeMetricFamily("taskd_replication_lag_commits", "How far a standby is behind.", labels=["node"])
-        yield _each(commits, ((names[standby.node_id], standby.lag_commits) for standby in standbys))
+        yield _with_samples(commits, ((names[standby.node_id], standby.lag_commits) for standby in standbys))
         seconds = GaugeMetricFamily(
             "taskd_replication_lag_seconds", "How long a standby has been behind.", labels=["node"]
         )
-        yield _each(seconds, ((names[standby.node_id], standby.lag_s) for standby in standbys))
+        yield _with_samples(seconds, ((names[standby.node_id], standby.lag_s) for standby in standbys))
 
-    def _live(self, scheduler: Scheduler) -> Iterator[Metric]:
+    def _task_and_worker_metrics(self, scheduler: Scheduler) -> Iterator[Metric]:
         tasks = GaugeMetricFamily("taskd_tasks", "Unfinished tasks.", labels=["state", "queue"])
-        yield _each(tasks, scheduler.counts().items())
+        yield _with_samples(tasks, scheduler.counts().items())
         age = GaugeMetricFamily("taskd_queue_oldest_age_seconds", "Longest wait of a ready task.", labels=["queue"])
         now_utc = self._shell.utc()
         oldest_utc = scheduler.task_cache.queue.oldest_utc()
-        yield _each(age, (((queue,), max(0.0, now_utc - since_utc)) for queue, since_utc in oldest_utc.items()))
+        yield _with_samples(age, (((queue,), max(0.0, now_utc - since_utc)) for queue, since_utc in oldest_utc.items()))
         states = Counter(("worker", _worker_state(worker)) for worker in scheduler.registry)
-        yield _each(GaugeMetricFamily("taskd_nodes", "Known workers.", labels=["role", "state"]), states.items())
+        yield _with_samples(
+            GaugeMetricFamily("taskd_nodes", "Known workers.", labels=["role", "state"]), states.items()
+        )
         amounts = [
             (worker, name, amount) for worker in scheduler.registry for name, amount in worker.offer.capacity.items()
         ]
         labels = ["node", "resource"]
         text = "What a worker offers; memory in bytes."
         capacity = GaugeMetricFamily("taskd_node_resource_capacity", text, labels=labels)
-        yield _each(
+        yield _with_samples(
             capacity, (((worker.name, name), amount / THOUSANDTHS_PER_UNIT) for worker, name, amount in amounts)
         )
         text = "What a worker's tasks have reserved; memory in bytes."
         reserved = GaugeMetricFamily("taskd_node_resource_reserved", text, labels=labels)
-        yield _each(
+        yield _with_samples(
             reserved,
             (((worker.name, name), worker.used.get(name, 0) / THOUSANDTHS_PER_UNIT) for worker, name, _ in amounts),
         )
@@ -175,7 +178,7 @@ def _worker_state(worker: KnownWorker) -> str:
     return "up" if worker.drain_reason is None else "drained"
 
 
-def _each(family: _Family, values: Iterable[tuple[Sequence[str], float]]) -> _Family:
+def _with_samples(family: _Family, values: Iterable[tuple[Sequence[str], float]]) -> _Family:
     """A family with a value for each combination of labels."""
     for labels, value in values:
         family.add_metric(labels, value)

@@ -84,9 +84,10 @@ class ProblemList:
                 self._announced = {}
 
     def _by_key(self, of_cluster: Sequence[Found], own: Sequence[Problem]) -> dict[_Key, ProblemView]:
+        """Merge all problems into one list without duplicates, which ends with TOO_MANY if it reaches a limit."""
         found: dict[_Key, ProblemView] = {}
         chars = 0
-        for node_id, problem in self._find(of_cluster, own):
+        for node_id, problem in self._all_in_order(of_cluster, own):
             if len(found) == LISTED_MAX or chars > LISTED_CHARS_MAX:
                 found[None, TOO_MANY.kind, ""] = self._view(None, self._dated(None, TOO_MANY))
                 break
@@ -95,7 +96,8 @@ class ProblemList:
             chars += len(problem.text) + len(problem.advice) + len(problem.detail)
         return found
 
-    def _find(self, of_cluster: Sequence[Found], own: Sequence[Problem]) -> Iterator[Found]:
+    def _all_in_order(self, of_cluster: Sequence[Found], own: Sequence[Problem]) -> Iterator[Found]:
+        """Yield the problems of the cluster, then this node's, and on the leader those that other nodes report."""
         for node_id, problem in of_cluster:
             yield node_id, self._dated(node_id, problem)
         for problem in own:
@@ -118,6 +120,7 @@ class ProblemList:
         return found
 
     def _own(self) -> tuple[Problem, ...]:
+        """Run all checks of this node, and return up to NODE_PROBLEMS_MAX problems."""
         own_id = self._shell.node.info.node_id
         found = [problem for check in self._checks for problem in self._guarded(check)]
         if self._has_bug:
@@ -135,7 +138,10 @@ class ProblemList:
             return []
 
     def _dated(self, node_id: int | None, problem: Problem) -> Problem:
-        """The problem, fit to be sent, with the time when it was first found. A time set by its check is kept."""
+        """The problem with its texts cut to their limits, and with the time when it was first found.
+
+        That time is remembered here, unless the check has set its own.
+        """
         first_seen_utc = self._first_seen_utc.setdefault((node_id, problem.kind, problem.subject), self._shell.utc())
         return replace(problem, since_utc=problem.since_utc or first_seen_utc).bounded()
 
@@ -152,6 +158,7 @@ class ProblemList:
         )
 
     def _announce(self, found: dict[_Key, ProblemView]) -> None:
+        """Publish an event for each problem that has ended or begun since the last call."""
         for key, view in self._announced.items():
             if key not in found:
                 self._publish("problem.ended", view)

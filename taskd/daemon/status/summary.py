@@ -38,7 +38,7 @@ def digest(
     waits: list[LiveWait],
     curves: LiveCurves,
 ) -> Live:
-    """The digest of a leader. `rates`: how many tasks end and fail a second."""
+    """Summarize the cluster's tasks, nodes and users for the live view. `rates`: tasks ended and failed a second."""
     registry = scheduler.registry
     taken = Counter[str]()
     connected = {worker.name for worker in registry if worker.is_connected}
@@ -110,6 +110,7 @@ def _node(worker: KnownWorker) -> LiveNode:
 
 
 def _schedulers(cluster: ClusterView) -> dict[str, bool]:
+    """Whether each scheduler is connected, by name."""
     connected = {replica.name for replica in cluster.replicas if replica.replication != "away"}
     return {replica.name: replica.name in connected for replica in cluster.replicas}
 
@@ -122,6 +123,7 @@ def _disks(scheduler: Scheduler, cluster: ClusterView) -> int:
 
 
 def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
+    """Each user's running and waiting tasks, the largest share first. `running` counts the cluster's busy slots."""
     policy = scheduler.registry.policy
     waiting = Counter[str]()
     for scheduling_class, count in scheduler.task_cache.queue.waiting().items():
@@ -154,12 +156,16 @@ def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
 
 
 def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: bool) -> list[LiveWait]:
-    """The reasons, ordered by their number of tasks. `tasks`: how many are unfinished, by state."""
+    """Group the waiting tasks by the reason why they wait. Tasks that can never run come first, then large groups.
+
+    `tasks` counts the unfinished tasks by state. Only the CLASSES_MAX largest scheduling classes are examined.
+    """
     waiting = scheduler.task_cache.queue.waiting()
     to_come = _to_come(scheduler)
     scheduling_classes = sorted(waiting, key=lambda scheduling_class: -waiting[scheduling_class])[:CLASSES_MAX]
     unready = {state: tasks.get(state, 0) for state in NOT_READY}
     for scheduling_class in scheduling_classes:
+        # Entries that have no row yet wait for the same reason as the queued ones.
         more = to_come.pop((scheduling_class.type, scheduling_class.queue, scheduling_class.owner), 0)
         waiting[scheduling_class] += more
         unready["to_come"] -= more
@@ -196,7 +202,7 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
 
 
 def _merged(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
-    """One entry for each reason. It names a type or a queue only if all its tasks have that one."""
+    """Merge the groups that have the same reason. A group keeps a type or a queue only if all its tasks share it."""
     found: dict[tuple[str, str, bool], LiveWait] = {}
     for wait in waits:
         key = (wait.reason, wait.text, wait.never)

@@ -38,8 +38,11 @@ _decode = msgspec.json.Decoder(_EarlierResult).decode
 
 
 async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes: OnBytes) -> int:
-    """Join the archives that the results in the file TASKD_INPUTS name, and return the descriptor of a file without a
-    name. Raises OSError, TaskdError."""
+    """Join the files of the earlier tasks into one temporary file, and return its descriptor.
+
+    `results_path` has one result on each line. A task's files are inside its result, or in a stored archive, or, if it
+    has returned none, in the last copy of its directory. Raises OSError, TaskdError.
+    """
     with (
         open(results_path, "rb") as results,  # noqa: ASYNC230  # opening a local file takes no time
         tempfile.TemporaryFile(dir=os.path.dirname(results_path)) as joined,
@@ -48,15 +51,15 @@ async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes:
             for directory, source in await asyncio.to_thread(_append_small, lines, joined):
                 if isinstance(source, str):
                     with await _open(source, archives, on_bytes) as archive:
-                        _require_room(joined, os.fstat(archive.fileno()).st_size, archives.store.bytes_max)
+                        _check_total_size(joined, os.fstat(archive.fileno()).st_size, archives.store.bytes_max)
                         await asyncio.to_thread(append, joined, directory, archive, on_bytes)
                 elif (found := await _search_copy(source, archives, on_bytes)).members:
-                    _require_room(joined, found.size_bytes, archives.store.bytes_max)
+                    _check_total_size(joined, found.size_bytes, archives.store.bytes_max)
                     with tempfile.TemporaryFile(dir=os.path.dirname(results_path)) as archive:
                         await _pack_copied(found, archive, archives, on_bytes)
                         await asyncio.to_thread(append, joined, directory, archive, on_bytes)
             on_bytes(sum(map(len, lines)))
-            _require_room(joined, 0, archives.store.bytes_max)
+            _check_total_size(joined, 0, archives.store.bytes_max)
         joined.flush()
         descriptor = os.dup(joined.fileno())
     os.lseek(descriptor, 0, os.SEEK_SET)
@@ -68,6 +71,7 @@ async def _open(name: str, archives: ArchiveAccess, on_bytes: OnBytes) -> Binary
 
 
 async def _search_copy(copy: CopiedFilesView, archives: ArchiveAccess, on_bytes: OnBytes) -> CopiedResults:
+    """Read the index of a copy of a task's directory, and find the files that match the task's `fetch` patterns."""
     with await _open(copy.index, archives, on_bytes) as index:
         if os.fstat(index.fileno()).st_size > COPY_INDEX_BYTES_MAX:
             raise TooLarge("a task has not returned its files, and its copy has too many: use `taskd fetch` and --send")
@@ -75,14 +79,18 @@ async def _search_copy(copy: CopiedFilesView, archives: ArchiveAccess, on_bytes:
 
 
 async def _pack_copied(found: CopiedResults, archive: BinaryIO, archives: ArchiveAccess, on_bytes: OnBytes) -> None:
+    """Write the files that were found in a copy into `archive`, reading their content from the copy's packs."""
     await asyncio.to_thread(found.begin, archive)
     for name in found.packs:
         with await _open(name, archives, on_bytes) as pack:
             await asyncio.to_thread(found.fill, archive, name, pack)
 
 
-def _require_room(joined: BinaryIO, more_bytes: int, bytes_max: int) -> None:
-    """Raises TooLarge. Equal files of many entries are stored once, so the store does not limit their sum."""
+def _check_total_size(joined: BinaryIO, more_bytes: int, bytes_max: int) -> None:
+    """Raise TooLarge if the joined file would exceed `bytes_max`.
+
+    The store's own limit is not enough, because it keeps the equal files of many entries only once.
+    """
     if joined.tell() + more_bytes > bytes_max:
         raise TooLarge(f"together they exceed [node] files_max, which is {bytes_max >> 20} MiB on this worker")
 
@@ -111,6 +119,7 @@ def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, str |
 
 
 def _check_name(result: _EarlierResult, name: str) -> None:
+    """Raise an error unless `name` is a valid archive name. The API leaves it empty for other users' tasks."""
     if not name:
         raise Forbidden(f"task {result.id} belongs to another user")
     if not re.fullmatch(ARCHIVE_NAME_PATTERN, name):  # A worker has reported this name.

@@ -53,7 +53,10 @@ class Availability:
             log("warning", "the file of the last pause cannot be read", path=path, reason=str(error))
 
     def applied(self, offer: Offer, hours: tuple[str, ...]) -> Offer:
-        """The offer as it is now. It has no slots while this worker is closed."""
+        """Return the offer, without slots and with the reason if this worker is closed now.
+
+        Remembers the hours and the reason, so that `watch` notices when a new offer is due.
+        """
         self._hours = hours
         closed_by, self._offered_reason = self._why_closed()
         self._offered_excuse_utc = self._excused_until_utc()
@@ -64,7 +67,10 @@ class Availability:
         )
 
     def _excused_until_utc(self) -> float:
-        """See `Offer`. A machine that is shut down during a pause may stay away until the cluster forgets it."""
+        """Until when this worker may be switched off without being reported as missing; 0 if it is expected now.
+
+        Outside its hours, that is until they begin. During a pause, it may stay away until the cluster forgets it.
+        """
         if self._pause is not None and time.time() < self._pause.until_utc:
             return self._pause.until_utc + AWAY_MAX_S
         now = datetime.now().replace(second=0, microsecond=0)  # local time
@@ -72,15 +78,16 @@ class Availability:
         return (now + timedelta(minutes=minutes)).timestamp() if minutes else 0.0
 
     def _why_closed(self) -> tuple[ClosedBy, str]:
+        """The cause for which this worker takes no tasks now, and a text for people. Both are empty if it is open."""
         now = datetime.now()  # local time
         if self._pause is not None and time.time() < self._pause.until_utc:
             until = datetime.fromtimestamp(self._pause.until_utc)
-            return "pause", f"paused by {self._pause.user} until {_clock(until, now)}"
+            return "pause", f"paused by {self._pause.user} until {_format_time(until, now)}"
         if self.out_of_order:
             return "fault", self.out_of_order
         minutes = minutes_closed(self._hours, now) if self._hours else 0
         if minutes:
-            return "hours", f"closed until {_clock(now + timedelta(minutes=minutes), now)} by its hours"
+            return "hours", f"closed until {_format_time(now + timedelta(minutes=minutes), now)} by its hours"
         return "", ""
 
     async def watch(self, shell: Shell, offer: Callable[[], Offer]) -> None:
@@ -111,5 +118,5 @@ class Availability:
         save_private(self._path, msgspec.json.encode(self._pause).decode(), force=True)
 
 
-def _clock(then: datetime, now: datetime) -> str:
+def _format_time(then: datetime, now: datetime) -> str:
     return f"{then:%H:%M}" if then - now < timedelta(days=1) else f"{then:%d %b %H:%M}"

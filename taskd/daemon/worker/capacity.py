@@ -81,8 +81,10 @@ def default_labels(root: Path = Path("/")) -> dict[str, str]:
 
 
 def _limits(root: Path, name: str) -> Iterator[str]:
-    """A file of our control group and of its parents, because each may set a limit. A container may not see its own
-    path below the mount point; then the files there are its own."""
+    """Yield the content of the file `name` in our control group and in each parent, because each may set a limit.
+
+    A missing file reads as empty. In a container, only the files at the mount point may exist, and those are its own.
+    """
     own = re.search(r"^0::/(.*)$", read_or_empty(root / "proc/self/cgroup"), re.MULTILINE)
     if own is not None:
         group = Path(own[1])

@@ -1,4 +1,7 @@
-"""Chooses what an attempt of a task with `resume` starts from: its directory on this worker, or a copy."""
+"""Chooses what an attempt of a task with `resume` starts from: its directory on this worker, or a copy.
+
+A *copy* is a snapshot of the directory in the file store: an index, and packs with the content of the files.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,12 @@ class ResumePlanner:
         self._on_bytes = on_bytes
 
     async def plan(self, task_id: bytes, spec: TaskSpec, ask: Answer) -> Planned:
-        """Take the first source that is available. Raises NotFound if the task has copies, and all are gone."""
+        """Choose where the attempt resumes from, and open the archives that this needs.
+
+        The order is: the fallback copy, if the last attempt failed soon after resuming; the directory on this worker,
+        unless a power cut may have damaged it; the copies, newest first; the beginning. Raises NotFound if the task has
+        copies, and all are gone.
+        """
         state = await _ask_leader(task_id, spec.owner, ask)
         if state.fallback is not None:
             with contextlib.suppress(NotFound):
@@ -65,6 +73,7 @@ class ResumePlanner:
         raise NotFound(errors[0].problem, advice="to start afresh, submit the task again")
 
     async def _find_directory(self, state: Checkpoint, spec: TaskSpec) -> tuple[UsedDirectoryView, LastUse] | None:
+        """Ask the supervisor which of the task's earlier directories are here. Returns the first, with its last use."""
         if not state.directories:
             return None
         query = UseQuery([DirectoryId(spec.owner, spec.origin, directory.fence) for directory in state.directories])
@@ -78,7 +87,9 @@ class ResumePlanner:
         return None
 
     async def _in_directory(self, state: Checkpoint, directory: UsedDirectoryView, use: LastUse) -> Planned:
+        """Plan to continue in a directory that is still on this worker."""
         text = f"{ORIGIN_START} continues in the directory that the task has left on this worker"
+        # For how long a lost attempt kept working after its newest copy.
         uncopied_s = min(max(0.0, use.until_utc - directory.copied), MOMENT_MAX) if directory.lost else 0.0
         plan = ResumePlan(
             state.chain,
@@ -95,6 +106,7 @@ class ResumePlanner:
         return plan, []
 
     async def _from_copy(self, state: Checkpoint, copy: CopyView, why: str) -> Planned:
+        """Plan to restore a copy, and open its archives. `why` is appended to the sentence that the user sees."""
         text = f"{ORIGIN_START} continues from the copy of {format_instant(copy.taken)}{why}"
         plan = ResumePlan(state.chain, "copy", text, index=copy.index, packs=copy.packs)
         return plan, await self._open([copy.index, *copy.packs])
@@ -110,9 +122,10 @@ class ResumePlanner:
 
 
 def is_better_replaced(directory: UsedDirectoryView, use: LastUse) -> bool:
-    """Whether a power cut may have damaged the directory, and little work is lost without it.
+    """Whether to discard the directory: a power cut may have damaged it, and its copy lacks only a little work.
 
-    An attempt that has ended in good order has probably seen a shutdown. But its files may not have reached the disk.
+    That applies only if the machine has restarted since the last attempt, and nobody has repaired the directory. If the
+    attempt was not lost, the shutdown was probably clean, and only its last WRITEBACK_S are in doubt.
     """
     if not use.is_before_boot or directory.repaired:
         return False
@@ -133,9 +146,11 @@ def _missing_from_copy(state: Checkpoint) -> str:
 
 
 async def _ask_leader(task_id: bytes, owner: str, ask: Answer) -> Checkpoint:
+    """Ask the leader which directories and copies the task can resume from."""
     caller = Caller(owner, is_admin=False, may_change=False)
     response = await ask(ApiRequest("GET", f"/v1/tasks/{id_text(task_id)}/checkpoint", {}, caller))
     if response.status != 200:
         error = error_of(response)
+        # Only these two statuses are temporary.
         raise error if response.status in (429, 503) else NotFound(error.message)
     return msgspec.json.decode(response.body, type=Checkpoint)

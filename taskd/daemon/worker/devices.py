@@ -2,6 +2,9 @@
 
 An attempt finds its devices in TASKD_RESOURCE_*. From these variables the next daemon of this worker knows what is
 taken.
+
+Amounts are thousandths of a device. A GPU is *withheld* while new attempts must not get it, for example because it is
+broken or used outside taskd.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ class GpuSet(Struct, frozen=True):
     uuids: dict[str, str] = {}  # by name, where they are known
 
     def uuids_of(self, names: tuple[str, ...]) -> tuple[str, ...]:
-        """Empty unless all are known."""
+        """The UUIDs of these GPUs. Empty unless all are known."""
         if any(name not in self.uuids for name in names):
             return ()
         return tuple(self.uuids[name] for name in names)
@@ -63,13 +66,17 @@ class Devices:
         self._other_devices = {name: given for name, given in settings.resources.items() if isinstance(given, tuple)}
 
     def change_gpus(self, gpus: GpuSet) -> None:
-        """Attempts keep their cards, even if the numbers shift because another card has come or gone."""
+        """Use a new set of GPUs.
+
+        Attempts keep their cards, even if the numbers shift because another card has come or gone.
+        """
         self._gpus = gpus
         for held in self.held.values():
             if "gpus" in held:
                 held["gpus"] = self._renumbered(held["gpus"])
 
     def _renumbered(self, picked: Picked) -> Picked:
+        """The same GPUs under their current names, which are found by their UUIDs."""
         if not picked.uuids or not self._gpus.uuids:
             return picked
         # If the settings name one card twice, its first name counts. A card that is gone has only its UUID.
@@ -86,7 +93,7 @@ class Devices:
         return min(self._gpus.amount, sum(max(0, WHOLE_DEVICE - taken[name]) for name in self._gpus.withheld))
 
     def applied(self, offer: Offer) -> Offer:
-        """The offer with the GPUs."""
+        """The offer with this worker's GPUs: how many are available, withheld, or withheld but still used by tasks."""
         if not self._gpus.amount:
             return offer
         withheld = self.withheld_amount
@@ -99,8 +106,11 @@ class Devices:
         )
 
     def into(self, begin: Begin) -> Begin | ErrorInfo:
-        """The same attempt with variables for its devices. A command without GPUs sees none, so that a forgotten --gpus
-        is an error at once. A handler process may have used its GPU before, so there the call has to choose."""
+        """Assign devices to an attempt, and return it with the variables that name them, or an error about its GPUs.
+
+        A command that has not asked for GPUs sees none, so that a forgotten --gpus fails at once. GPUs are not hidden
+        from handlers, because their process may already have used one; each call has to select its own.
+        """
         spec = begin.spec
         if spec.http is not None or not (spec.resources or self._gpus.variables):
             return begin
@@ -129,7 +139,10 @@ class Devices:
         return error_info(MACHINE_ERROR, "its GPU is no longer available")
 
     def hold(self, key: AttemptKey, spec: TaskSpec) -> None:
-        """An attempt of an earlier daemon is still running. Its GPUs count even if they have not been found yet."""
+        """Mark as taken the devices of an attempt that has outlived the previous daemon, as its variables name them.
+
+        Its GPUs count even if they have not been found yet.
+        """
         for name in ("gpus", *self._other_devices):
             if names := spec.env.get(_variable(name)):
                 share = min(spec.resources.get(name, WHOLE_DEVICE), WHOLE_DEVICE)
@@ -139,7 +152,7 @@ class Devices:
                 self.held.setdefault(key, {})[name] = picked
 
     def release(self, key: AttemptKey) -> None:
-        """The processes of an attempt have ended."""
+        """Free the devices of an attempt whose processes have ended."""
         self.held.pop(key, None)
 
     def owners_of_gpu(self, name: str) -> tuple[str, ...]:
@@ -148,6 +161,7 @@ class Devices:
         return tuple(sorted({it.owner for it in picked if name in it.names}))
 
     def _pick(self, key: AttemptKey, wanted: dict[str, int], owner: str) -> dict[str, Picked]:
+        """Choose devices for the amounts that an attempt wants, record them as held, and return them by resource."""
         picked: dict[str, Picked] = {}
         gpus = tuple(gpu for gpu in self._gpus.names if gpu not in self._gpus.withheld)
         for name, offered in {"gpus": gpus, **self._other_devices}.items():

@@ -19,10 +19,9 @@ FILES_S_MAX = 100.0  # A million files take about 20 s.
 
 
 class DirectoryAnswers:
-    """The queries take no slot, and are also answered while the worker is paused or drained.
+    """Answers queries without taking a slot, also while the worker is paused or drained.
 
-    Args:
-        files: See DirectoryReader.
+    `files` is the socket and the secret of the file process.
     """
 
     def __init__(self, context: WorkerContext, supervisor: SupervisorClient, files: tuple[str, str]) -> None:
@@ -45,7 +44,8 @@ class DirectoryAnswers:
             raise Unavailable(f"its supervisor or its disk has not answered within {timeout_s:g} s") from None
 
     async def _read(self, query: FileQuery) -> bytes:
-        # Root of another worker can ask in any owner's name, but only with that origin.
+        """List or pack the files of a directory, as soon as its owner's share of the readers allows it."""
+        # Each origin has its own share, because root on another worker could use up any owner's by asking in that name.
         owner = f"{query.directory.origin}:{query.directory.owner}"
         await self._readers.take(owner, 1)
         reader = DirectoryReader(

@@ -2,6 +2,9 @@
 
 The daemon has the archives and the output. The supervisor has the directories and the cache of data and environments;
 it lists and removes them on request. See docs/decisions/0133-one-order-for-a-workers-disk.md.
+
+*Room* is free disk space and inodes. *Passing* files are results and copies that are being uploaded, so their room will
+soon be free again.
 """
 
 from __future__ import annotations
@@ -64,29 +67,37 @@ class Evictor:
         self._has_work = asyncio.Event()
 
     def on_room_wanted(self, request: RoomWanted) -> None:
+        """Queue a request of the supervisor for free space, and wake `run`."""
         self._requests.append(request)
         self._has_work.set()
 
     def on_output_kept(self) -> None:
+        """Wake `run` if the output that was just stored brings the total over its limit."""
         if self._output.is_too_much(self._output_bytes_max):
             self._has_work.set()
 
     def make_room_for_archive(self, free_bytes: int) -> asyncio.Event:
-        """The event is set when the disk of the archives has so much free space, or cannot get it."""
+        """Ask for `free_bytes` on the disk of the archives. The event is set after the eviction, even if it failed."""
         self._has_work.set()
         return self._for_archives.setdefault(DiskUsage(free_bytes), asyncio.Event())
 
     async def make_room_for_download(self, free_bytes: int) -> None:
-        """Like `make_room_for_archive`, but also wait for files that are about to free the room. Raises OSError."""
+        """Evict until the disk of the archives has `free_bytes`, as far as possible. Raises OSError.
+
+        If the passing files would free what is still missing, this also waits for them.
+        """
         while True:
             await self.make_room_for_archive(free_bytes).wait()
-            disk, _ = await asyncio.to_thread(self._measure)
+            disk, _ = await asyncio.to_thread(self._measure_disks)
             if not 0 < free_bytes - disk.free.size_bytes <= self._passing.size_bytes:
                 return
             await asyncio.sleep(DOWNLOAD_CHECK_S)
 
     async def run(self, assigned: Assigned) -> None:
-        """Runs until cancelled. `assigned` returns the attempts that run or wait on this worker."""
+        """Check the disks every CHECK_S and on request, and evict what is necessary.
+
+        Runs until cancelled. `assigned` returns the attempts that run or wait on this worker.
+        """
         while True:
             self._has_work.clear()
             requests = self._requests
@@ -94,7 +105,7 @@ class Evictor:
             for_archives = self._for_archives
             self._for_archives = {}
             try:
-                await self._check(assigned, requests, list(for_archives))
+                await self._evict_if_needed(assigned, requests, list(for_archives))
             except OSError as error:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
             for is_done in for_archives.values():
@@ -102,10 +113,16 @@ class Evictor:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._has_work.wait(), CHECK_S)
 
-    async def _check(self, assigned: Assigned, requests: list[RoomWanted], of_archives: list[DiskUsage]) -> None:
-        """Make room if any is lacking, and answer the requests. Raises OSError."""
+    async def _evict_if_needed(
+        self, assigned: Assigned, requests: list[RoomWanted], of_archives: list[DiskUsage]
+    ) -> None:
+        """Evict if a disk is short of room, if room is requested, or if there is too much output. Raises OSError.
+
+        `requests` come from the supervisor, and are answered here. `of_archives` has the amounts of free room that are
+        wanted on the disk of the archives.
+        """
         await asyncio.to_thread(self._output.save)
-        archives_disk, output_disk = await asyncio.to_thread(self._measure)
+        archives_disk, output_disk = await asyncio.to_thread(self._measure_disks)
         if not self._files.access.is_cache:
             of_scheduler = DiskUsage(self._files.process.config.scheduler.free_disk_min_bytes).times(SCHEDULER_MARGIN)
             of_archives = [*of_archives, of_scheduler]
@@ -115,6 +132,7 @@ class Evictor:
             return
 
         def needs_on(content: DiskContent) -> list[RoomNeed]:
+            """The requests for room that concern this disk."""
             needs = [RoomNeed(request.need) for request in requests if request.device == content.disk.device]
             if content.disk.device == archives_disk.device:
                 needs += self._archive_needs(of_archives, content)
@@ -127,7 +145,11 @@ class Evictor:
             self._supervisor.report_room(RoomMade(request.call, removable))
 
     def _archive_needs(self, wanted: Sequence[DiskUsage], content: DiskContent) -> list[RoomNeed]:
-        """A download has a known size. But an upload is only announced, and a scheduler's minimum is a precaution."""
+        """Turn the free room that is wanted for archives into needs, which also say what may be deleted for it.
+
+        A worker's download has a known size, so even unsaved work may go for it. On a scheduler that work stays,
+        because an upload is only announced, and the minimum of free space is a precaution.
+        """
         if self._files.access.is_cache:
             return [RoomNeed(free, Rank.UNSAVED) for free in wanted]
         # Passing files free no room for the store, because they are on their way into it.
@@ -167,6 +189,7 @@ class Evictor:
         return evict(items, content.disk, needs, content.passing), "their room is needed"
 
     def _stays_full(self, disk: DiskState) -> bool:
+        """Track since when a disk has been full, and return whether that has lasted for STAYS_FULL_S."""
         if not disk.is_full:
             self._full_since.pop(disk.device, None)
             return False
@@ -208,9 +231,9 @@ class Evictor:
         return disks, bool(of_supervisor)
 
     def _list_own(self, archives_in_use: Container[str]) -> list[DiskContent]:
-        """Blocks. Raises OSError."""
+        """List what the daemon itself stores: the archives and the output. Blocks. Raises OSError."""
         archives = self._cached_archives(archives_in_use) if self._files.access.is_cache else self._old_archives()
-        archives_disk, output_disk = self._measure()
+        archives_disk, output_disk = self._measure_disks()
         return [DiskContent(archives_disk, archives), DiskContent(output_disk, self._output.items())]
 
     def _cached_archives(self, in_use: Container[str]) -> list[StoredItem]:
@@ -220,28 +243,31 @@ class Evictor:
         ]
 
     def _old_archives(self) -> list[StoredItem]:
-        """On a node that is also a scheduler, only the old results and states of its store may go; states first."""
+        """The archives that may be evicted if this node is a scheduler too: the old results and states of its store."""
         if (version := self._store.old_version()) != self._old_version:
             self._old = {archive.name: archive for archive in self._store.all_old()}
             self._old_version = version
         items = []
         for name, kind, owner, ended_utc, size_bytes in self._old.values():
+            # States are backdated, so that they are evicted before results.
             used_utc = ended_utc if kind == "results" else ended_utc - HISTORY_S
             items.append(StoredItem("archive", name, Rank.RESULT, DiskUsage(size_bytes, 1), used_utc, owner=owner))
         return items
 
-    def _measure(self) -> list[DiskState]:
+    def _measure_disks(self) -> list[DiskState]:
         """The disks of the archives and of the output. Blocks. Raises OSError."""
         directories = (self._files.process.directory, self._output.directory)
         return [measure_disk(path if os.path.exists(path) else path.parent) for path in directories]
 
 
 def _needs_of(key: AttemptKey, spec: TaskSpec) -> TaskNeeds:
+    """The kept directory and the cached data that an assigned attempt will use, so that they are not evicted."""
     files = spec.files
     directory = ""
     if spec.exec_of is not None:
         directory = spec.exec_of.fence
     elif files is not None and files.resume:
+        # A task and its retries share a directory, which is named after the first of them.
         directory = (files.inherited.chain if files.inherited is not None else key.task_id).hex()
     cached = needed_keys(files.data_parts, files.project) if files is not None else ()
     return TaskNeeds(spec.owner, spec.origin, directory, cached)

@@ -1,4 +1,8 @@
-"""Decides from the settings and the supervisor's reports which GPUs a worker has, and which of them tasks can use."""
+"""Decides from the settings and the supervisor's reports which GPUs a worker has, and which of them tasks can use.
+
+A GPU's *number* is its index, which shifts when an earlier card vanishes. Its *name* is what CUDA_VISIBLE_DEVICES gets:
+a number, or the beginning of a UUID. The *listing* is the last answer of nvidia-smi.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,10 @@ class GpuInventory:
         self._error = ""
 
     def take(self, report: GpusChecked) -> None:
-        """Add what a report says."""
+        """Update the inventory from a report of the supervisor. Where the report has no answer, old values stay.
+
+        The expected cards never become fewer, so that a card that vanishes is noticed.
+        """
         if not report.is_checked and not report.error and self.has_verdict:
             return  # The check is still running.
         self.has_verdict = report.is_checked or bool(report.error)
@@ -85,13 +92,13 @@ class GpuInventory:
 
     @property
     def usable(self) -> list[str]:
-        """The GPUs that work, even if they are busy. One lost GPU can stop CUDA on all others too."""
+        """The GPUs that work, even if busy. Empty after a general fault, because one lost GPU can stop CUDA on all."""
         if not self.has_verdict or self._faults():
             return []
         return [name for name in self.names if self._own_problem(name) is None]
 
     def gpu_set(self) -> GpuSet:
-        """The GPUs for the offer and for attempts."""
+        """All GPUs of this worker, and which of them are withheld from tasks: unchecked, broken, or used by others."""
         names = self.names
         usable = self.usable
         listed = self.listed()
@@ -117,11 +124,11 @@ class GpuInventory:
 
     def listed(self) -> dict[str, FoundGpu]:
         """This worker's GPUs in the last answer of nvidia-smi, by name."""
-        return self._describe(self._listing.gpus)
+        return self._by_name(self._listing.gpus)
 
     def labels(self) -> dict[str, str]:
         """The model and the memory of the GPUs. A task can get any of them, so a label must be true of all."""
-        described = self._describe(self._described)
+        described = self._by_name(self._described)
         gpus = [described.get(name) for name in self.names if self._faults() or self._own_problem(name) is None]
         labels = {GPU_MODEL_LABEL: _model_label(gpus), GPU_MEMORY_LABEL: _memory_label(gpus)}
         return {label: value for label, value in labels.items() if value}
@@ -141,6 +148,7 @@ class GpuInventory:
         return found
 
     def _faults(self) -> list[Problem]:
+        """The problems that affect all GPUs: a fault in the listing, or a device file that tasks cannot open."""
         return [fault for fault in (self._listing.fault, self._file_fault) if fault is not None]
 
     def _own_problem(self, name: str) -> Problem | None:
@@ -164,7 +172,10 @@ class GpuInventory:
         return None
 
     def _missing_text(self, name: str) -> str:
-        """The remaining cards move up, so the number that is missing need not be that of the missing card."""
+        """The message about a missing GPU, with the UUIDs of the lost cards if they are known.
+
+        The remaining cards move up, so the number that is missing need not be that of the missing card.
+        """
         listed = self._uuids.values()
         lost = [f"GPU {number} ({uuid})" for number, uuid in self._expected_uuids.items() if uuid not in listed]
         if lost and name in self._expected_numbers:
@@ -172,6 +183,7 @@ class GpuInventory:
         return f"the driver does not list GPU {name}, so no task gets it"
 
     def _is_missing(self, name: str) -> bool:
+        """Whether this GPU is known to be absent: by the listing or, without one, because it was found earlier."""
         if name.startswith("MIG-"):
             instances = self._listing.mig_instances
             if instances is None or name.startswith("MIG-GPU-"):  # CUDA accepts this old form, which is not listed.
@@ -187,12 +199,16 @@ class GpuInventory:
         """The UUID of the GPU with this name. Empty if it is unknown."""
         return next((uuid for number, uuid in self._uuids.items() if _is_name_of(name, number, uuid)), "")
 
-    def _describe(self, gpus: tuple[FoundGpu, ...]) -> dict[str, FoundGpu]:
+    def _by_name(self, gpus: tuple[FoundGpu, ...]) -> dict[str, FoundGpu]:
+        """Map this worker's GPU names to their descriptions in `gpus`. Names without one are left out."""
         found = {name: _find(name, gpus) for name in self.names}
         return {name: gpu for name, gpu in found.items() if gpu is not None}
 
     def _variables(self) -> tuple[str, ...]:
-        """The variables that select GPUs. A task that starts before a late driver must not see its GPUs either."""
+        """The environment variables that select a task's GPUs; none if this worker manages no GPUs.
+
+        They are also set while GPUs may still appear, so that a task cannot use those of a driver that loads late.
+        """
         may_get_gpus = not self.has_verdict or self._listing.fault is not None or bool(self._error)
         if self.setting == () or not (self.names or may_get_gpus):
             return ()

@@ -52,7 +52,7 @@ class GpuMonitor:
         self.change(setting)
 
     def change(self, setting: GpuSetting) -> None:
-        """The settings were read again."""
+        """Apply a new value of [worker] gpus. An empty list turns GPUs and their checks off."""
         if self.inventory.setting == ():  # Nothing was checked meanwhile.
             self.inventory = GpuInventory(setting)
         self.inventory.setting = setting
@@ -61,7 +61,7 @@ class GpuMonitor:
 
     async def open(self) -> None:
         """Wait a moment for the first report, so that the first offer usually has the GPUs and their labels."""
-        await self._ask(START_WAIT_S)
+        await self._request_report(START_WAIT_S)
 
     async def run(self) -> None:
         """Ask again and again, until cancelled."""
@@ -70,29 +70,30 @@ class GpuMonitor:
             await asyncio.sleep(PERIOD_S)
 
     async def refresh(self) -> None:
-        """Ask once, and wait for the report."""
-        await self._ask(self._query_s_max)
+        """Check the GPUs once. If they work again, restart the handler processes before the GPUs are offered."""
+        await self._request_report(self._query_s_max)
         if self._are_handlers_stale and self.inventory.usable:
             await self._restart_handlers()
             self._are_handlers_stale = False
-            await self._ask(self._query_s_max)  # The restart may have taken long.
+            await self._request_report(self._query_s_max)  # The restart may have taken long.
 
     def usage(self) -> tuple[GpuUsage, ...]:
         """The GPUs of this worker that nvidia-smi lists."""
         gpus = [_usage(name, gpu, self._devices.owners_of_gpu(name)) for name, gpu in self.inventory.listed().items()]
         return tuple(gpus[:GPUS_MAX])
 
-    async def _ask(self, wait_s: float) -> None:
-        """Wait this long for a report. A later report is used too."""
+    async def _request_report(self, wait_s: float) -> None:
+        """Have the supervisor check the GPUs, and wait up to `wait_s` for its report. A later report is used too."""
         if self.inventory.setting == ():
             return
         self._answered.clear()
-        self._supervisor.query_gpus(QueryGpus(self._query_s_max), self._take)
+        self._supervisor.query_gpus(QueryGpus(self._query_s_max), self._on_report)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self._answered.wait()
 
-    def _take(self, report: GpusChecked) -> None:
+    def _on_report(self, report: GpusChecked) -> None:
+        """Update the inventory and the devices from the supervisor's report, and log new problems."""
         known = {problem.subject for problem in self.inventory.problems()}
         self.inventory.take(report)
         for problem in self.inventory.problems():
@@ -105,6 +106,7 @@ class GpuMonitor:
         self._on_change()
 
     def _update_devices(self) -> None:
+        """Pass the current GPUs to `Devices`. All are withheld while the handler processes still need their restart."""
         gpus = self.inventory.gpu_set()
         if self._are_handlers_stale and self.inventory.usable:
             gpus = replace(gpus, withheld=frozenset(gpus.names), withheld_because="about to be offered again")

@@ -1,6 +1,9 @@
 """Whether this worker can run tasks at all. If it cannot, it closes, and opens again when the cause is gone.
 
 The reasons for this design are in docs/decisions/0067-a-worker-checks-its-machine.md.
+
+The *margin* of a check is a factor on the resources that must be free. It is higher while the worker has a problem, so
+that the worker does not flap. A *returned* attempt goes back to the leader without having run.
 """
 
 from __future__ import annotations
@@ -73,18 +76,25 @@ class WorkerHealth:
 
     @property
     def why_closed(self) -> str:
-        """For `Offer.closed`; empty without problems. The text of a problem has numbers, which keep changing."""
+        """A fixed phrase for the oldest problem, for `Offer.closed`; empty without problems.
+
+        The problem's own text contains changing numbers, and each change would cause a new offer.
+        """
         kind = next((kind for kind, _ in self._problems), None)
         return "" if kind is None else f"out of order: {_SUMMARIES[kind]}"
 
     def hold_back(self, ended: list[AttemptEnded]) -> list[AttemptEnded]:
-        """Keep the attempts that the machine could not start until the next check, and return the others."""
+        """Filter ended attempts: return those that can be reported now, and hold the rest until the next check.
+
+        An attempt is held if the machine could not start it and no problem is known yet. It keeps its slot meanwhile,
+        so that this worker does not receive and return tasks as fast as it can.
+        """
         others = []
         for attempt in ended:
             error_type = _why_not_started(attempt)
             if error_type not in (MACHINE_ERROR, NOT_MOUNTED):
                 others.append(attempt)
-            # Other tasks can run without that directory, so they need the slot. The leader makes the pauses.
+            # An unmounted directory affects only this task, so its slot is freed. The leader delays the next attempt.
             elif error_type == NOT_MOUNTED or self._problems or self._is_stopping:
                 others.append(_returned(attempt))
             else:
@@ -95,7 +105,7 @@ class WorkerHealth:
     def stop_holding(self) -> None:
         """Return attempts at once from now on, because the worker stops."""
         self._is_stopping = True
-        self._release()
+        self._return_held()
 
     async def watch(self, on_change: Callable[[], None]) -> None:
         """Check again and again, until cancelled. `on_change` is called when `why_closed` has changed."""
@@ -115,11 +125,12 @@ class WorkerHealth:
                     on_change()  # Update the offer first, or the leader would send the attempts here again.
                 if self._held and not self._problems:
                     await asyncio.sleep(RETRY_S)
-                self._release()
+                self._return_held()
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._check_wanted.wait(), CHECK_S)
 
     def _collect(self, own: _RepeatedCheck, supervisors: _RepeatedCheck, margin: int) -> list[Problem]:
+        """Combine the latest findings of the worker's and the supervisor's checks with those that need no waiting."""
         found = list(own.problems)
         if own.is_running and own.age_s > DISK_HANGS_S:
             found.append(_hanging_disk(self._directories[0]))
@@ -132,6 +143,7 @@ class WorkerHealth:
         return found + [problem for problem in supervisors.problems if problem.kind not in known]
 
     def _update(self, found: list[Problem]) -> None:
+        """Record and log the problems that close this worker, and drop those that were not found for RECOVERY_S."""
         now = monotonic()
         self._others = [problem for problem in found if problem.kind not in _SUMMARIES]
         for problem in found:
@@ -147,7 +159,7 @@ class WorkerHealth:
                 log("info", "a problem on this worker is resolved", problem=self._problems.pop(key).text)
                 del self._seen_at[key]
 
-    def _release(self) -> None:
+    def _return_held(self) -> None:
         """Return the attempts that were held back."""
         ended = [_returned(attempt) for attempt in self._held]
         self._held = []
@@ -238,4 +250,5 @@ def _why_not_started(attempt: AttemptEnded) -> str:
 
 
 def _returned(attempt: AttemptEnded) -> AttemptEnded:
+    """The same end with the outcome RETURNED, so that the leader queues the task again."""
     return replace(attempt, outcome=int(Outcome.RETURNED), started_utc=0.0)

@@ -100,15 +100,16 @@ class Inputs:
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts as soon as their files are complete."""
         for begin in begins:
-            wanted = begin.spec.owner, begin.spec.after, begin.spec.type == NOTIFY
-            file = self._files.get(wanted)
-            if begin.spec.after and _must_fetch(file):
+            # Attempts with the same arguments for `_fetch` share one download of the results.
+            request = begin.spec.owner, begin.spec.after, begin.spec.type == NOTIFY
+            download = self._files.get(request)
+            if begin.spec.after and _must_fetch(download):
                 path = f"{self._directory}/{token_hex(16)}"
-                file = self._files[wanted] = asyncio.create_task(self._fetch(path, *wanted), name=path)
-                weakref.finalize(file, _unlink, path)
-            if file is not None:
-                self._newest = self.lent[begin.key] = file
-            self._waiting[begin.key] = asyncio.create_task(self._start_when_ready(begin, file))
+                download = self._files[request] = asyncio.create_task(self._fetch(path, *request), name=path)
+                weakref.finalize(download, _unlink, path)
+            if download is not None:
+                self._newest = self.lent[begin.key] = download
+            self._waiting[begin.key] = asyncio.create_task(self._start_when_ready(begin, download))
 
     def terminate(self, key: AttemptKey) -> None:
         """Give back an attempt that waits for its files. Other attempts are ignored."""
@@ -131,35 +132,39 @@ class Inputs:
             file.cancel()
         await asyncio.gather(*files, return_exceptions=True)
 
-    async def _start_when_ready(self, begin: Begin, file: asyncio.Task[str] | None) -> None:
+    async def _start_when_ready(self, begin: Begin, download: asyncio.Task[str] | None) -> None:
+        """Fetch the attempt's inputs, archives, checkpoint and secrets, and start it. Or report why it cannot start.
+
+        `download` is the shared download of the results of its dependencies, if it has any.
+        """
         key = begin.key
         spec = begin.spec
-        fetch = _FetchProgress(key, self._on_progress)
-        stored: list[int] = []
+        progress = _FetchProgress(key, self._on_progress)
+        descriptors: list[int] = []
         try:
-            if file is not None:
-                fetch.what = "the results of the earlier tasks"
-                fetch.results_path = file.get_name()  # A download is named after its file.
-                spec = replace(spec, after=(), env={**spec.env, INPUTS_VARIABLE: await asyncio.shield(file)})
+            if download is not None:
+                progress.what = "the results of the earlier tasks"
+                progress.results_path = download.get_name()  # A download is named after its file.
+                spec = replace(spec, after=(), env={**spec.env, INPUTS_VARIABLE: await asyncio.shield(download)})
             if spec.files is not None:
-                fetch.what = "its files"
-                stored += await self.task_archives.open(spec.files.needed, key, spec, fetch.add)
-                for descriptor, (_, offset) in zip(stored[len(spec.files.send) :], spec.files.own, strict=False):
-                    # The shim reads one archive from here on. It refuses an empty rest.
+                progress.what = "its files"
+                descriptors += await self.task_archives.open(spec.files.needed, key, spec, progress.add)
+                for descriptor, (_, offset) in zip(descriptors[len(spec.files.send) :], spec.files.own, strict=False):
+                    # This task's own archive begins at `offset`. If the file is too short, the shim refuses it.
                     os.lseek(descriptor, min(offset, os.fstat(descriptor).st_size), os.SEEK_SET)
                 if spec.files.after_files:
-                    fetch.what = "the files of the earlier tasks"
-                    stored.append(await open_after_files(spec.env[INPUTS_VARIABLE], self._archives, fetch.add))
+                    progress.what = "the files of the earlier tasks"
+                    descriptors.append(await open_after_files(spec.env[INPUTS_VARIABLE], self._archives, progress.add))
                 if spec.files.resume:
-                    fetch.what = "the files of its earlier attempts"
-                    planner = ResumePlanner(self._archives, self._supervisor, fetch.add)
+                    progress.what = "the files of its earlier attempts"
+                    planner = ResumePlanner(self._archives, self._supervisor, progress.add)
                     plan, copy = await planner.plan(key.task_id, spec, await asyncio.shield(self._api))
-                    stored += copy
+                    descriptors += copy
                     self.task_archives.on_copy_opened(key, plan.packs)
                     spec = replace(spec, files=replace(spec.files, plan=plan))
-            if file is not None:
-                stored.append(os.open(spec.env[INPUTS_VARIABLE], os.O_RDONLY | os.O_CLOEXEC))
-            fetch.what = "its secrets"
+            if download is not None:
+                descriptors.append(os.open(spec.env[INPUTS_VARIABLE], os.O_RDONLY | os.O_CLOEXEC))
+            progress.what = "its secrets"
             spec = await self._secrets.into(spec)
         except SecretRefused as error:
             self._ends.add(not_started(key, error_info(SECRET_REFUSED, str(error))))
@@ -167,13 +172,13 @@ class Inputs:
             self._ends.lacks_files(key, error)
         except TaskdError as error:
             kind = _error_type(error)
-            self._ends.add(not_started(key, error_info(kind, f"{fetch.what} are not available: {error.message}")))
+            self._ends.add(not_started(key, error_info(kind, f"{progress.what} are not available: {error.message}")))
         else:
-            fetch.report_end()
-            self._start_now(Begin(key, spec), stored)
+            progress.report_end()
+            self._start_now(Begin(key, spec), descriptors)
         finally:
-            fetch.close()
-            close_all(stored)
+            progress.close()
+            close_all(descriptors)
         del self._waiting[key]
 
     async def _fetch(self, path: str, owner: str, after: tuple[Condition, ...], with_arrays: bool) -> str:
@@ -189,7 +194,7 @@ class Inputs:
                     query["without_metrics"] = "true"  # They decide nothing.
                     # A retry that was made after the condition had come true must not leave a gap.
                     query["prefer"] = "finished" if condition.allows_failure else "succeeded"
-                    await _copy(await ask(ApiRequest("GET", target, query, caller)), file)
+                    await _write_body(await ask(ApiRequest("GET", target, query, caller)), file)
             os.chmod(path, 0o444)  # A handler opens its descriptor again, through /proc.
         except BaseException:
             _unlink(path)
@@ -222,12 +227,13 @@ class _FetchProgress:
     def report_end(self) -> None:
         """Report that the files are complete, if anything was reported before."""
         if self._has_reported:
-            self._on_progress([AttemptStarted(self._key, 0.0, NO_PROCESS)], [])
+            self._on_progress([AttemptStarted(self._key, started_utc=0.0, progress=NO_PROCESS)], [])
 
     def close(self) -> None:
         self._timer.cancel()
 
     def _report(self) -> None:
+        """Report the bytes that have arrived so far, and schedule the next report."""
         self._timer = asyncio.get_running_loop().call_later(REPORT_EVERY_S, self._report)
         self._has_reported = True
         size_bytes = self._size_bytes
@@ -240,6 +246,7 @@ class _FetchProgress:
 
 
 def _error_type(error: TaskdError) -> str:
+    """The error type for an attempt whose inputs cannot be fetched. Temporary causes count as the machine's fault."""
     if isinstance(error, (Unavailable, DiskFull)):
         return MACHINE_ERROR
     return INPUTS_MISSING if isinstance(error, NotFound) else NO_INPUTS
@@ -250,7 +257,8 @@ def _unlink(path: str) -> None:
         os.unlink(path)
 
 
-async def _copy(response: ApiResponse, file: BinaryIO) -> None:
+async def _write_body(response: ApiResponse, file: BinaryIO) -> None:
+    """Write the body of a response to a file, up to BYTES_MAX in all. An error response is raised."""
     if response.status != 200:
         error = error_of(response)
         # Other statuses are permanent: a retry would fail too.

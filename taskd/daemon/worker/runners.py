@@ -1,4 +1,7 @@
-"""The runners of a worker: opens them in order, and makes the worker's offer."""
+"""The runners of a worker: opens them in order, and makes the worker's offer.
+
+The *offer* describes to the leader what this worker can run: its slots, resources, labels and task types.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,7 @@ class WorkerRunners:
         name: str,
         holds_scheduler_key: bool,
     ) -> None:
-        """`settings.task_user` is the result of the function `task_user`."""
+        """Construct and connect the parts of a worker. `settings.task_user` comes from the function `task_user`."""
         self._name = name
         self.journal = journal
         self.files = files
@@ -94,14 +97,13 @@ class WorkerRunners:
             settings.gpus,
             self._devices,
             self.supervisor,
-            on_change=self._check_gpus,
+            on_change=self._report_offer_if_gpus_changed,
             restart_handlers=self.reload_handlers,
         )
         self._offered_gpus = NOTHING_OFFERED  # the part of the last offer that is about GPUs
         tasks_directory = Path(user_pool.DIRECTORY).parent if self.supervisor.is_service else directory
         self.usage = UsageMeter(tasks_directory, self.gpus.usage)
-        # whether this worker accepts tasks of all users
-        self._is_open = settings.task_user != "" or self.supervisor.is_service
+        self._accepts_all_users = settings.task_user != "" or self.supervisor.is_service
         self.output = Output(directory)
         slots = offer(settings, ()).slots
         self.pool = HandlerPool(
@@ -150,7 +152,7 @@ class WorkerRunners:
             download_ahead=self.inputs.task_archives.download_ahead,
         )
         written = (context.directory, context.directory / "running", directory)
-        self.health = WorkerHealth(written, self.supervisor, lambda ended: self._report([], ended))
+        self.health = WorkerHealth(written, self.supervisor, lambda ended: self._release_and_report([], ended))
 
     def connect(self, post_event: Callable[[ev.Event], None]) -> None:
         """Report to the node from now on, first what the previous daemon has left.
@@ -167,31 +169,37 @@ class WorkerRunners:
             self._post_event(ev.OfferChanged(self.offer()))
 
     def _start_with_inputs(self, begin: Begin, archives: list[int]) -> None:
+        """Start an attempt whose files have arrived, unless its GPUs have become unavailable meanwhile."""
         if obstacle := self._devices.gpu_obstacle(begin):  # The download may have taken hours.
             self.runner.refuse(begin.key, obstacle)
         else:
             self.runner.start_with_inputs(begin, archives)
 
     def _progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
+        """Receive the runners' starts and ends, and report them, except for failures that the health check holds."""
         self.inputs.task_archives.on_ended(ended)
-        self._report(started, self.health.hold_back(ended))
+        self._release_and_report(started, self.health.hold_back(ended))
 
-    def _report(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
+    def _release_and_report(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
+        """Free the inputs and devices that attempts no longer need, and post their starts and ends to the node."""
         assert self._post_event is not None  # Attempts are started or resumed only after `connect`.
         if self.inputs.lent:
             for attempt in ended:
                 self.inputs.lent.pop(attempt.key, None)
         if self._devices.held:
+            # An attempt that is only sending its results needs no devices.
             deliveries = [it.key for it in started if it.progress is not None and it.progress.is_delivery]
             for key in (*deliveries, *(attempt.key for attempt in ended)):
                 self._devices.release(key)
             if self._devices.withheld_amount:
-                self._check_gpus()  # Update the offer before the node can start other attempts in the freed slots.
+                self._report_offer_if_gpus_changed()  # before the node starts other attempts in the freed slots
         self._post_event(ev.Progressed(started, ended))
 
-    def _check_gpus(self) -> None:
-        """Send a new offer only if its GPUs or labels differ, because a new offer gives back the attempts that wait
-        here."""
+    def _report_offer_if_gpus_changed(self) -> None:
+        """Send a new offer if the GPUs or their labels have changed.
+
+        Needless offers are avoided, because each gives back the attempts that wait here.
+        """
         if self._with_gpus(NOTHING_OFFERED) != self._offered_gpus:
             self.report_offer()
 
@@ -229,6 +237,7 @@ class WorkerRunners:
         """Close this worker while it cannot run tasks, and give back what has not started. Runs until cancelled."""
 
         def on_change() -> None:
+            """Send the new offer. Give back unstarted attempts if the worker has closed, or else retry its handlers."""
             reason = self.availability.out_of_order = self.health.why_closed
             self.report_offer()
             if reason:
@@ -241,7 +250,7 @@ class WorkerRunners:
         await self.health.watch(on_change)
 
     def offer(self) -> Offer:
-        """What this worker can run, with labels for tasks that it refuses."""
+        """Build the current offer from the settings, handlers, services, software and GPUs."""
         handlers = tuple(handler for handler in self.pool.handlers if handler.type not in self.services)
         found = offer(self._current_settings, self.services.handlers + handlers)
         found = replace(found, types=found.types + tuple(service.type for service in self.services.handlers))
@@ -257,8 +266,9 @@ class WorkerRunners:
             found = replace(found, labels={**found.labels, EXEC_LABEL: EXEC_OFF})
         if self._settings.task_user == SUBMITTER:
             found = replace(found, labels={**found.labels, SUBMITTERS_LABEL: "yes"})
-        if self._is_open:
+        if self._accepts_all_users:
             return found
+        # Tasks run as the daemon's own user here. These labels keep away those that could abuse its key or its rights.
         own = guards(holds_scheduler_key=self.holds_scheduler_key, is_root=os.geteuid() == 0)
         return replace(found, labels=found.labels | own)
 
@@ -275,7 +285,10 @@ class WorkerRunners:
         ]
 
     def handler_problems(self) -> list[Problem]:
-        """A worker without handlers still starts a process to look for them. If that fails, nothing is missing."""
+        """Report handlers that cannot be loaded, or whose type is taken by a service.
+
+        A worker without handlers also starts a process to look for them, but a failure of that process does no harm.
+        """
         if not self._has_handlers:
             return []
         problems = [_handler_problem(failed, "problem with handlers: ") for failed in self.pool.problems]
@@ -299,7 +312,7 @@ class WorkerRunners:
     async def read_output(
         self, task_id: bytes, attempt: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
-        """The output of an attempt: see Output.stream."""
+        """Yield the output of an attempt as (offset, bytes), whether it is a command or a call of a handler."""
         name: Stream = "stderr" if stream == "stderr" else "stdout"
         # Only one of the two knows the attempt.
         async with aclosing(self.output.stream(task_id, attempt, name, offset, follow)) as parts:

@@ -59,6 +59,7 @@ class _Service:
         return self.check is None and not is_busy and monotonic() >= self.check_due_at
 
     def on_checked(self, error: str) -> None:
+        """Record the result of a connection check. After a failure, the next check is due at once."""
         self.accepts_connections = not error
         self.connect_error = error
         self.check_due_at = 0.0 if error else monotonic() + CHECK_S
@@ -66,6 +67,7 @@ class _Service:
             self.call_error = ""  # The calls have failed for this reason, and checks will show its end.
 
     def on_called(self, result: CallResult, started_at: float) -> None:
+        """Record whether a call has found the service available. If not, a connection check is due at once."""
         if started_at < self.failed_at:
             return  # This call says nothing about the time after the last failure.
         if result.is_unavailable and result.error is not None:
@@ -122,7 +124,7 @@ class Services:
             self._update()
 
     def _start_checks(self) -> list[asyncio.Future[str]]:
-        """Returns all checks that run."""
+        """Start the connection checks that are due, each in a thread, and return all that are running."""
         for service in self._services.values():
             if service.needs_check:
                 service.check = asyncio.wrap_future(in_own_thread(partial(_connect_error, service.url)))
@@ -136,6 +138,7 @@ class Services:
         self._update()
 
     def _update(self) -> None:
+        """Recompute the problems and offered types. Log changed problems, and call `on_change` for changed types."""
         reported = {problem.subject for problem in self.problems}
         self.problems = [_problem(type, service) for type, service in self._services.items() if service.has_problem]
         for problem in self.problems:
@@ -169,7 +172,7 @@ class Services:
         await self._calls.open()
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
-        """See HttpCalls."""
+        """Make the HTTP call of an attempt. If it goes to a configured service, record whether that was available."""
         service = self._services.get(spec.type)
         if service is None:
             return await self._calls.call(key, spec)
@@ -204,7 +207,7 @@ def _connect_error(url: str) -> str:
 
 
 def _problem(type: str, service: _Service) -> Problem:
-    """The answer of a service may contain anything, so the error is a private detail."""
+    """The problem of a service that does not work. Its error may contain anything, so that is a private detail."""
     if service.connect_error:
         text = f"the service {type!r} accepts no connections"
         advice = "start it. Or correct its URL in [worker.services], then run on that machine: taskd reload"

@@ -53,9 +53,12 @@ class _Installation:
         self._started_at = 0.0
 
     async def check(self, path: str) -> None:
-        """Update `finding`. `path` is the PATH of tasks."""
+        """Inspect the installation in a thread, and update `finding`. `path` is the PATH of tasks.
+
+        A check that takes longer than ANSWER_WAIT_S continues, and a later call collects its result.
+        """
         if self._check is None:
-            self._check = asyncio.wrap_future(in_own_thread(partial(_look_at, self.given, path)))
+            self._check = asyncio.wrap_future(in_own_thread(partial(_inspect, self.given, path)))
             self._started_at = monotonic()
         check = self._check
         await asyncio.wait([check], timeout=ANSWER_WAIT_S)
@@ -73,13 +76,13 @@ class Software:
     def __init__(self, settings: WorkerSection, node_name: str) -> None:
         self._node_name = node_name
         self._installations: dict[str, _Installation] = {}
-        self._known: dict[str, Given] = {}
+        self._offered: dict[str, Given] = {}
         self.problems: list[Problem] = []
         self.change(settings)
 
     @property
     def labels(self) -> dict[str, str]:
-        return {SOFTWARE_LABEL + name: "yes" for name in self._known}
+        return {SOFTWARE_LABEL + name: "yes" for name in self._offered}
 
     def change(self, settings: WorkerSection) -> None:
         """The settings were read again. New software is offered after the next `check`."""
@@ -109,14 +112,15 @@ class Software:
                 on_change()
 
     def _update(self) -> None:
+        """Rebuild the offered software and the problems from the latest findings, and log new problems."""
         reported = self.problems
         self.problems = []
-        self._known = {SLURM_JOB: tuple(subprograms.command("slurm-job"))}  # Every worker offers this software.
+        self._offered = {SLURM_JOB: tuple(subprograms.command("slurm-job"))}  # Every worker offers this software.
         for name, installation in self._installations.items():
             if installation.finding is None:
                 continue
             if not installation.finding.why_unusable:
-                self._known.setdefault(name, installation.given)
+                self._offered.setdefault(name, installation.given)
                 continue
             text = f"the software {name!r} is not offered, because {installation.finding.why_unusable}"
             advice = "install it or check its disk. Or correct [worker.software], then: taskd reload"
@@ -132,7 +136,7 @@ class Software:
         spec = begin.spec
         if not spec.software:
             return begin
-        given = self._known.get(spec.software)
+        given = self._offered.get(spec.software)
         if given is None:
             return error_info(MACHINE_ERROR, f"this worker does not have the software {spec.software!r} any more")
         if isinstance(given, str):
@@ -157,8 +161,8 @@ def _job_environment(spec: TaskSpec, node_name: str) -> dict[str, str]:
     return subprograms.environment(spec.env) | numbers | {"SLURMD_NODENAME": node_name}
 
 
-def _look_at(given: Given, path: str) -> _Finding:
-    """Blocks if a disk hangs."""
+def _inspect(given: Given, path: str) -> _Finding:
+    """Check that the software's paths exist, and whether it is a virtual environment. Blocks if a disk hangs."""
     for needed in _needed_paths(given, path):
         if _is_missing(needed):
             return _Finding(f"{needed!r} does not exist")

@@ -54,6 +54,7 @@ class TaskArchives:
         waiting = enumerate(names)
 
         async def open_some() -> None:
+            """Open archives until none is waiting. Several of these loops run at once, and share the iterator."""
             for place, name in waiting:
                 if name in unpacked:
                     opened[place] = os.open(os.devnull, os.O_RDONLY)
@@ -72,6 +73,7 @@ class TaskArchives:
         return [opened[place] for place in range(len(names))]
 
     async def _open(self, name: str, spec: TaskSpec, on_bytes: OnBytes) -> int:
+        """Open one archive. Verify it if it is suspected of damage, or is for functions and not recently verified."""
         self._verified_at = {known: at for known, at in self._verified_at.items() if monotonic() - at < VERIFY_S}
         is_for_functions = spec.type == "python" and spec.files is not None and name in spec.files.send
         verifies = name in self._suspected or (is_for_functions and name not in self._verified_at)
@@ -83,13 +85,13 @@ class TaskArchives:
         return descriptor
 
     def download_ahead(self, names: Sequence[str]) -> None:
-        """A task that needs these archives will probably come."""
+        """Queue archives for prefetching, because a task that needs them will probably come. The excess is dropped."""
         with contextlib.suppress(asyncio.QueueFull):
             for name in names:
                 self._ahead.put_nowait(name)
 
     async def keep_downloading_ahead(self) -> None:
-        """Try each archive once, in turn. The task meets any error again. Runs until cancelled."""
+        """Prefetch the queued archives, until cancelled. Errors are ignored: the task tries again, and reports them."""
         while True:
             name = await self._ahead.get()
             self._forget_old_downloads()
@@ -100,7 +102,7 @@ class TaskArchives:
         self._expected_at = {name: at for name, at in self._expected_at.items() if monotonic() - at < AHEAD_S}
 
     def on_copy_opened(self, key: AttemptKey, names: Iterable[str]) -> None:
-        """After `open`: an attempt with `resume` uses these archives too."""
+        """Count the archives of the checkpoint that an attempt resumes from as in use. To be called after `open`."""
         self._opened[key] += names
 
     def in_use(self) -> set[str]:
@@ -109,7 +111,7 @@ class TaskArchives:
         return set(self._expected_at).union(*self._opened.values())
 
     def on_ended(self, attempts: Iterable[AttemptEnded]) -> None:
-        """Suspect the archives of the attempts that this machine could not start."""
+        """Release the archives of ended attempts. If the machine could not start one, mark them for verification."""
         if not self._opened:
             return
         if len(self._suspected) > SUSPECTED_MAX:

@@ -1,4 +1,7 @@
-"""Removes the archives of `--data` once they are unpacked, so that a worker holds the data once (decision 0122)."""
+"""Removes the archives of `--data` once they are unpacked, so that a worker holds the data once (decision 0122).
+
+A data set travels in *parts*, each of which is one archive. The supervisor has the unpacked parts.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +40,7 @@ class UnpackedData:
         return await self._unpacked(DataParts(spec.owner, spec.origin, missing)) if missing else ()
 
     def on_opened(self, key: AttemptKey, spec: TaskSpec) -> None:
+        """Note the large archives that an attempt is about to unpack, so that they are removed afterwards."""
         if large := tuple(
             name for name in self._parts_of(spec) if self._files.access.stored_bytes(name) > KEPT_BYTES_MAX
         ):
@@ -44,17 +48,21 @@ class UnpackedData:
             self._has_work.set()
 
     def on_ended(self, key: AttemptKey) -> None:
+        """Check the archives of an ended attempt one last time, in the next round of `keep_removing_archives`."""
         if (parts := self._unpacking.pop(key, None)) is not None:
             self._ended.add(parts)
 
     def keep_archives(self, names: Collection[str]) -> None:
-        """An attempt could not use these parts. If a task has changed them, the next task will do that again."""
+        """Exempt those of these archives from future removal that are missing now, after an attempt failed to start.
+
+        A task may have changed their unpacked form. The next task would do so again, and cause another download.
+        """
         if len(self._kept) > KEPT_MAX:
             self._kept.clear()
         self._kept.update(name for name in names if not self._files.access.stored_bytes(name))
 
     async def keep_removing_archives(self) -> None:
-        """Runs until cancelled."""
+        """Delete the archives of each attempt's data as soon as all its parts are unpacked. Runs until cancelled."""
         while await self._has_work.wait():
             await asyncio.sleep(CHECK_S)
             for parts in {*self._unpacking.values(), *self._ended}:
@@ -77,6 +85,7 @@ class UnpackedData:
         return sorted(set(files.needed).difference(replace(files, data={}).needed, self._kept))
 
     async def _unpacked(self, parts: DataParts) -> list[str]:
+        """Ask the supervisor which of these parts are unpacked. Empty if it does not answer in time."""
         try:
             return await asyncio.wait_for(self._supervisor.unpacked_parts(parts), ANSWER_S_MAX)
         except TimeoutError:

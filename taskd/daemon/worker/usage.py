@@ -81,7 +81,7 @@ class UsageMeter:
 
 
 def is_large_change(old: Usage, new: Usage) -> bool:
-    """Whether people would see the difference."""
+    """Whether two measurements differ enough to be reported before REFRESH_S has passed."""
     if len(old.gpus) != len(new.gpus):
         return True
     memory_step_bytes = MEMORY_STEP * new.memory_bytes
