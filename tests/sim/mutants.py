@@ -1085,18 +1085,18 @@ def ends_without_counting(patch: Patch) -> None:
         if not tally.open:
             arrays._finish(tally, array, now)
 
-    patch.set(Arrays, "_count", hasty)
+    patch.set(Arrays, "_on_final_count", hasty)
 
 
 @mutant
 def begins_again_at_one(patch: Patch) -> None:
     """A new leader writes the entries of an array again, from the first one on."""
-    found_last = Arrays._found_last
+    found_last = Arrays._restore_progress
 
     def forgetful(arrays: Arrays, tally: ArrayCount, array: Task, event: ev.EntriesRead, now: float) -> None:
         found_last(arrays, tally, array, ev.EntriesRead(event.call, event.counts, None), now)
 
-    patch.set(Arrays, "_found_last", forgetful)
+    patch.set(Arrays, "_restore_progress", forgetful)
 
 
 @mutant
@@ -1200,14 +1200,14 @@ def forgets_conditions_at_take_over(patch: Patch) -> None:
 @mutant
 def judges_upstreams_while_merging(patch: Patch) -> None:
     """A task that is not here yet counts as gone, and whatever waits for it is cancelled."""
-    found = Dependencies._found
+    found = Dependencies._on_states_read
     standbys: Any = SimpleNamespace(is_all_here=lambda now: True)
 
     def hasty(dependencies: Dependencies, ids: list[bytes], event: ev.StatesRead, now: float) -> None:
         dependencies._standbys = standbys
         found(dependencies, ids, event, now)
 
-    patch.set(Dependencies, "_found", hasty)
+    patch.set(Dependencies, "_on_states_read", hasty)
 
 
 @mutant

@@ -1,5 +1,9 @@
 """Whether new tasks fit into their owner's share of unfinished tasks, scheduling classes, names of limits, arrays and
-job numbers."""
+job numbers.
+
+A *list* is a long submission that arrives in parts. It is admitted as a whole with its first part, and the capacity for
+its *rest* is then *promised*. The *reserve* is the part of each bound that only administrators may use (shares.py).
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,7 @@ class Admission:
 
     def room_for_entries(self, owner: str) -> int:
         """How many entries the arrays of this owner may get now."""
-        own, of_others = self._tasks(owner)
+        own, of_others = self._own_and_other_tasks(owner)
         return max(0, share(self._context.settings.queued_max, of_others, may_use_reserve=False) - own)
 
     def _why_refused(self, demand: Demand, may_use_reserve: bool, now: float) -> str | None:
@@ -82,9 +86,10 @@ class Admission:
         )
 
     def _promised_to(self, owner: str) -> Demand:
+        """The total demand of this owner's tasks that are admitted, but not accepted yet."""
         return sum((rest for rest in self.promised.values() if rest.owner == owner), Demand(owner))
 
-    def _tasks(self, owner: str) -> tuple[int, int]:
+    def _own_and_other_tasks(self, owner: str) -> tuple[int, int]:
         """The unfinished tasks of this owner, and of all others. Both include admitted tasks that are not stored
         yet."""
         own = self._counts.of_owner(owner)
@@ -96,7 +101,7 @@ class Admission:
         return own, total - own
 
     def _too_many_tasks(self, demand: Demand, may_use_reserve: bool) -> str | None:
-        own, of_others = self._tasks(demand.owner)
+        own, of_others = self._own_and_other_tasks(demand.owner)
         most = share(self._context.settings.queued_max, of_others, may_use_reserve=may_use_reserve)
         if own + demand.tasks <= most:
             return None
@@ -106,6 +111,7 @@ class Admission:
         )
 
     def _too_many_classes(self, demand: Demand, may_use_reserve: bool) -> str | None:
+        """An error message if the demand exceeds its owner's share of scheduling classes or of limit names."""
         counts = self._counts
         owner = demand.owner
         new = demand.scheduling_classes.difference(counts.scheduling_classes)
@@ -136,6 +142,7 @@ class Admission:
         return f"the unfinished tasks of {owner} may use {most:,} limits at the moment; use fewer, or try again later"
 
     def _too_many_arrays(self, demand: Demand, may_use_reserve: bool) -> str | None:
+        """An error message if the demand exceeds its owner's share of arrays or of memory for their items."""
         if not demand.arrays:
             return None
         counts = self._counts
@@ -155,6 +162,10 @@ class Admission:
         return None
 
     def _too_many_job_entries(self, demand: Demand, may_use_reserve: bool, now: float) -> str | None:
+        """An error message if the demand exceeds its owner's daily share of entries in Slurm job arrays; else None.
+
+        Also resets the counts when a day is over.
+        """
         if not demand.job_entries:
             return None
         if now >= self._day_ends_at:
@@ -172,6 +183,7 @@ class Admission:
 
 
 def _demand_with_rest(event: Submitted) -> Demand:
+    """The demand of these tasks, plus that of the parts of their list that are still to come."""
     specs = [task.spec for task in event.tasks]
     if event.rest is None:
         return demand_of(specs[0].owner, specs)

@@ -1,4 +1,4 @@
-"""A command that was given up goes on, if its worker comes back before the task has moved on (decision 0132).
+"""Adoption: a command that was declared lost continues, if its worker returns before the next attempt (decision 0132).
 
 The attempt keeps its key. So only the leader's row changes, and the worker never learns of the loss.
 """
@@ -27,7 +27,7 @@ class Adoption:
         self._policy = policy
 
     def on_command_found(self, worker: KnownWorker, key: AttemptKey, now: float) -> None:
-        """A connected worker has this command. Adopt it, if its task waits to be started again."""
+        """Reopen a lost attempt that this worker turns out to be running, if its task is still queued."""
         task = self._lifecycle.tasks.get(key.task_id)
         if task is None or not _waits_after_loss(task, key, worker.node_id):
             return
@@ -41,7 +41,7 @@ class Adoption:
 
 
 def may_still_run(task: Task, registry: WorkerRegistry, now_utc: float) -> bool:
-    """Whether a queued task may have been running for a long time, on a worker that is away."""
+    """Whether the lost attempt of a queued command started long ago, and may still run on its disconnected worker."""
     last = task.record.attempts[-1] if task.record.attempts else None
     if last is None or not last.is_presumed_lost or task.spec.type != "command":
         return False
@@ -51,7 +51,7 @@ def may_still_run(task: Task, registry: WorkerRegistry, now_utc: float) -> bool:
 
 
 def has_just_come(worker: KnownWorker, now_utc: float) -> bool:
-    """Whether other workers may be about to come back with this one."""
+    """Whether this worker has connected within RETURN_S. If so, others that the same fault cut off may follow soon."""
     return abs(now_utc - worker.seen_utc) < RETURN_S
 
 

@@ -1,6 +1,8 @@
 """Counts the entries of each array by state. The ids of the entries of one array have a common prefix.
 
 After an interrupted merge, entries can exist without their array. They run like any other tasks.
+
+An array is *open* from its start until all its entries have ended. Its entries get their rows gradually.
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ class ArrayCounts:
         return [(tally, tally.array) for tally in self._all.values() if tally.array is not None]
 
     def sharing_limit(self, tally: ArrayCount) -> list[ArrayCount]:
-        """These counts, and those of the open arrays with the same `at_once`. Retries come first."""
+        """`tally`, and the counts of the other open arrays that share its sweep's `at_once` limit; newest first."""
         sharing = {tally, *self._by_limited_sweep.get(tally.limited_sweep, ())}
         return sorted(sharing, key=lambda other: other.prefix, reverse=True)
 
@@ -84,7 +86,7 @@ class ArrayCounts:
         return tally
 
     def open(self, array: Task) -> None:
-        """An array is open from now on."""
+        """Attach an array that has become open to its counts, so that its entries can be written."""
         tally = self.mark_dirty(array_prefix_of(array.id))
         tally.array = array
         tally.entries = Entries(array.id, array.spec)
@@ -93,7 +95,7 @@ class ArrayCounts:
             self._by_limited_sweep.setdefault(tally.limited_sweep, {})[tally] = None
 
     def close(self, array: Task) -> None:
-        """An array is not open any more."""
+        """Detach an array that is no longer open from its counts, and from the `at_once` limit of its sweep."""
         tally = self.mark_dirty(array_prefix_of(array.id))
         tally.array = None
         tally.entries = None
@@ -124,6 +126,10 @@ class ArrayCounts:
         tally.open.discard(number_of(task_id))
 
     def move(self, task_id: bytes, before: TaskState, state: TaskState) -> None:
+        """Count an entry's change of state.
+
+        Its end marks the array as dirty, because that makes room for another entry.
+        """
         tally = self._all[task_id[:ARRAY_PREFIX_BYTES]]
         tally.counts[before] -= 1
         tally.counts[state] += 1

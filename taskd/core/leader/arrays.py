@@ -2,6 +2,8 @@
 
 No counter is stored; a new leader computes them from the rows. At the end of an array its rows are counted again.
 Entries that never got a row, because a leader or a merge was interrupted, are written then.
+
+A *tally* holds the counts of one array (array_counts.py). A *dirty* tally is looked at when the turn ends.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ class Arrays:
         self._lifecycle = lifecycle
         self._array_counts = lifecycle.task_cache.array_counts
         self._failing_workers = failing_workers
-        self._room = room
+        self._room_for_entries = room
         self._cancel = cancel
 
     def progress(self, array: bytes) -> Progress | None:
@@ -87,7 +89,7 @@ class Arrays:
         assert spec.array is not None
         if tally.numbers is None:  # The rows are being counted.
             return entry_id(array, next(numbers_from(spec.array, 0)))
-        if not tally.open and self._room(spec.owner):
+        if not tally.open and self._room_for_entries(spec.owner):
             coming = tally.next()
             if coming is not None:
                 return entry_id(array, coming)
@@ -108,15 +110,15 @@ class Arrays:
 
         def found(tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
             nonlocal left
-            self._found_last(tally, array, event, now)
+            self._restore_progress(tally, array, event, now)
             left -= 1
             if not left:
                 then(now)
 
         for tally, array in arrays:
-            self._read(tally, array, found)
+            self._read_entry_counts(tally, array, found)
 
-    def _read(
+    def _read_entry_counts(
         self, tally: ArrayCount, array: Task, then: Callable[[ArrayCount, Task, EntriesRead, float], None]
     ) -> None:
         """Count the entries that have a row, then call `then` if the array is still open."""
@@ -130,8 +132,8 @@ class Arrays:
         tally.is_reading = True
         self._context.after_commit(lambda now: self._context.read(lambda call: ReadEntries(call, array.id), found))
 
-    def _found_last(self, tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
-        """Note how many entries have ended, and which entry was written last."""
+    def _restore_progress(self, tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
+        """Restore an array's progress from its rows: how many entries have ended, and with which number to continue."""
         assert array.spec.array is not None
         for state, count in event.counts.items():
             if state >= SUCCEEDED:
@@ -156,21 +158,26 @@ class Arrays:
                 del dirty[tally]
                 if not tally.open:
                     self._array_counts.forget(tally)
-            elif array.record.cancel_wanted or self._has_failed(tally, array):
+            elif array.record.cancel_wanted or self._has_too_many_failures(tally, array):
                 del dirty[tally]
                 self._end_early(tally, array, now)
-            elif (room := self._room(array.spec.owner)) is not None:
+            elif (room := self._room_for_entries(array.spec.owner)) is not None:
                 left -= self._write_next(tally, array, min(left, room), now)
 
     def _write_next(self, tally: ArrayCount, array: Task, left: int, now: float) -> int:
-        """Write the next entries, `left` at most. Returns how many."""
-        wanted = array.spec.array
-        assert wanted is not None
+        """Write as many further entries as the array's limit allows, but at most `left`. Returns how many.
+
+        When all entries have been written and have ended, this starts the final count of their rows.
+        """
+        array_spec = array.spec.array
+        assert array_spec is not None
         if tally.numbers is None:  # The array came from another scheduler.
-            self._read(tally, array, self._found_last)
+            self._read_entry_counts(tally, array, self._restore_progress)
             return 0
-        free = (wanted.at_once or WINDOW) - sum(len(other.open) for other in self._array_counts.sharing_limit(tally))
-        if free < BATCH and tally.open and not wanted.at_once:
+        free = (array_spec.at_once or WINDOW) - sum(
+            len(other.open) for other in self._array_counts.sharing_limit(tally)
+        )
+        if free < BATCH and tally.open and not array_spec.at_once:
             free = 0  # Wait until a whole batch can be written.
         count = 0
         while count < min(free, left):
@@ -183,12 +190,13 @@ class Arrays:
         if array.record.cancel_wanted:
             pass  # An item could not be read.
         elif tally.next() is None and not tally.open:
-            self._read(tally, array, self._count)
+            self._read_entry_counts(tally, array, self._on_final_count)
         elif tally.next() is None or count >= free:
             del self._array_counts.dirty[tally]  # The array is marked as dirty again when its next entry ends.
         return count
 
     def _write(self, tally: ArrayCount, array: Task, number: int, now: float) -> None:
+        """Create the task for the entry `number`. If its item cannot be read, cancel the whole array."""
         assert tally.entries is not None
         now_utc = self._context.utc(now)
         try:
@@ -218,8 +226,8 @@ class Arrays:
 
     # -- The end -------------------------------------------------------------------------------------------------------
 
-    def _count(self, tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
-        """All entries were written and have ended. Finish the array, unless some rows are missing."""
+    def _on_final_count(self, tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
+        """Finish the array if the final count shows a row for each entry. Otherwise find the gaps."""
         if tally.open or array.record.cancel_wanted:
             return
         assert array.spec.array is not None
@@ -230,30 +238,35 @@ class Arrays:
             self._find_missing(tally, array)
 
     def _find_missing(self, tally: ArrayCount, array: Task) -> None:
+        """Scan the stored ids of an array's entries, and arrange for the entries without a row to be written."""
         assert array.spec.array is not None
-        wanted = numbers_from(array.spec.array, 0)
+        expected = numbers_from(array.spec.array, 0)
         missing: list[int] = []
         tally.is_reading = True
         tally.written_ahead.clear()
         tally.needs(iter(()), -1)  # Entries that get a row during the read are noted in `written_ahead`.
 
-        def found(event: IdsRead, now: float) -> None:
+        def on_ids(event: IdsRead, now: float) -> None:
+            """Compare one page of stored ids with the expected numbers.
+
+            Both ascend, so each skipped number is missing.
+            """
             for task_id in event.ids:
                 if not task_id.startswith(tally.prefix):
                     break
-                missing.extend(takewhile(number_of(task_id).__ne__, wanted))
+                missing.extend(takewhile(number_of(task_id).__ne__, expected))
             else:
                 if event.after is not None:
-                    look(event.after)
+                    read_ids(event.after)
                     return
             tally.is_reading = False
-            tally.needs(chain(missing, wanted), -1)
+            tally.needs(chain(missing, expected), -1)  # The numbers after the last stored id are missing too.
             self._array_counts.dirty[tally] = None
 
-        def look(after: bytes) -> None:
-            self._context.read(lambda call: ReadIds(call, after), found)
+        def read_ids(after: bytes) -> None:
+            self._context.read(lambda call: ReadIds(call, after), on_ids)
 
-        look(tally.prefix)
+        read_ids(tally.prefix)
 
     def _end_early(self, tally: ArrayCount, array: Task, now: float) -> None:
         """Cancel the unfinished entries in batches, because the array was cancelled or too many entries have failed."""
@@ -273,18 +286,21 @@ class Arrays:
         elif not tally.open:
             self._finish(tally, array, now)
 
-    def _has_failed(self, tally: ArrayCount, array: Task) -> bool:
+    def _has_too_many_failures(self, tally: ArrayCount, array: Task) -> bool:
         """Whether more entries have failed than the array's `max_failures` allows."""
         assert array.spec.array is not None
         most = array.spec.array.max_failures
-        return most is not None and _failed(tally.counts) > most
+        return most is not None and _failed_count(tally.counts) > most
 
     def _finish(self, tally: ArrayCount, array: Task, now: float) -> None:
+        """End an array, with the state that follows from its entries, and with their counts as the reason."""
         progress = progress_of(array.spec, tally.counts)
         if progress.succeeded == progress.total:
             state = SUCCEEDED
         else:
-            state = CANCELLED if array.record.cancel_wanted and not self._has_failed(tally, array) else FAILED
+            state = (
+                CANCELLED if array.record.cancel_wanted and not self._has_too_many_failures(tally, array) else FAILED
+            )
         counts = {
             "succeeded": progress.succeeded,
             "failed": progress.failed,
@@ -298,7 +314,8 @@ class Arrays:
         self._lifecycle.finish(array, state, self._context.utc(now), reason, "broken_workers" if where else "")
 
 
-def _failed(counts: Sequence[int]) -> int:
+def _failed_count(counts: Sequence[int]) -> int:
+    """How many entries have ended in any way but success or cancellation. The states from SUCCEEDED on are final."""
     return sum(counts[SUCCEEDED:]) - counts[SUCCEEDED] - counts[CANCELLED]
 
 
@@ -307,7 +324,7 @@ def progress_of(spec: TaskSpec, counts: Sequence[int]) -> Progress:
     assert spec.array is not None
     total = count_of(spec.array)
     written = sum(counts)
-    failed = _failed(counts)
+    failed = _failed_count(counts)
     running = counts[RUNNING] + counts[CANCELLING]
     succeeded = counts[SUCCEEDED]
     cancelled = counts[CANCELLED]

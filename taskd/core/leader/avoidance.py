@@ -1,5 +1,6 @@
-"""A task avoids the workers where it has failed or could not start. A broken worker is always the free one.
+"""For a while, a task avoids the workers where it has failed or could not start.
 
+Otherwise a broken worker would get every retry, because it fails quickly and so always has a free slot.
 This follows from the record of the task alone, so it also holds after a change of leaders.
 """
 
@@ -24,8 +25,11 @@ def avoided_by(task: Task, now_utc: float) -> frozenset[int]:
 
 
 def avoids_for_s(task: Task) -> float:
-    """How long a retry avoids workers. A 503 is often brief, so after nothing but 503 this is as long as the task has
-    been getting that answer."""
+    """For how long a retry avoids workers: usually AVOID_S.
+
+    An HTTP 503 is often brief. So if nothing else went wrong, the time is only as long as the task has been getting
+    503.
+    """
     wrong = [attempt for attempt in task.record.attempts if _went_wrong(attempt)]
     if wrong and all(attempt.outcome is Outcome.UNAVAILABLE for attempt in wrong):
         return min(avoids_since_utc(task) - wrong[0].dispatched_utc, AVOID_S)

@@ -1,4 +1,9 @@
-"""The state of circuit breakers, their thresholds and their pauses. breakers.py explains and changes them."""
+"""The state of circuit breakers, their thresholds and their pauses. breakers.py explains and changes them.
+
+A *work* is a group of tasks whose failures are counted together (tasks/work.py). While a breaker is open, its worker
+gets only single *trial* tasks of that work, with pauses in between. An *obstacle* is a failure to start a task, or an
+unavailable service. A breaker is *confirmed* once a success on another worker shows that its own worker is at fault.
+"""
 
 from __future__ import annotations
 
@@ -76,10 +81,15 @@ class Work:
 
     @property
     def is_hopeless(self) -> bool:
+        """Whether the work has failed so often on every worker that the fault must be in its tasks."""
         return self.common_failures >= HOPELESS_FAILURES
 
     def forget_common_failures(self) -> None:
-        """The work no longer fails everywhere. If it did, those failures say nothing about any worker."""
+        """Reset the count of failures that all workers share.
+
+        If the work was failing everywhere, those failures say nothing about any worker, so unconfirmed breakers forget
+        them too.
+        """
         if self.common_failures >= FAILURES_MAX:
             for breaker in self.breakers.values():
                 if not breaker.is_confirmed:
@@ -111,12 +121,17 @@ class Work:
         return max(limit, (self.common_failures + 1) * round_size)
 
     def first_pause_s(self, breaker: Breaker) -> float:
-        """The first pause after failures: about as long as a task takes."""
+        """The time until the first trial, after failures have opened a breaker.
+
+        It is about as long as a task takes. A sweep or command that has never succeeded on that worker waits the
+        maximum.
+        """
         if not breaker.successes and self.kind != "calls":
             return FIRST_TRIAL_S
         return min(max(FIRST_PAUSE_S, self.success_s or 0.0), FIRST_TRIAL_S)
 
     def longest_pause_s(self, breaker: Breaker) -> float:
+        """The limit up to which the pause between trials doubles."""
         if breaker.has_obstacle:
             return PAUSE_S_MAX
         if not breaker.is_confirmed:  # The inputs may be at fault, and then the work advances only by trials.

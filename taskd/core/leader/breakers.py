@@ -10,6 +10,9 @@ A trial that goes well closes the breaker. Two causes open it:
 The method is the outlier detection of Envoy, and `observe` of HAProxy. docs/decisions/0129-one-circuit-breaker.md has
 the reasons for the details. All of this is in the leader's memory, so a new leader starts to count again. Times that
 end in `_at` are monotonic, and workers are given by their node ids.
+
+A breaker is *confirmed* once a success on another worker shows that its own worker is at fault. A work is *hopeless* if
+it keeps failing on all workers.
 """
 
 from __future__ import annotations
@@ -76,8 +79,11 @@ class Breakers:
         return breaker.goes_well or work.is_hopeless
 
     def awaits_worker(self, task: Task) -> bool:
-        """Whether a worker that may be healthy has just left: one where such a task has succeeded, or one that has not
-        reached this leader yet. Otherwise its restart would hand the whole work to a broken worker."""
+        """Whether this task should wait for a worker that has just left, and that may be healthy.
+
+        That is a worker where such a task has succeeded, or one that has not reached this leader yet. Without the wait,
+        its restart would hand the whole work to a broken worker.
+        """
         wanted = task.scheduling_class
         assert wanted is not None
         breakers = self._works[work_of(task.id, task.spec)].breakers
@@ -92,7 +98,10 @@ class Breakers:
         return False
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
-        """A task goes to a worker. If it is a trial, the next pause begins."""
+        """Note that a task goes to a worker.
+
+        If a trial was due there, this task is the trial, and a longer pause begins.
+        """
         if not self.with_open:
             return
         obstacle_key = self.obstacle_key(task)
@@ -110,7 +119,7 @@ class Breakers:
             breaker.next_trial_at = self.now + breaker.pause_s
 
     def take_unwanted(self) -> Iterator[tuple[KnownWorker, list[Task]]]:
-        """The tasks that wait at workers whose breaker has opened since the last call."""
+        """Yield each worker whose breaker has opened since the last call, with the unstarted tasks to recall."""
         while self._newly_open:
             work, node_id = self._newly_open.pop()
             worker = self._registry.get(node_id)
@@ -120,19 +129,19 @@ class Breakers:
     # -- Successes and failures ----------------------------------------------------------------------------------------
 
     def on_success(self, task: Task, now: float) -> None:
-        """The last attempt of this task has succeeded."""
+        """Count the success of a task: clear its worker's failures, and review the work's open breakers."""
         key = work_of(task.id, task.spec)
         if key == task.id:
-            return  # The work has ended.
+            return  # The work is only this task, which has ended.
         attempt = task.record.attempts[-1]
-        work, breaker = self._use(key, task, now)
+        work, breaker = self._get_or_create(key, task, now)
         work.success_s = attempt.ended_utc - attempt.started_utc
         breaker.successes += 1
         breaker.succeeded_class = task.scheduling_class
-        is_older = (
+        predates_failures = (
             breaker.failures and attempt.started_utc < breaker.first_failure_utc and task.id not in breaker.trials
         )
-        if is_older and (breaker.has_opened or not work.bad_inputs.count):
+        if predates_failures and (breaker.has_opened or not work.bad_inputs.count):
             return  # The attempt may have started before the worker broke.
         breaker.goes_well = True
         work.bad_inputs.add_success(breaker.failures)
@@ -143,30 +152,37 @@ class Breakers:
             self._confirm(work, attempt)
 
     def _confirm(self, work: Work, success: Attempt) -> None:
-        """A success is evidence against the workers on which the work fails."""
+        """Count a success as evidence that the workers with open breakers are at fault, and not the work's inputs.
+
+        It confirms a breaker if it was handed out after the failures, or if the sweep has never succeeded on that
+        worker.
+        """
         for breaker in work.open.values():
             breaker.successes_elsewhere += 1
             if not breaker.is_failing or breaker.is_confirmed:
                 continue
             if work.kind == "sweep" and not breaker.successes:
                 breaker.is_confirmed = True
-            elif _order_of(success) > breaker.opened_by:
+            elif _dispatch_order(success) > breaker.opened_by:
                 breaker.is_confirmed = True
                 self._allow_early_trial(breaker)  # If a row of bad inputs has opened the breaker, that row is over.
 
     def on_failure(self, task: Task, unable: frozenset[int], now: float) -> None:
-        """The last attempt of this task has failed. The workers `unable` lack something that the task names."""
+        """Count the failure of a task's last attempt, and open its worker's breaker after too many in a row.
+
+        The workers `unable` lack something that the task names, so they are left out when workers are compared.
+        """
         key = work_of(task.id, task.spec)
         if key == task.id and task.state.is_final:
-            return  # The work has ended.
+            return  # The work is only this task, which has ended.
         attempt = task.record.attempts[-1]
-        work, breaker = self._use(key, task, now)
+        work, breaker = self._get_or_create(key, task, now)
         if task.state.is_final:
             breaker.failed_tasks += 1
         if not breaker.failures:
             breaker.first_failure_utc = attempt.started_utc or attempt.ended_utc
         if not breaker.has_opened:
-            breaker.opened_by = _order_of(attempt)
+            breaker.opened_by = _dispatch_order(attempt)
         breaker.failures += 1
         breaker.trials.discard(task.id)
         breaker.successes_elsewhere = 0
@@ -185,19 +201,22 @@ class Breakers:
             self._open(work, attempt.worker, work.first_pause_s(breaker), now)
 
     def _count_common_failures(self, work: Work, task: Task, unable: frozenset[int]) -> None:
-        """Find the shortest row of failures among the workers that could run the task. A worker that is busy, untried
-        or expected back counts as healthy."""
+        """Update `work.common_failures`: the fewest consecutive failures on any worker that could run the task.
+
+        Failures that all workers share point to the tasks, so breakers may close as a result. A worker that has no
+        result yet, or is expected back, counts as healthy.
+        """
         assert task.scheduling_class is not None
-        rows = [0] if self.awaits_worker(task) else []
+        failure_counts = [0] if self.awaits_worker(task) else []
         for worker in self._registry:
             if worker.may_take and worker.node_id not in unable and worker.could_run(task.scheduling_class):
                 breaker = work.breakers.get(worker.node_id)
                 if breaker is None:
-                    rows.append(0)
+                    failure_counts.append(0)
                 elif not breaker.is_confirmed:
-                    rows.append(breaker.failures)
+                    failure_counts.append(breaker.failures)
         was_hopeless = work.is_hopeless
-        work.common_failures = min(rows, default=0)
+        work.common_failures = min(failure_counts, default=0)
         work.counted_at = self.now
         self._close_explained(work)
         if work.is_hopeless and not was_hopeless:
@@ -214,7 +233,10 @@ class Breakers:
     # -- Obstacles -----------------------------------------------------------------------------------------------------
 
     def obstacle_key(self, task: Task) -> WorkKey:
-        """The work that an obstacle of this task pauses. That can be the task alone."""
+        """The key of the work to pause if this task meets an obstacle.
+
+        That is the task's own id if it is judged alone, or has other needs than the rest of its work.
+        """
         if task.id in self._works or self.has_own_needs(task):
             return task.id
         return work_of(task.id, task.spec)
@@ -230,12 +252,12 @@ class Breakers:
         return (spec.argv[:1], spec.cwd, spec.secrets) != (array.spec.argv[:1], array.spec.cwd, array.spec.secrets)
 
     def judge_alone(self, task: Task, now: float) -> None:
-        """Let the obstacles of this task pause only the task itself."""
-        self._use(task.id, task, now)
+        """Make this task a work of its own, so that its obstacles pause only the task itself."""
+        self._get_or_create(task.id, task, now)
 
     def on_obstacle(self, task: Task, now: float) -> None:
-        """The worker of the task's last attempt could not start it, or its service was unavailable."""
-        work, breaker = self._use(self.obstacle_key(task), task, now)
+        """Open the breaker for the worker of the task's last attempt, which could not start it or reach its service."""
+        work, breaker = self._get_or_create(self.obstacle_key(task), task, now)
         self._open(work, task.record.attempts[-1].worker, FIRST_PAUSE_S, now)
         breaker.has_obstacle = True
         breaker.is_trial_due = False
@@ -243,7 +265,10 @@ class Breakers:
         breaker.trials.clear()
 
     def on_no_obstacle(self, task: Task) -> bool:
-        """The task's last attempt has met no obstacle. Returns whether it was a trial, and so has ended a pause."""
+        """Note that the task's last attempt could start.
+
+        If it was a trial after an obstacle, clear that and return True.
+        """
         node_id = task.record.attempts[-1].worker
         work = self.with_open.get(self.obstacle_key(task)) if self.with_open else None
         if work is None or (breaker := work.open.get(node_id)) is None:
@@ -266,7 +291,7 @@ class Breakers:
 
     # -- Opening and closing -------------------------------------------------------------------------------------------
 
-    def _use(self, key: WorkKey, task: Task, now: float) -> tuple[Work, Breaker]:
+    def _get_or_create(self, key: WorkKey, task: Task, now: float) -> tuple[Work, Breaker]:
         """A work, and its breaker for the worker of the task's last attempt. Both are made if they are missing."""
         work = self._works.get(key)
         if work is None:
@@ -278,6 +303,7 @@ class Breakers:
         return work, work.breakers[node_id]
 
     def _open(self, work: Work, node_id: int, pause_s: float, now: float) -> None:
+        """Open a worker's breaker, with the first trial after `pause_s`, and have its unstarted tasks recalled."""
         if node_id in work.open:
             return
         breaker = work.open[node_id] = work.breakers[node_id]
@@ -290,6 +316,7 @@ class Breakers:
             self._newly_open.append((work, node_id))
 
     def _close_if_well(self, work: Work, node_id: int) -> None:
+        """Close a breaker if neither failures nor an obstacle keep it open."""
         self.has_changed = True
         breaker = work.open[node_id]
         if not breaker.is_failing and not breaker.has_obstacle:
@@ -300,13 +327,16 @@ class Breakers:
     # -- Trials --------------------------------------------------------------------------------------------------------
 
     def on_resumed(self, worker: KnownWorker) -> None:
-        """A worker has connected again, or an administrator has resumed it. So it may have been repaired."""
+        """Allow trials at once on a worker that has reconnected or was resumed, because it may have been repaired."""
         for work in self.with_open.values():
             if worker.node_id in work.open:
                 self._allow_early_trial(work.open[worker.node_id])
 
     def on_given_back(self, task: Task) -> None:
-        """The last attempt of this task has ended without a result. If it was a trial, it does not count."""
+        """Undo the trial, if the task's last attempt was one and has ended without a result.
+
+        Another trial is due at once.
+        """
         node_id = task.record.attempts[-1].worker
         for key in (task.id, work_of(task.id, task.spec)):
             breaker = self.with_open[key].open.get(node_id) if key in self.with_open else None
@@ -318,6 +348,7 @@ class Breakers:
                 self.has_changed = True
 
     def _allow_early_trial(self, breaker: Breaker) -> None:
+        """Let the worker get a trial before its pause is over, unless the pause is for an obstacle."""
         if not breaker.has_obstacle:
             breaker.is_trial_due = True
             self.has_changed = True
@@ -342,7 +373,11 @@ class Breakers:
                     breaker.is_trial_due = True
 
     def _is_worth_a_trial(self, work: Work, breaker: Breaker, waiting: set[tuple[str, str]]) -> bool:
-        """`waiting` has the owner and the type of all tasks that wait for a worker."""
+        """Whether to risk a task on a worker whose pause is over.
+
+        After an obstacle alone, the answer is always yes. After failures, tasks of the work must be waiting, or many
+        must have succeeded elsewhere. `waiting` has the owner and the type of all tasks that wait for a worker.
+        """
         if not breaker.is_failing:
             return True
         if self.awaits_first_results(work) and not breaker.has_obstacle:
@@ -358,6 +393,8 @@ class Breakers:
         return tally.counts[ASSIGNED] + tally.counts[RUNNING] > 0
 
     def _is_over(self, work: Work) -> bool:
+        """Whether a work can be forgotten: a sweep when it has ended, and other works some time after their last
+        result."""
         if work.kind == "calls":
             return self.now >= work.used_at + CALLS_KEPT_S
         if work.kind == "sweep":
@@ -372,7 +409,7 @@ class Breakers:
         return self._task_cache.array_counts.get(work.key)
 
 
-def _order_of(attempt: Attempt) -> DispatchOrder:
+def _dispatch_order(attempt: Attempt) -> DispatchOrder:
     return attempt.term.epoch, attempt.lsn
 
 

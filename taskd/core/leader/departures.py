@@ -36,6 +36,7 @@ class Departures:
                 yield worker
 
     def _availability_of(self, worker: KnownWorker) -> _Availability:
+        """The types that a worker takes now, and since when it has taken exactly these."""
         types = worker.types if worker.may_take else frozenset()
         known = self._known.get(worker.node_id)
         if known is not None and known.types == types:

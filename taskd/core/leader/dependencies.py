@@ -4,6 +4,8 @@ Two sorted sets hold the conditions, at 65 bytes each, whether or not their task
 sets from the rows of unfinished tasks, and reads which upstream tasks have ended.
 
 The id of an array stands for its sweep, also with the retries that are made while a task waits.
+
+The task that waits is the *dependent*, and a task that it waits for is *upstream*.
 """
 
 from __future__ import annotations
@@ -50,9 +52,9 @@ class Dependencies:
         self._lifecycle = lifecycle
         self._ensure_loaded = ensure_loaded
         self._standbys = standbys
-        # Each entry is (upstream id, allowed ends, dependent id), and stays until the dependent task has ended.
+        # Each element is (upstream id, allowed ends, dependent id), and stays until the dependent task has ended.
         self._conditions = PackedSet(2 * ID_BYTES + 1)
-        # Each entry is (dependent id, upstream id), and stays until the upstream task has ended.
+        # Each element is (dependent id, upstream id), and stays until the upstream task has ended.
         self._open = PackedSet(2 * ID_BYTES)
         # Ended upstream tasks: the id, the last condition that was processed, the state, and the spec if it is known.
         self._ended: deque[tuple[bytes, bytes, int, TaskSpec | None]] = deque()
@@ -97,7 +99,7 @@ class Dependencies:
         self._lifecycle.has_dependents = True
 
     def on_retried(self, array: bytes, now: float) -> None:
-        """A retry has reopened a sweep. Tasks that still wait for something else wait for that sweep again."""
+        """Let the dependents of a retried sweep wait for it again, if they still wait for something else."""
 
         def reopen(arrays: dict[bytes, TaskRow], now: float) -> None:
             for upstream in arrays:
@@ -126,11 +128,17 @@ class Dependencies:
         self._unread.clear()
         if unread:
             self._context.after_commit(
-                lambda now: self._context.read(lambda call: ReadStates(call, unread), partial(self._found, unread))
+                lambda now: self._context.read(
+                    lambda call: ReadStates(call, unread), partial(self._on_states_read, unread)
+                )
             )
         self._lifecycle.has_dependents = bool(self._conditions or self._postponed) or self.is_behind
 
     def _on_task_changed(self, task: Task, now: float) -> None:
+        """Register the conditions of an unfinished task.
+
+        For an ended task, drop them and have its dependents notified.
+        """
         after = () if is_entry(task.id) else task.spec.after
         if task.id in self._lifecycle.tasks:
             self.enter(task.id, task.state, after)
@@ -147,7 +155,7 @@ class Dependencies:
             conditions = self._conditions.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
             self._unread.update((key[:ID_BYTES], None) for key in conditions)
 
-    def _found(self, ids: list[bytes], event: StatesRead, now: float) -> None:
+    def _on_states_read(self, ids: list[bytes], event: StatesRead, now: float) -> None:
         """Process the states that were read for upstream tasks. The lifecycle reports later when the unfinished tasks
         end."""
         for task_id in ids:
@@ -163,12 +171,14 @@ class Dependencies:
                 self._on_missing(task_id, now)
 
     def _on_upstream_ended(self, upstream: bytes, state: int, spec: TaskSpec | None, now: float) -> None:
+        """Queue an ended task for the notification of its dependents. For an array, first read its whole sweep."""
         if is_array(upstream):
             read_arrays(self._context, [upstream], partial(self._on_sweep_read, upstream), now)
         else:
             self._ended.append((upstream, b"", state, spec))
 
     def _on_sweep_read(self, upstream: bytes, rows: dict[bytes, TaskRow], now: float) -> None:
+        """Wait for an unfinished retry in the sweep of an ended upstream array, or read how the sweep has ended."""
         sweep = Sweep(upstream, rows) if upstream in rows else None
         if sweep is not None and sweep.unfinished:
             self._postponed.setdefault(sweep.unfinished[0].id, {})[upstream] = None
@@ -179,12 +189,17 @@ class Dependencies:
             self._on_missing(upstream, now)
 
     def _on_sweep_ended(self, upstream: bytes, spec: TaskSpec, state: int | None, now: float) -> None:
+        """Queue an ended sweep for the notification of its dependents.
+
+        `state` is None if some of its rows are missing.
+        """
         if state is None:
             self._on_missing(upstream, now)
         else:
             self._ended.append((upstream, b"", state, spec))
 
     def _on_missing(self, upstream: bytes, now: float) -> None:
+        """Treat an upstream task without a row as purged, unless an absent scheduler may still have the row."""
         if self._standbys.is_all_here(now):
             self._ended.append((upstream, b"", PURGED, None))
         else:
@@ -203,6 +218,7 @@ class Dependencies:
         has_succeeded = None if state == PURGED else state == SUCCEEDED
 
         def notify(rows: dict[bytes, TaskRow], now: float) -> None:
+            """Cancel each dependent whose condition has failed, and release each one that waits for nothing else."""
             now_utc = self._context.utc(now)
             for condition, dependent in dependents:
                 task = self._lifecycle.tasks.get(dependent)
@@ -219,11 +235,13 @@ class Dependencies:
 
 
 def _pack(condition: Condition, dependent: bytes) -> bytes:
+    """Encode a condition as an element of `_conditions`: the upstream id, a byte of flags, and the dependent's id."""
     allowed_ends = condition.allows_failure | condition.allows_success << 1
     return condition.id + bytes((allowed_ends,)) + dependent
 
 
 def _unpack(key: bytes) -> tuple[Condition, bytes]:
+    """Decode an element of `_conditions` into the condition and the id of its dependent."""
     allowed_ends = key[ID_BYTES]
     condition = Condition(key[:ID_BYTES], allows_failure=bool(allowed_ends & 1), allows_success=bool(allowed_ends & 2))
     return condition, key[ID_BYTES + 1 :]

@@ -34,6 +34,7 @@ class Dispatch:
         self._rules = rules
 
     def hand_out(self, now_utc: float) -> None:
+        """Run one round of placement, and recall the unstarted tasks that should no longer wait at their workers."""
         rules = self._rules
         rules.review(now_utc)
         for worker, tasks in rules.breakers.take_unwanted():
@@ -69,15 +70,19 @@ class Dispatch:
         return None if next_s == inf else max(next_s, RECALL_GAP_S)
 
     def _recall_from_reserved(self, reservation: Reservation) -> None:
-        """Recall tasks that wait for a slot at the reserved worker, unless the reservation is for a short task."""
+        """Recall the prefetched tasks that would delay the task for which this worker is reserved.
+
+        Nothing is recalled if that task is short, and so may itself wait at the worker (a load limit above 1).
+        """
         worker = reservation.worker
         if reservation.limit > 1 or worker.slots_taken <= worker.offer.slots:
             return
-        last = worker.in_slots[worker.offer.slots :]
-        waiting = [task for task in last if task.state is ASSIGNED and not task.is_recalled]
+        beyond_slots = worker.in_slots[worker.offer.slots :]
+        waiting = [task for task in beyond_slots if task.state is ASSIGNED and not task.is_recalled]
         self.recall(worker, [task for task in waiting if self._rules.reservations.blocks(task, worker)])
 
     def _place(self, now_utc: float) -> None:
+        """Begin an attempt for each task that placement chooses, and send the attempts to their workers in batches."""
         runs: dict[int, list[Assignment]] = {}
         sizes: dict[int, int] = {}
         begin = self._lifecycle.begin

@@ -31,7 +31,10 @@ class DownloadsAhead:
         self._task_cache = task_cache
 
     def choose(self, started: Task, worker: KnownWorker) -> tuple[str, ...]:
-        """A task has just started. Returns the archives that its worker should download now, if any."""
+        """Choose a later entry of the sweep whose input this worker should download while it runs `started`.
+
+        Returns the archives of that entry, or nothing if no download is useful.
+        """
         assert started.scheduling_class is not None
         entry = started.spec.entry
         if entry is None:
@@ -49,6 +52,7 @@ class DownloadsAhead:
         return _own_archives(later)
 
     def _next_entry(self, array: bytes, sweep: _SweepDownloads) -> Task | None:
+        """Advance `sweep.last_number` to the next entry that waits for its first attempt, and return that entry."""
         missing = 0
         for number in range(sweep.last_number + 1, NUMBER_MAX + 1):
             task = self._task_cache.tasks.get(entry_id(array, number))
@@ -61,7 +65,11 @@ class DownloadsAhead:
         return None
 
     def take(self, first: Task, worker: KnownWorker) -> Task:
-        """The task that this worker gets when it is the turn of `first`: that one, or a later entry of its array."""
+        """The task that this worker gets when it is the turn of `first`.
+
+        If another worker has downloaded the input of `first`, this worker gets a nearby entry whose input it has
+        downloaded itself. In all other cases it gets `first`.
+        """
         sweep = self.sweeps.get(first.spec.entry.array) if first.spec.entry is not None else None
         if sweep is None or first.id not in sweep.workers:
             return first
@@ -75,7 +83,10 @@ class DownloadsAhead:
         return chosen
 
     def _is_waiting(self, task_id: bytes) -> bool:
-        """Entries without attempts are all the same to the rules of placement."""
+        """Whether a task is queued for its first attempt.
+
+        Only such entries can swap turns: placement treats them alike.
+        """
         task = self._task_cache.tasks.get(task_id)
         return task is not None and task.state is QUEUED and not task.record.attempts
 
@@ -88,4 +99,5 @@ class DownloadsAhead:
 
 
 def _own_archives(task: Task) -> tuple[str, ...]:
+    """The archives with the inputs that are specific to this entry."""
     return tuple(name for name, _ in task.spec.files.own) if task.spec.files is not None else ()

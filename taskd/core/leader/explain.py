@@ -1,4 +1,8 @@
-"""Why a task is waiting: one word from a fixed set, a sentence, and what every worker lacks for it."""
+"""Why a task is waiting: one word from a fixed set, a sentence, and what every worker lacks for it.
+
+In this module, `able` are the workers that could run the task when idle, `position` is the number of ready tasks ahead
+of it, and `no_files` is the text for a worker that cannot reach the leader's file server.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +98,7 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
             "Backoff", f"attempt {last.number} {how}; it will be tried again", until_utc=task.record.due_utc
         )
     if task.record.attempts and task.key is not None:
-        why = _explain_open(scheduler, task)
+        why = _explain_open_attempt(scheduler, task)
     else:
         assert task.scheduling_class is not None
         why = explain_ready(scheduler, task.scheduling_class, task)
@@ -106,7 +110,7 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
 
 
 def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> WaitReason:
-    """Name the worker's error, if the task waits for its next trial there or is in that trial."""
+    """Put a worker's error into the explanation, if that worker could not start the task and will try it again."""
     attempts = task.record.attempts
     last = next((attempt for attempt in reversed(attempts) if attempt.outcome is not None), None)
     if last is None or last.outcome is not Outcome.RETURNED:
@@ -135,7 +139,8 @@ def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitRea
     return replace(why, text=f"{text}; number {number_of(first)}: {why.text}")
 
 
-def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
+def _explain_open_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
+    """What a task that was given to a worker is doing, or waiting for."""
     attempt = task.record.attempts[-1]
     worker = scheduler.registry.get(attempt.worker)
     where = worker.name if worker is not None else str(attempt.worker)
@@ -155,8 +160,8 @@ def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
         reason = "Setup" if task.progress.is_setup else "Blocked"
         return WaitReason(reason, f"{where} {_phase_text(task.progress)}")
     if task.state is TaskState.RUNNING:
-        return _running(task, where)
-    if text := _deadlock(scheduler, task):
+        return _explain_running(task, where)
+    if text := _deadlock_text(scheduler, task):
         return WaitReason("Deadlock", text)
     assert task.scheduling_class is not None
     before = list(takewhile(lambda other: other is not task, worker.not_begun))
@@ -166,11 +171,11 @@ def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
     wanted = "a free slot" if short == ["slots"] else f"free {' and '.join(short)}"
     text = f"it waits at {where} for {wanted}"
     if scheduler.leader is not None:
-        text = "; ".join([text, *_in_words(_kept_away(scheduler.leader.rules, task, scheduler.registry))])
+        text = "; ".join([text, *_kept_away_texts(_kept_away(scheduler.leader.rules, task, scheduler.registry))])
     return WaitReason("Assigned", text)
 
 
-def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
+def _deadlock_text(scheduler: Scheduler, task: Task | None) -> str:
     """The deadlock that a task is in, in words; empty if it is in none."""
     if scheduler.leader is None or task is None:
         return ""
@@ -203,12 +208,14 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
     policy = scheduler.registry.policy
 
     def compare(other: SchedulingClass) -> int:
+        """Which tasks of the class `other` come first: all (above 0), none (below 0), or those of a better rank (0)."""
         # Tasks that no worker can run do not delay others. If no worker is connected, all tasks count.
         if connected and not any(worker.could_run(other) for worker in connected):
             return -1
         if more := policy.priority(other) - policy.priority(scheduling_class):
             return more
-        return -1 if policy.is_fair and other.owner != scheduling_class.owner else 0  # See _share.
+        # With fair share, the tasks of other owners have no fixed place ahead of this task.
+        return -1 if policy.is_fair and other.owner != scheduling_class.owner else 0
 
     position = queue.position(task, compare) if task is not None else None
     if not connected:
@@ -222,7 +229,9 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
         return WaitReason("Resources", f"it waits while {withheld}", position, fits=fits)
     if not able:
         of_type = [worker for worker in connected if scheduling_class.type in worker.types]
-        return WaitReason("NoMatchingNode", _none_able(of_type, scheduling_class, no_files), position, fits=fits)
+        return WaitReason(
+            "NoMatchingNode", _no_able_worker_text(of_type, scheduling_class, no_files), position, fits=fits
+        )
     if not any(worker.may_take for worker in able):
         closed = [
             f"{worker.name} is {worker.offer.closed}"
@@ -246,12 +255,15 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
 def _with_holders(
     why: WaitReason, waiting: Task, wanted: SchedulingClass, able: list[KnownWorker], leader: Leader
 ) -> WaitReason:
-    """Name the other users who have long held the resource that is scarcest for a task."""
+    """Extend an explanation by the other users who hold the resource that the waiting task lacks on most workers.
+
+    Only users who have held it for a minute are named. The text also says whether their tasks may be preempted.
+    """
     able = [worker for worker in able if worker.may_take]
-    short = Counter(
+    shortages = Counter(
         name for it in able for name, amount in wanted.needs if it.used.get(name, 0) + amount > it.offer.capacity[name]
     )
-    name = max(short, key=lambda name: (short[name], name == "gpus"), default="slots")
+    name = max(shortages, key=lambda name: (shortages[name], name == "gpus"), default="slots")
     held = Counter[str]()
     held_s: dict[str, float] = {}
     holding: list[Task] = []
@@ -283,7 +295,10 @@ def _with_holders(
 
 
 def _rough_time(seconds: float) -> str:
-    """A time that seldom changes, because clients print each new text."""
+    """A duration of at least a minute, rounded down coarsely.
+
+    It must seldom change, because clients print each new text.
+    """
     minutes = int(seconds // 60)
     if minutes >= 60:
         return f"over {minutes // 60} h"
@@ -292,21 +307,23 @@ def _rough_time(seconds: float) -> str:
     return "over 1 min"
 
 
-def _none_able(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
+def _no_able_worker_text(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
     """The text for tasks that none of these workers could run. It names the worker that lacks least."""
     own_constraints = [constraint for constraint in scheduling_class.constraints if constraint != _HAS_FILES]
 
     def is_forbidden(worker: KnownWorker) -> bool:
-        return _lacks(worker, scheduling_class, no_files) in (*WHY.values(), no_files)
+        """Whether a security rule or the firewall keeps the task from this worker, and not a lack of resources."""
+        return _why_unable(worker, scheduling_class, no_files) in (*WHY.values(), no_files)
 
     def closeness(worker: KnownWorker) -> list[int]:
+        """A sort key: the greater, the closer this worker comes to being able to run the task."""
         met = sum(matches(constraint, worker.offer.labels) for constraint in own_constraints)
         amounts = [worker.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs]
         return [met, is_forbidden(worker), *amounts]
 
     best = max(workers, key=closeness)
     verb = "may" if is_forbidden(best) else "could ever"
-    text = f"no connected worker {verb} run it: {best.name} {_lacks(best, scheduling_class, no_files)}"
+    text = f"no connected worker {verb} run it: {best.name} {_why_unable(best, scheduling_class, no_files)}"
     if scheduling_class.needs_gpus and not any(worker.offer.full_capacity.get("gpus") for worker in workers):
         text += ". If taskd has not found the GPUs of a machine, set [worker] gpus there"
     return text
@@ -320,16 +337,16 @@ def _explain_turn(
     fits: tuple[WorkerFit, ...],
 ) -> WaitReason:
     """Why a task waits although at least one worker is allowed to take it."""
-    if text := _deadlock(scheduler, task):
+    if text := _deadlock_text(scheduler, task):
         return WaitReason("Deadlock", text, fits=fits)
     if (cap := scheduler.registry.policy.stopped_by(scheduling_class)) is not None:
-        return WaitReason(*_stopped(cap, scheduling_class, scheduler.registry), fits=fits)
+        return WaitReason(*_explain_cap(cap, scheduling_class, scheduler.registry), fits=fits)
     able = [worker for worker in scheduler.registry if worker.is_connected and worker.could_run(scheduling_class)]
     if scheduler.leader is not None and task is not None:
         why = _explain_rules(scheduler.leader.rules, task, able, position, fits)
         if why is not None:
             return why
-    if text := _share(scheduler, scheduling_class, able):
+    if text := _fair_share_text(scheduler, scheduling_class, able):
         return WaitReason("Share", text, fits=fits)
     if position and any(fit.fits for fit in fits):
         return WaitReason("Priority", _come_first(position), position, fits=fits)
@@ -340,7 +357,7 @@ def _explain_turn(
 
 
 def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass) -> str:
-    """Where and why GPUs are withheld that tasks of this scheduling class could use. Empty if nowhere."""
+    """A text that names the workers whose GPUs would suit these tasks but are not on offer now, and why; or empty."""
     if not scheduling_class.needs_gpus and not scheduling_class.is_exclusive:
         return ""
     places = [
@@ -356,7 +373,10 @@ def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass
 def _explain_rules(
     rules: PlacementRules, task: Task, able: list[KnownWorker], position: int | None, fits: tuple[WorkerFit, ...]
 ) -> WaitReason | None:
-    """The answer if the task has the reservation, or if rules keep it from workers that have capacity."""
+    """Explain a wait that is due to a reservation for this task, or to a rule that keeps it from workers with room.
+
+    Returns None if neither is the case.
+    """
     against = _kept_away(rules, task, able)
     texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in against.items()}
     reserved = rules.reservations.worker_for(task)
@@ -385,10 +405,13 @@ def _explain_rules(
     rule = next(iter(against.values()))
     until_utc = avoids_since_utc(task) + avoids_for_s(task) if rule is PlacementRule.AVOIDANCE else None
     awaited = "the end of a pause" if rule is PlacementRule.OBSTACLE else "another worker"
-    return WaitReason(rule.value, f"it waits for {awaited}: {'; '.join(_in_words(against))}", position, until_utc, fits)
+    return WaitReason(
+        rule.value, f"it waits for {awaited}: {'; '.join(_kept_away_texts(against))}", position, until_utc, fits
+    )
 
 
 def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
+    """The text for a task that waits until these workers have uploaded earlier results of its owner."""
     own = (task for worker in workers for task in worker.deliveries.values() if task.spec.owner == owner)
     if any(task.progress is not None and task.progress.is_store_full for task in own):
         return f"the file store has no room for earlier results of {owner}: use taskd clean, or raise files_max"
@@ -398,7 +421,7 @@ def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
 
 
 def _memory_text(memory: MemoryNeeds, task: Task, full: list[KnownWorker]) -> str:
-    """Why a task does not take the free slots of these workers."""
+    """The text for a task that cannot use the free slots of the workers `full`, because they lack memory."""
     estimate = memory.estimate(task)
     size = f"{estimate / (1 << 30):,.1f} GiB"
     if task.needs_whole_machine:
@@ -418,11 +441,11 @@ def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]
     return {worker: rule for worker in with_room if (rule := rules.rule_against(task, worker)) is not None}
 
 
-def _in_words(against: dict[KnownWorker, PlacementRule]) -> list[str]:
+def _kept_away_texts(against: dict[KnownWorker, PlacementRule]) -> list[str]:
     return [f"{worker.name} {_KEPT_AWAY[rule]}" for worker, rule in against.items()][:NAMED_MAX]
 
 
-def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> tuple[str, str]:
+def _explain_cap(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> tuple[str, str]:
     """The reason and the text for a queue or limit that lets none of these tasks start."""
     kind, name = cap
     if kind == "user":
@@ -451,7 +474,7 @@ def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegist
     return "Limit", f"it waits for the limit {name}:{dict(scheduling_class.limits)[name]}: {tasks}, {whose} {most}'s"
 
 
-def _share(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[KnownWorker]) -> str:
+def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[KnownWorker]) -> str:
     """A text that names the owners who may go first because they use no more than this owner; or an empty text."""
     policy = scheduler.registry.policy
     if not policy.is_fair:
@@ -477,19 +500,21 @@ def _share(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[K
 
 
 def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
+    """Whether such a task fits this worker now, and whether it would run there as its owner's own user."""
     offer = worker.offer
     runs_as_owner = offer.labels.get(SUBMITTERS_LABEL) == "yes" or offer.task_user == scheduling_class.owner
-    fit = _room(worker, scheduling_class, no_files)
+    fit = _capacity_fit(worker, scheduling_class, no_files)
     return fit if offer == NOTHING_OFFERED else replace(fit, runs_as_owner=runs_as_owner)
 
 
-def _room(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
+def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
+    """Whether this worker could start such a task now, or ever, with the reason in words."""
     offer = worker.offer
-    lacks = _lacks(worker, scheduling_class, no_files)
+    lacks = _why_unable(worker, scheduling_class, no_files)
     if not worker.is_connected:
         ever = None if offer == NOTHING_OFFERED else not lacks
         why = "is not connected" + (f", and {lacks}" if ever is False else "")
-        return WorkerFit(worker.node_id, worker.name, False, ever, why, is_connected=False)
+        return WorkerFit(worker.node_id, worker.name, fits=False, ever=ever, why=why, is_connected=False)
     if lacks:
         why = lacks
     elif worker.drain_reason is not None:
@@ -500,15 +525,15 @@ def _room(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str)
         why = f"has {_amount('gpus', offer.withheld_gpus + offer.draining_gpus)} of its GPUs {offer.withheld_because}"
     elif scheduling_class.is_notify:
         if worker.could_start(scheduling_class):
-            return WorkerFit(worker.node_id, worker.name, True, True, "has room")
+            return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has room")
         why = f"is already sending {worker.notifying} messages"
     elif worker.slots_taken >= offer.slots and not worker.could_start(scheduling_class):
         why = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
     elif worker.load_with(scheduling_class) > 1:
         why = _scarce_resources(worker, scheduling_class)
     else:
-        return WorkerFit(worker.node_id, worker.name, True, True, "has room")
-    return WorkerFit(worker.node_id, worker.name, False, not lacks, why)
+        return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has room")
+    return WorkerFit(worker.node_id, worker.name, fits=False, ever=not lacks, why=why)
 
 
 def _scarce_resources(worker: KnownWorker, scheduling_class: SchedulingClass) -> str:
@@ -523,7 +548,7 @@ def _scarce_resources(worker: KnownWorker, scheduling_class: SchedulingClass) ->
     return ", ".join(f"has {_quantity(name, max(0, free(name)))} free" for name in scarce)
 
 
-def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> str:
+def _why_unable(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> str:
     """Why the worker could not run such a task even when idle. Empty if it could.
 
     These are the rules of `KnownWorker.could_run` in words, the most helpful first. Withheld GPUs count as present.
@@ -546,7 +571,7 @@ def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str
     return next((why for kind, why in WHY.items() if kind & worker.refuses & scheduling_class.kinds), "")
 
 
-def _running(task: Task, worker: str) -> WaitReason:
+def _explain_running(task: Task, worker: str) -> WaitReason:
     progress = task.progress
     if progress is None or not progress.line:
         return WaitReason("Running", f"it runs on {worker}")
@@ -591,6 +616,7 @@ def _quantity(name: str, thousandths: int) -> str:
 
 
 def _amount(name: str, thousandths: int) -> str:
+    """An amount of a resource as text, such as "2" or "4.0 GiB"."""
     units = thousandths / THOUSANDTHS_PER_UNIT
     return f"{round(units / (1 << 30), 2):,} GiB" if name == "memory" else f"{units:g}"
 

@@ -1,4 +1,8 @@
-"""Describes the breakers that are open after failures, for the status and for the summary of a sweep."""
+"""Describes the breakers that are open after failures, for the status and for the summary of a sweep.
+
+A *work* is a group of tasks, such as a sweep. A worker on which it keeps failing has an open circuit breaker, and gets
+only single *trial* tasks of that work (breakers.py).
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ class FailingWorkers:
         waiting = {(it.owner, it.type) for it in self._task_cache.queue.waiting()}
         found = []
         for work in self._breakers.with_open.values():
-            if not self._goes_on(work) or self._breakers.awaits_first_results(work):
+            if not self._is_active(work) or self._breakers.awaits_first_results(work):
                 continue
             for node_id, breaker in work.open.items():
                 worker = self._registry.get(node_id)
@@ -53,7 +57,11 @@ class FailingWorkers:
                     found.append(_describe(work, node_id, breaker))
         return found
 
-    def _goes_on(self, work: Work) -> bool:
+    def _is_active(self, work: Work) -> bool:
+        """Whether a work is unfinished.
+
+        Calls have no end, so they count as active for a while after their last result.
+        """
         if work.kind == "calls":
             return self._breakers.now < work.used_at + CALLS_LISTED_S
         return work.key in self._task_cache.tasks
@@ -66,8 +74,10 @@ class FailingWorkers:
         return self._names([node_id for node_id, breaker in work.open.items() if breaker.is_failing])
 
     def where_failed(self, array: bytes, succeeded: int, failed: int) -> str:
-        """For example "all on lab4, where none succeeded". Empty unless that is true of all failed entries, and this
-        leader has seen all results."""
+        """A phrase that blames an array's failures on broken workers, such as "all on lab4, where none succeeded".
+
+        Empty unless that is true of all failed entries, and this leader has seen all results.
+        """
         work = self._breakers.with_open.get(array)
         if work is None or not succeeded or not failed:
             return ""
@@ -85,7 +95,11 @@ class FailingWorkers:
 
 
 def _is_worth_listing(work: Work, breaker: Breaker, *, has_waiting_tasks: bool) -> bool:
-    """Without a trial or several successes elsewhere, an open breaker may only mean a few bad inputs."""
+    """Whether an open breaker should be shown to users.
+
+    Until a trial or several successes elsewhere, it may only mean a few bad inputs. It is then left out if the work
+    fails everywhere, or if it concerns calls of which none are waiting.
+    """
     if breaker.trial_count or breaker.successes_elsewhere >= FAILURES_MAX:
         return True
     if work.is_hopeless and not breaker.is_confirmed:

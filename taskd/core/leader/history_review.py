@@ -1,4 +1,6 @@
-"""Bounds the history: takes the mark from the notable tasks that are a year old, or beyond the count of their owner.
+"""Bounds the history: unmarks the notable tasks that are a year old, or that exceed their owner's quota of rows.
+
+A finished task with the *mark* `notability` is *notable*, and is not purged (tasks/history.py).
 
 The review deletes nothing. A task without the mark is purged like any other, `finished_age_max` after this last change.
 All arrays of a sweep lose the mark in one commit, so a change of leaders cannot leave a part of a sweep behind.
@@ -45,15 +47,15 @@ class HistoryReview:
         self._kept_rows = Counter[str]()  # by owner
         self._judged_arrays: set[bytes] = set()
         # The tasks and sweeps that lose their mark: for each of their rows, the commit that was judged.
-        self._leaving = deque[dict[bytes, CommitId]]()
+        self._to_unmark = deque[dict[bytes, CommitId]]()
 
     @property
     def is_over(self) -> bool:
-        return not self._marks_left and not self._leaving
+        return not self._marks_left and not self._to_unmark
 
     def step(self, then: Callable[[float], None], now: float) -> None:
         """Take the next step, and call `then`."""
-        if self._leaving:
+        if self._to_unmark:
             self._unmark_some(then, now)
             return
         before = self._before
@@ -61,6 +63,10 @@ class HistoryReview:
         self._context.read(lambda call: ReadNotable(call, notability, before), partial(self._on_page, then))
 
     def _on_page(self, then: Callable[[float], None], page: NotableRead, now: float) -> None:
+        """Decide which tasks and sweeps in a page of notable rows lose their mark, then call `then`.
+
+        Sweeps need further reads, so the page is cut off after ROWS_AT_ONCE arrays.
+        """
         rows = [row for row in page.rows if 0 < row.finished_s < self._counted_before_utc]
         array_ids = [row.id for row in rows if is_array(row.id)]
         self._before = page.before or b""
@@ -85,31 +91,43 @@ class HistoryReview:
         read_arrays(self._context, array_ids, on_arrays, now)
 
     def _judge_task(self, row: NotableRow) -> None:
-        if self._is_expired(row) or not self._take_room(row.owner, 1):
-            self._leaving.append({row.id: row.commit_id})
+        """Queue a task for unmarking if it has expired, or does not fit into its owner's quota."""
+        if self._is_expired(row) or not self._charge_quota(row.owner, 1):
+            self._to_unmark.append({row.id: row.commit_id})
 
     def _judge_sweep(self, sweep: Sweep, entry_counts: dict[bytes, int]) -> None:
+        """Queue all arrays of a sweep for unmarking if all have expired, or if the sweep exceeds its owner's quota.
+
+        A sweep with an unfinished or recently finished array is left alone.
+        """
         arrays = [part.row for part in sweep.parts]
         self._judged_arrays.update(row.id for row in arrays)
         if not all(0 < row.finished_s < self._counted_before_utc for row in arrays):
             return
         row_count = sum(1 + entry_counts[row.id] for row in arrays)
-        if all(map(self._is_expired, arrays)) or not self._take_room(arrays[0].owner, row_count):
-            self._leaving.append({row.id: row.commit_id for row in arrays})
+        if all(map(self._is_expired, arrays)) or not self._charge_quota(arrays[0].owner, row_count):
+            self._to_unmark.append({row.id: row.commit_id for row in arrays})
 
     def _is_expired(self, row: NotableRow | TaskRow) -> bool:
+        """Whether a task is too old for the history, both by the clock and by the running time of leaders."""
         return row.finished_s < self._expired_before_utc and self._expired_commits.covers(row.commit_id)
 
-    def _take_room(self, owner: str, row_count: int) -> bool:
-        """Count these rows for their owner if they fit. So a sweep that is too large displaces no older task."""
+    def _charge_quota(self, owner: str, row_count: int) -> bool:
+        """Charge these rows to their owner's quota if they fit, and return whether they did.
+
+        Rows that do not fit are not charged, so a sweep that is too large displaces no older task.
+        """
         if self._kept_rows[owner] + row_count > self._context.settings.history_rows_max:
             return False
         self._kept_rows[owner] += row_count
         return True
 
     def _unmark_some(self, then: Callable[[float], None], now: float) -> None:
-        """What has changed since it was judged is left to the next review."""
-        groups = [self._leaving.popleft() for _ in range(min(ROWS_AT_ONCE, len(self._leaving)))]
+        """Remove the mark from the next batch of queued tasks and sweeps, then call `then`.
+
+        A task or sweep that has changed since it was judged is left to the next review.
+        """
+        groups = [self._to_unmark.popleft() for _ in range(min(ROWS_AT_ONCE, len(self._to_unmark)))]
 
         def unmark(rows: dict[bytes, TaskRow], now: float) -> None:
             for group in groups:

@@ -19,10 +19,13 @@ def with_job_number(new: NewTask, common: SchedulerContext, now_utc: float) -> N
     count = int(common.metadata.watermark("", COUNTER))
     entry_count = count_of(new.spec.array) if new.spec.array is not None else 0
     common.metadata.mark("", COUNTER, float(count + 1 + entry_count), now_utc)
-    spec = replace(new.spec, job_number=job_number(count, _place(common)))
+    spec = replace(new.spec, job_number=job_number(count, _scheduler_index(common)))
     return NewTask(new.id, spec, encode(spec))
 
 
-def _place(common: SchedulerContext) -> int:
-    """How many known schedulers have a lower node id than this scheduler. Disconnected schedulers count too."""
+def _scheduler_index(common: SchedulerContext) -> int:
+    """This scheduler's index among all known schedulers, connected or not, in the order of their node ids.
+
+    It becomes the last digit of job numbers, so that leaders that cannot reach each other give different numbers.
+    """
     return sum("scheduler" in row.roles and row.node_id < common.node.node_id for row in common.nodes.values())

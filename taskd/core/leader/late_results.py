@@ -55,47 +55,49 @@ class LateResults:
             self._outbox.after_durable(Forged(sender, "Finished", forged[0], len(forged)))
         is_all_here = self._standbys.is_all_here(now)
         # For each result whose task is not in memory: whether we know the commit that created the attempt.
-        elsewhere: dict[AttemptEnded, bool] = {}
+        not_in_memory: dict[AttemptEnded, bool] = {}
         for ended in [ended for ended in late if ended.key in genuine]:
             key = ended.key
             task = self._lifecycle.tasks.get(key.task_id)
             is_known = self._outbox.version_vector.covers(key.commit_id) or is_all_here
             if task is not None and ended.outcome == Outcome.OK:
                 if task.key is not None:
-                    self._call_off(task, task.key)
+                    self._cancel_open_attempt(task, task.key)
                 self._lifecycle.late_success(task, ended, sender, self._context.utc(now))
             elif task is not None and is_known:
                 self._lifecycle.note_late(task, ended, sender)
             else:
                 if task is None:
-                    elsewhere[ended] = is_known
+                    not_in_memory[ended] = is_known
                 continue
             self._acknowledge(sender, key)
-        if elsewhere:
-            self._look_up(sender, elsewhere, now)
+        if not_in_memory:
+            self._look_up(sender, not_in_memory, now)
 
     def _acknowledge(self, sender: int, key: AttemptKey) -> None:
+        """Queue the acknowledgement of a late result, and stop tracking its attempt as one of an unknown leader."""
         self._acknowledged[sender].append(key)
         self._stats.late_results += 1
         if (worker := self._registry.get(sender)) is not None:
             worker.foreign.pop(key, None)
 
-    def _call_off(self, task: Task, key: AttemptKey) -> None:
+    def _cancel_open_attempt(self, task: Task, key: AttemptKey) -> None:
         """Call off the open attempt of a task, because another attempt has succeeded."""
         worker = self._registry.known(task.record.attempts[-1].worker)
         worker.release(task)
         if worker.is_connected:
             self._outbox.send(worker.node_id, Cancel(self._context.term, (key,)))
 
-    def _look_up(self, sender: int, elsewhere: dict[AttemptEnded, bool], now: float) -> None:
+    def _look_up(self, sender: int, not_in_memory: dict[AttemptEnded, bool], now: float) -> None:
         """Read the tasks of these results from disk. A result is added to the record of a finished task. Results of
         unfinished tasks are processed again, when the tasks are in memory."""
-        ids = sorted({ended.key.task_id for ended in elsewhere})
+        ids = sorted({ended.key.task_id for ended in not_in_memory})
 
         def found(rows: dict[bytes, TaskRow], now: float) -> None:
+            """Add results to the records of finished tasks, and process again those whose tasks are now in memory."""
             ended_tasks: dict[bytes, Task] = {}
             loaded: list[AttemptEnded] = []
-            for ended, is_known in elsewhere.items():
+            for ended, is_known in not_in_memory.items():
                 task_id = ended.key.task_id
                 row = rows.get(task_id)
                 if task_id in self._lifecycle.tasks:

@@ -2,6 +2,8 @@
 
 lifecycle.py decides the states of a task, placement.py its worker, and election.py which scheduler leads. This module
 connects them to the messages of workers. Placement runs once for all events of a turn, in `end_turn`.
+
+A worker's *foreign* attempts were assigned by another leader, whose rows have not been merged yet.
 """
 
 from __future__ import annotations
@@ -78,7 +80,7 @@ class Leader:
         self.worker_expiry = WorkerExpiry(context, self.registry)
         self._reconciler = Reconciler(context, self.lifecycle, self.registry)
         self.merger = Merger(context, self.worker_expiry.follow, self._reconciler)
-        self.standbys = StandbyTracker(context, self.merger, self._merged)
+        self.standbys = StandbyTracker(context, self.merger, self._on_merged)
         # These parts process results.
         self._retention = Retention(context)
         self.failing_workers = FailingWorkers(self.rules.breakers, self.task_cache, self.registry)
@@ -153,10 +155,10 @@ class Leader:
         self._at_most_once.begin(now + self.context.settings.restart_grace_s, is_behind=is_behind)
         for worker in self.registry:
             if worker.assigned:
-                self._wait_for(worker, self.context.settings.restart_grace_s, now)
+                self._start_grace_period(worker, self.context.settings.restart_grace_s, now)
         for node_id, node in self._connected.items():
             if "worker" in node.roles:
-                self._await(node_id, now)
+                self._pause_placement_for(node_id, now)
         self._retention.begin(now)
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
         self._timers.set("review", now + REVIEW_S)
@@ -169,13 +171,14 @@ class Leader:
         for call in self._reading_calls:
             self.outbox.at_once(Reply(call, NoLeader()))
 
-    def _await(self, node_id: int, now: float) -> None:
+    def _pause_placement_for(self, node_id: int, now: float) -> None:
         """Pause placement until this worker has reported its attempts and their results."""
         if not self._awaited:
             self._timers.set("await", now + AWAIT_WORKERS_S)
         self._awaited[node_id] = None
 
-    def _arrived(self, node_id: int) -> None:
+    def _resume_placement_for(self, node_id: int) -> None:
+        """Let placement stop waiting for this worker's report."""
         self._awaited.pop(node_id, None)
 
     # -- Peers ---------------------------------------------------------------------------------------------------------
@@ -183,7 +186,7 @@ class Leader:
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
         """Handle a closed connection. A worker's tasks may still run, so wait for it unless it stopped in good
         order."""
-        self._arrived(event.node_id)
+        self._resume_placement_for(event.node_id)
         self._registering.pop(event.node_id, None)
         worker = self.registry.get(event.node_id)
         if worker is None or not worker.is_connected:
@@ -194,12 +197,12 @@ class Leader:
         self.outbox.after_durable(AnnounceNode(kind, worker.node_id, event.reason))
         if event.is_orderly:
             self._log("info", "worker left", worker=worker.name, reason=event.reason)
-            self._lose(worker, worker.assigned.values(), "its worker stopped", "worker_stopped", now)
+            self._declare_lost(worker, worker.assigned.values(), "its worker stopped", "worker_stopped", now)
         else:
             self._log("warning", "worker lost", worker=worker.name, reason=event.reason, open=len(worker.assigned))
-            self._wait_for(worker, self.context.settings.worker_grace_s, now)
+            self._start_grace_period(worker, self.context.settings.worker_grace_s, now)
 
-    def _wait_for(self, worker: KnownWorker, grace_s: float, now: float) -> None:
+    def _start_grace_period(self, worker: KnownWorker, grace_s: float, now: float) -> None:
         """Set the deadlines of a disconnected worker. Its attempts count as lost after `grace_s`, or later if they have
         run for long."""
         for task in worker.assigned.values():
@@ -216,7 +219,8 @@ class Leader:
             return bool(started_utc and task.spec.files is not None and task.spec.files.fetch)
         return task.state is RUNNING and self.context.utc(now) - started_utc > self.context.settings.long_task_grace_s
 
-    def _lose(self, worker: KnownWorker, tasks: Iterable[Task], reason: str, cause: str, now: float) -> None:
+    def _declare_lost(self, worker: KnownWorker, tasks: Iterable[Task], reason: str, cause: str, now: float) -> None:
+        """End these tasks' attempts on this worker as lost. `reason` is for users, and `cause` for the metrics."""
         for task in list(tasks):
             worker.release(task)
             self.lifecycle.lose(task, reason, cause, self.context.utc(now))
@@ -224,9 +228,12 @@ class Leader:
     # -- Workers' messages ---------------------------------------------------------------------------------------------
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
-        """A worker reports its whole state. The tasks of commands that were given up may be only on disk. They are
-        read first, because the worker reports starts, copies and results as soon as it is registered."""
-        if self._registered(sender) is not None:
+        """Register a worker, after loading the tasks of the commands that it still runs.
+
+        If those commands were declared lost, their tasks may be only on disk. They must be in memory first, because the
+        worker reports starts, copies and results as soon as it is registered.
+        """
+        if self._connected_worker(sender) is not None:
             self._register(sender, message, now)  # It was not away.
             return
 
@@ -238,15 +245,18 @@ class Leader:
         self._registering[sender] = message
         self.ensure_loaded([key.task_id for key in message.adoptable], loaded, now)
         if sender in self._registering:
-            self._await(sender, now)
+            self._pause_placement_for(sender, now)
 
     def _register(self, sender: int, message: msg.Register, now: float) -> None:
-        """Attempts that the worker no longer has are lost; unwanted ones are cancelled."""
+        """Accept a worker's registration, and reconcile the attempts that it reports with our own records.
+
+        Attempts that the worker no longer has are lost; unwanted ones are cancelled.
+        """
         term = self.term
         node = self._connected.get(sender)
         if node is None:
             return  # The worker disconnected while this message waited.
-        self._arrived(sender)
+        self._resume_placement_for(sender)
         worker = self.registry.known(sender)
         worker.arrives(node, message.offer, self.context.utc(now))
         worker.adoptable = frozenset(message.adoptable)
@@ -256,13 +266,13 @@ class Leader:
         self.outbox.send(sender, msg.Registered(term))
         if message.unacknowledged:
             # The results follow at once. Their tasks must not be handed out again before that.
-            self._await(sender, now)
+            self._pause_placement_for(sender, now)
         held = set(message.held)
         reported = {*held, *message.unacknowledged}
         self.rules.breakers.on_resumed(worker)
         lost = [task for task in worker.assigned.values() if task.key not in reported]
-        self._lose(worker, lost, "its worker has lost it", "worker_restarted", now)
-        self._sort_out(worker, (*message.held, *message.unacknowledged), now)
+        self._declare_lost(worker, lost, "its worker has lost it", "worker_restarted", now)
+        self._reconcile(worker, (*message.held, *message.unacknowledged), now)
         for task in worker.assigned.values():
             if task.key in held:
                 task.unreachable_since_utc = 0.0
@@ -273,50 +283,55 @@ class Leader:
         self._at_most_once.on_attempts_reported(
             (*reported, message.newest) if message.newest is not None else reported, now
         )
-        unsure = [key.task_id for key in worker.foreign]
-        if unsure:
-            self._await(sender, now)
-            self.ensure_loaded(unsure, partial(self._sort_out_again, worker), now)
+        foreign_task_ids = [key.task_id for key in worker.foreign]
+        if foreign_task_ids:
+            self._pause_placement_for(sender, now)
+            self.ensure_loaded(foreign_task_ids, partial(self._reconcile_again, worker), now)
         if worker.drain_reason is not None:
             self._dispatch.recall(worker, worker.not_begun)
         self._log("info", "worker registered", worker=worker.name, node=sender, slots=message.offer.slots)
         self.outbox.after_durable(AnnounceNode("node.up", sender, worker.name))
 
-    def _sort_out(self, worker: KnownWorker, held: tuple[msg.AttemptKey, ...], now: float) -> None:
+    def _reconcile(self, worker: KnownWorker, held: tuple[msg.AttemptKey, ...], now: float) -> None:
         """Reconcile the attempts that a worker holds, and cancel the unwanted attempts."""
         unwanted = self._reconciler.sort_out(worker, held, now)
         if unwanted and worker.is_connected:
             self.outbox.send(worker.node_id, msg.Cancel(self.term, tuple(unwanted)))
 
-    def _sort_out_again(self, worker: KnownWorker, rows: dict[bytes, msg.TaskRow], now: float) -> None:
+    def _reconcile_again(self, worker: KnownWorker, rows: dict[bytes, msg.TaskRow], now: float) -> None:
         """Reconcile the worker's unknown attempts again, now that their tasks are in memory."""
         if worker.is_connected:
-            self._arrived(worker.node_id)
-            self._sort_out(worker, tuple(worker.foreign), now)
+            self._resume_placement_for(worker.node_id)
+            self._reconcile(worker, tuple(worker.foreign), now)
 
     def on_offering(self, sender: int, message: msg.Offering, now: float) -> None:
-        worker = self._registered(sender)
+        """Apply a worker's new offer of slots and resources, or put it into the worker's pending registration."""
+        worker = self._connected_worker(sender)
         if worker is not None:
             worker.takes(message.offer)
         elif sender in self._registering:
             self._registering[sender] = replace(self._registering[sender], offer=message.offer)
 
     def on_usage(self, sender: int, message: msg.Usage, now: float) -> None:
-        worker = self._registered(sender)
+        worker = self._connected_worker(sender)
         if worker is not None:
             worker.usage = message
 
     def on_inventory(self, sender: int, message: msg.Inventory, now: float) -> None:
         """A worker lists all its attempts. An attempt that it has received and does not list is lost."""
-        worker = self._registered(sender)
+        worker = self._connected_worker(sender)
         if worker is None:
             return
         reported = set(message.keys)
         sent = [task for task in worker.assigned.values() if task.run_number <= message.runs_seen]
         lost = [task for task in sent if task.key not in reported]
-        self._lose(worker, lost, "its worker has lost it", "worker_forgot", now)
+        self._declare_lost(worker, lost, "its worker has lost it", "worker_forgot", now)
 
     def on_started(self, sender: int, message: msg.Started, now: float) -> None:
+        """Record the starts, progress and memory use that a worker reports.
+
+        An attempt that only uploads its results frees its slot. A new start may let the worker download a later input.
+        """
         now_utc = self.context.utc(now)
         for started in message.attempts:
             task = self.lifecycle.current(started.key)
@@ -335,10 +350,10 @@ class Leader:
     def on_finished(self, sender: int, message: msg.Finished, now: float) -> None:
         """Record results. They are acknowledged when the changes are durable, unless they need rows that are
         missing."""
-        worker = self._registered(sender)
+        worker = self._connected_worker(sender)
         if worker is None:
             return  # The worker will register again and resend the results.
-        self._arrived(sender)
+        self._resume_placement_for(sender)
         now_utc = self.context.utc(now)
         worker.reported_utc = now_utc
         acknowledged = self._acknowledged[sender]
@@ -363,7 +378,7 @@ class Leader:
         if late:
             self._late.take(sender, late, now)
 
-    def _registered(self, node_id: int) -> KnownWorker | None:
+    def _connected_worker(self, node_id: int) -> KnownWorker | None:
         worker = self.registry.get(node_id)
         return worker if worker is not None and worker.is_connected else None
 
@@ -382,17 +397,17 @@ class Leader:
         except (TooLarge, InvalidRequest) as error:
             self.outbox.after_durable(Reply(event.call, error))
             return
-        why = self.admission.admit(event, now)
-        if why is not None:
-            self.outbox.after_durable(Reply(event.call, why))
+        refusal = self.admission.admit(event, now)
+        if refusal is not None:
+            self.outbox.after_durable(Reply(event.call, refusal))
             return
-        repeated = [new.spec.retry_of for new in event.tasks if new.spec.retry_of]
-        if repeated:  # The repeated tasks record their retry in the same commit.
+        retried = [new.spec.retry_of for new in event.tasks if new.spec.retry_of]
+        if retried:  # The original tasks are read first, because they record their retry in the same commit.
             self._reading_calls[event.call] = None
-            self._being_retried[event.call] = set(repeated)
+            self._being_retried[event.call] = set(retried)
             self.admission.reserve(event)
-            ids = [*repeated, *(new.id for new in event.tasks)]
-            self.context.read_rows(ids, partial(self._accept_repeated, event), now, but=self.lifecycle.tasks)
+            ids = [*retried, *(new.id for new in event.tasks)]
+            self.context.read_rows(ids, partial(self._accept_retries, event), now, but=self.lifecycle.tasks)
         else:
             self._accept(event, now)
 
@@ -401,7 +416,12 @@ class Leader:
         waiting = {name for scheduling_class in self.lifecycle.queue.waiting() for name, _ in scheduling_class.limits}
         return waiting | {name for kind, name in self.policy.in_use if kind == "limit"}
 
-    def _accept_repeated(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
+    def _accept_retries(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
+        """Accept a submission of manual retries, now that the original tasks are read, and link each original to its
+        retry.
+
+        The submission is rejected if it retries an array that already has another retry.
+        """
         del self._reading_calls[event.call]
         del self._being_retried[event.call]
         self.admission.release(event)
@@ -439,6 +459,10 @@ class Leader:
         self.outbox.after_durable(Reply(event.call, known, promises=True))
 
     def on_cancel_requested(self, event: ev.CancelRequested, now: float) -> None:
+        """Cancel tasks for a client, and reply with the ids of those that were unfinished.
+
+        If the user has cancelled all of them before, their workers are also told to stop waiting for them.
+        """
         self._reading_calls[event.call] = None
 
         def cancelled(found: list[bytes], now: float) -> None:
@@ -446,7 +470,7 @@ class Leader:
             self.outbox.after_durable(Reply(event.call, found))
 
         tasks = [task for task in map(self.lifecycle.tasks.get, event.ids) if task is not None]
-        # A request that names further tasks, such as a sweep after its retry, is not a sign of impatience.
+        # A request that also names new tasks, such as a sweep after its retry, does not count as a second cancel.
         if event.is_by_id and all(map(self.was_cancelled_by_user, tasks)):
             self._repeat_cancels(tasks, now)
         for task in tasks:
@@ -459,7 +483,10 @@ class Leader:
         return task.is_cancelled_by_user or (array is not None and array.is_cancelled_by_user)
 
     def _repeat_cancels(self, cancelled: list[Task], now: float) -> None:
-        """Pass on to workers that a user has cancelled these tasks a second time. An array stands for its entries."""
+        """Pass on to workers that a user has cancelled these tasks a second time. An array stands for its entries.
+
+        If a worker is away and only its longer grace period is left, its cancelled attempts are declared lost at once.
+        """
         by_worker: dict[int, dict[msg.AttemptKey, Task]] = {}
         for task in cancelled:
             meant = [task]
@@ -469,16 +496,19 @@ class Leader:
                 if each.key is not None:
                     by_worker.setdefault(each.record.attempts[-1].worker, {})[each.key] = each
         for node_id, tasks in by_worker.items():
-            if self._registered(node_id) is not None:
+            if self._connected_worker(node_id) is not None:
                 self.outbox.send(node_id, msg.Cancel(self.term, tuple(tasks), is_repeated=True))
             elif self._long_task_grace.get(node_id) is not None and self._grace.get(node_id) is None:
-                self._lose(self.registry.known(node_id), tasks.values(), "its worker is gone", "worker_lost", now)
+                self._declare_lost(
+                    self.registry.known(node_id), tasks.values(), "its worker is gone", "worker_lost", now
+                )
 
     def _cancel(self, ids: list[bytes], user: str, then: Callable[[list[bytes], float], None], now: float) -> None:
         """Cancel the unfinished tasks among `ids` for `user`, then call `then` with their ids."""
         self.ensure_loaded(ids, lambda rows, now: then(self._cancel_loaded(ids, user, now), now), now)
 
     def _cancel_loaded(self, ids: list[bytes], user: str, now: float) -> list[bytes]:
+        """Cancel the tasks among `ids` that are in memory, and tell their workers. Returns the ids of these tasks."""
         found: list[bytes] = []
         by_worker: dict[int, list[msg.AttemptKey]] = {}
         for task_id in ids:
@@ -491,10 +521,11 @@ class Leader:
             if is_new and task.key is not None:
                 by_worker.setdefault(task.record.attempts[-1].worker, []).append(task.key)
         for node_id, keys in by_worker.items():
-            if self._registered(node_id) is not None:
+            if self._connected_worker(node_id) is not None:
                 self.outbox.send(node_id, msg.Cancel(self.term, tuple(keys)))
             elif self._long_task_grace.get(node_id) is not None and self._grace.get(node_id) is None:
-                self._grace.set(node_id, now)  # A cancelled task may not be worth the longer grace period.
+                # The worker is away, in its longer grace period. Check again whether its tasks are worth the wait.
+                self._grace.set(node_id, now)
         return found
 
     def on_requeue_requested(self, event: ev.RequeueRequested, now: float) -> None:
@@ -506,6 +537,7 @@ class Leader:
         )
 
     def on_enter_requested(self, event: ev.EnterRequested, now: float) -> None:
+        """Ask a worker to connect a client's stream to a running attempt, as for `taskd exec`."""
         self._pass_to_workers(event.call, [msg.Enter(self.term, event.key, event.stream)])
 
     def _pass_to_workers(self, call: int, messages: Iterable[msg.Preempt | msg.Signal | msg.Enter]) -> None:
@@ -513,7 +545,7 @@ class Leader:
         reached = []
         for message in messages:
             task = self.lifecycle.current(message.key)
-            worker = self._registered(task.record.attempts[-1].worker) if task is not None else None
+            worker = self._connected_worker(task.record.attempts[-1].worker) if task is not None else None
             if worker is not None:
                 self.outbox.send(worker.node_id, message)
                 reached.append(message.key.task_id)
@@ -539,7 +571,7 @@ class Leader:
         """Forget a node that is away. Its attempts are not waited for any more."""
         worker = self.registry.get(event.node_id)
         if worker is not None and event.node_id not in self._connected:
-            self._lose(worker, worker.assigned.values(), "its worker was forgotten", "worker_lost", now)
+            self._declare_lost(worker, worker.assigned.values(), "its worker was forgotten", "worker_lost", now)
         self.worker_expiry.on_forget_requested(event, now)
 
     def on_metadata_change_requested(self, event: ev.MetadataChangeRequested, now: float) -> None:
@@ -555,7 +587,7 @@ class Leader:
         else:
             self.outbox.after_durable(Reply(event.call, None, promises=True))
 
-    def _follow_queues(self, now: float) -> None:
+    def _apply_queue_settings(self, now: float) -> None:
         """Apply queue settings that a client or a merge has changed. Recall prefetched tasks of paused or limited
         queues."""
         metadata = self.context.common.metadata
@@ -575,6 +607,7 @@ class Leader:
             self._dispatch.recall(worker, [task for task in worker.not_begun if task.spec.queue in paused])
 
     def on_settings_changed(self) -> None:
+        """Apply the new settings, and let placement reconsider all waiting tasks."""
         self.policy.configure(self.context.settings)
         self.lifecycle.queue.unpark(list(self.lifecycle.queue.parked))
         self.lifecycle.queue.ask_all_again()
@@ -589,15 +622,16 @@ class Leader:
             return 0
         return self.admission.room_for_entries(owner)
 
-    def _merged(self, now: float) -> None:
+    def _on_merged(self, now: float) -> None:
         """A merge is complete: reconcile the attempts that the other scheduler gave to workers."""
         self._remember_schedulers(now)  # The other scheduler may have forgotten some of us.
         for worker in self.registry:
-            self._sort_out(worker, tuple(worker.foreign), now)
+            self._reconcile(worker, tuple(worker.foreign), now)
             if worker.assigned and not worker.is_connected and self._grace.get(worker.node_id) is None:
-                self._wait_for(worker, self.context.settings.restart_grace_s, now)
+                self._start_grace_period(worker, self.context.settings.restart_grace_s, now)
 
     def _remember_schedulers(self, now: float) -> None:
+        """Store that this scheduler and its standbys are in sync now, and which commits they have."""
         self._nodes.write_scheduler(self._node, self.context.utc(now), self.outbox.version_vector.commit_ids())
         self.standbys.remember_all(now)
 
@@ -617,7 +651,7 @@ class Leader:
         if self.lifecycle.has_dependents or self.dependencies.is_behind:
             self.dependencies.end_turn(now)
         self._at_most_once.end_turn(now)
-        self._follow_queues(now)
+        self._apply_queue_settings(now)
         if self.policy.queues:
             self.lifecycle.queue.unpark([("rate", queue) for queue in self.policy.rates.take_due(now)])
         self.schedules.end_turn(now)
@@ -649,6 +683,7 @@ class Leader:
         )
 
     def tick(self, now: float) -> None:
+        """Run the periodic jobs that are due, and declare attempts lost whose worker has stayed away for too long."""
         for timer in self._timers.pop_due(now):
             if timer == "await":
                 self._awaited.clear()
@@ -679,13 +714,18 @@ class Leader:
                 lost = [task for task in lost if not self._is_worth_waiting(task, now)]
             if lost or not spares_long_tasks:
                 self._log("warning", "worker declared lost", worker=worker.name, open=len(lost))
-            self._lose(worker, lost, "its worker is gone", "worker_lost", now)
+            self._declare_lost(worker, lost, "its worker is gone", "worker_lost", now)
 
     def _recall_overdue(self, now: float) -> None:
+        """Recall the tasks that have waited at a worker for too long, and set the timer for the next check."""
         if (next_s := self._dispatch.recall_overdue(self.context.utc(now))) is not None:
             self._timers.set("overdue", now + next_s)
 
     def _purge(self, now: float) -> None:
+        """Take the next step in deleting old finished tasks.
+
+        If more is left to do, the next step follows in a second.
+        """
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
         self._retention.count(now)
         self._purger.step(lambda now: self._timers.set("purge", now + 1.0), now)

@@ -3,6 +3,8 @@
 task_cache.py decides which tasks are in memory and which are only on disk.
 
 Tasks use the wall clock, and connections the monotonic clock.
+
+An attempt is *open* until it has an outcome. A *copy* is a checkpoint of the directory of a task with `resume`.
 """
 
 from __future__ import annotations
@@ -84,7 +86,7 @@ class TaskLifecycle:
         for task in tasks:
             if task.spec.after:
                 self.note(task)
-            self._end_if_unwanted(task, now_utc)
+            self._finish_if_cancelled(task, now_utc)
         return [task for task in tasks if task.key is not None]
 
     def adopt(self, row: TaskRow, *, is_new: bool, now_utc: float) -> Task:
@@ -104,7 +106,7 @@ class TaskLifecycle:
             self.note(task)
         if task.state < SUCCEEDED:
             self.task_cache.add(task)
-            self._end_if_unwanted(task, now_utc)
+            self._finish_if_cancelled(task, now_utc)
         elif task.spec.entry is not None and is_entry(task.id):
             self.task_cache.array_counts.enter(task.id, task.state)
         return task
@@ -114,9 +116,12 @@ class TaskLifecycle:
         self.news.append(task)
         self.has_dependents = True
 
-    def _end_if_unwanted(self, task: Task, now_utc: float) -> None:
-        """Finish a cancellation that one leader stored while the attempt of another leader ended. An array ends only
-        after its entries."""
+    def _finish_if_cancelled(self, task: Task, now_utc: float) -> None:
+        """Finish a task whose cancellation was requested, and that has no open attempt any more.
+
+        A merge leaves such a task if one leader stored the request while the attempt ended under another. An open array
+        is skipped, because it ends only after its entries.
+        """
         if task.key is None and task.record.cancel_wanted and task.state is not OPEN:
             self.finish(task, CANCELLED, now_utc)
 
@@ -206,7 +211,7 @@ class TaskLifecycle:
         return task if task is not None and task.key == key else None
 
     def started(self, started: AttemptStarted, now_utc: float) -> None:
-        """A worker started an attempt, or its task reports progress."""
+        """Record a worker's report about an open attempt: its copies, its progress, and its start."""
         task = self.current(started.key)
         if task is not None and started.copies is not None and task.spec.resumes:
             self._note_copies(task, started.key, started.copies)
@@ -223,6 +228,7 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def _note_copies(self, task: Task, key: AttemptKey, status: CopyStatus) -> None:
+        """Store the copies that a worker reports for an attempt, and remember why copying fails, if it does."""
         if record_copies(task.record.attempts[-1], status):
             self._outbox.amend(task)
         if status.problem:
@@ -235,7 +241,7 @@ class TaskLifecycle:
         return self._copy_problems.get(task.key, "") if task.key is not None else ""
 
     def with_copy_problems(self) -> list[Task]:
-        """The tasks that have a `copy_problem`."""
+        """The running tasks whose directory cannot be copied at the moment."""
         return [task for key in self._copy_problems if (task := self.current(key)) is not None]
 
     def ended(self, task: Task, ended: AttemptEnded, now_utc: float) -> None:
@@ -280,7 +286,7 @@ class TaskLifecycle:
             else:
                 self._requeue(task, now_utc)
         else:
-            self._failed(task, outcome, now_utc)
+            self._retry_or_fail(task, outcome, now_utc)
 
     def lose(self, task: Task, reason: str, cause: str, now_utc: float) -> None:
         """Close the open attempt as lost. The task runs again, unless `on_lost` or the crash limit forbids that."""
@@ -358,16 +364,20 @@ class TaskLifecycle:
                 _add_late_copy(task, late)
             self._outbox.update(task)
 
-    def _failed(self, task: Task, outcome: Outcome, now_utc: float) -> None:
-        count = retry.failures(task.record)
-        has_wishes = outcome is _EXCEPTION and count <= task.spec.retries  # An exception after a timeout has none.
-        wishes = decode_report(task.record.attempts[-1].report) if has_wishes else NO_REPORT
-        if count > task.spec.retries or wishes.is_final:
+    def _retry_or_fail(self, task: Task, outcome: Outcome, now_utc: float) -> None:
+        """After a failed attempt, schedule a retry, or finish the task if it has no retries left.
+
+        With an exception, a handler or a service can forbid the retry or choose its delay.
+        """
+        failure_count = retry.failures(task.record)
+        may_have_retry_hints = outcome is _EXCEPTION and failure_count <= task.spec.retries
+        report = decode_report(task.record.attempts[-1].report) if may_have_retry_hints else NO_REPORT
+        if failure_count > task.spec.retries or report.is_final:
             self.finish(task, TIMED_OUT if outcome is Outcome.TIMEOUT else FAILED, now_utc)
             return
         self._stats.retries += 1
-        delay_s = retry.delay_s(task.spec.backoff, count, self._random)
-        self._retry_after(task, delay_s if wishes.retry_after_s is None else wishes.retry_after_s, now_utc)
+        delay_s = retry.delay_s(task.spec.backoff, failure_count, self._random)
+        self._retry_after(task, delay_s if report.retry_after_s is None else report.retry_after_s, now_utc)
 
     def _retry_after(self, task: Task, delay_s: float, now_utc: float) -> None:
         task.record.due_utc = now_utc + delay_s
@@ -375,6 +385,7 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def _close(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
+        """Give the open attempt its outcome, clear what the task kept for it, and trim old attempts from the record."""
         attempt.outcome = outcome
         # The time until a loss is noticed is not run time.
         was_cut_off = outcome is _LOST and task.unreachable_since_utc > 0
@@ -395,6 +406,7 @@ class TaskLifecycle:
         attempts[-1 - REPORTS_KEPT].report = b""
 
     def _requeue(self, task: Task, now_utc: float) -> None:
+        """Make a task ready to run. An array becomes open instead, so that its entries are written."""
         self.task_cache.move(task, QUEUED if task.spec.array is None else OPEN, now_utc)
         self._outbox.update(task)
 
@@ -420,7 +432,10 @@ class TaskLifecycle:
             self.news.append(task)
 
     def _mark_notable(self, task: Task, notability: int) -> None:
-        """Mark a task, or the array of an entry."""
+        """Raise the notability of a task, which keeps it listed for longer.
+
+        For an entry, its array is marked instead.
+        """
         marked: Task | None = task
         if is_entry(task.id):
             tally = self.task_cache.array_counts.get(task.id)
@@ -436,6 +451,7 @@ class TaskLifecycle:
         return self._timers.has_due(now_utc)
 
     def _on_due(self, kind: Due, task_id: bytes, now_utc: float) -> None:
+        """Handle a task's timer: queue the task if its time has come, or let it expire if its deadline has passed."""
         task = self.tasks.get(task_id)
         if task is None:
             return  # The task's start time and deadline came together, and it has just expired.
@@ -455,6 +471,7 @@ def _drop_oldest_return(attempts: list[Attempt], worker: int) -> None:
 
 
 def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
+    """Record a late result in an attempt that is not the open one."""
     outcome = _OUTCOMES[ended.outcome]
     # A lost attempt stays lost unless it has succeeded. It was counted as lost, and it probably failed because we
     # cancelled it. As a failure it would use up a retry.
@@ -467,6 +484,7 @@ def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
 
 
 def _add_late_copy(task: Task, attempt: Attempt) -> None:
+    """Record the copy that the late report of an attempt names, if the task has `resume`."""
     if task.spec.resumes:
         record_copies(attempt, decode_report(attempt.report).copies)
 

@@ -46,7 +46,10 @@ class SweepNeed(Struct):
     measured: dict[bytes, Task] = {}  # by id: running entries that have reported a size. A lost one has the size 0.
 
     def on_success(self, peak: int) -> None:
-        """One large entry may be an exception, but a size that two running entries have stays recent."""
+        """Record the peak memory of an entry that has succeeded, and start a new period in `recent`.
+
+        The period starts with the second largest size among the running entries, because the largest may be an outlier.
+        """
         self.killed = 0
         self.succeeded = max(self.succeeded, peak)
         sizes = [it.measured_bytes for it in self.measured.values()]
@@ -70,12 +73,16 @@ class MemoryNeeds:
 
     def estimate(self, task: Task) -> int:
         """What a task without a reservation is expected to need; 0 if nothing is known, or if it is small."""
-        own = max(self._after_kill(task), task.measured_bytes)
+        own = max(self._need_after_kill(task), task.measured_bytes)
         sweep = self._sweep_of(task)
         return own if sweep is None else max(own, sweep.killed, *sweep.recent)
 
-    def _after_kill(self, task: Task) -> int:
-        """The room that a task gets because it was killed; 0 if it never was."""
+    def _need_after_kill(self, task: Task) -> int:
+        """The memory to keep free for a task that was killed for lack of memory; 0 if it never was.
+
+        The stored amount includes a margin. That is dropped once an entry of the same sweep has succeeded at a similar
+        size.
+        """
         room = task.record.memory_bytes
         if not room or task.needs_whole_machine:
             return room
@@ -110,8 +117,11 @@ class MemoryNeeds:
         return need <= free
 
     def leaves_room(self, task: Task, worker: KnownWorker, holder: Task) -> bool:
-        """Whether a task may pass the holder of this worker's reservation. One of unknown size may not, if tasks of its
-        class are what the holder waits for: it would grow as they have."""
+        """Whether memory allows a task to start on a worker that is reserved for the task `holder`.
+
+        Both must fit. A task of unknown size is also refused if the holder waits for memory that tasks of the same
+        class use, because it would probably grow as they have.
+        """
         if not self.fits(task, worker, [holder]):
             return False
         if self.need(task, worker) or self.fits(holder, worker):
@@ -126,17 +136,19 @@ class MemoryNeeds:
         """The node ids of the workers that are too small for a task that was killed. The largest one never is."""
         if not task.record.memory_bytes:
             return []
-        able = [worker for worker in self._able(task) if worker.node_id not in barred]
-        wanted = min(self._after_kill(task), max((worker.memory_bytes for worker in able), default=0))
+        able = [worker for worker in self._able_workers(task) if worker.node_id not in barred]
+        wanted = min(self._need_after_kill(task), max((worker.memory_bytes for worker in able), default=0))
         return [worker.node_id for worker in able if worker.memory_bytes < SAME_SIZE * wanted]
 
     def _largest_bytes(self, task: Task) -> int:
-        return max((worker.memory_bytes for worker in self._able(task)), default=0)
+        """The memory of the largest worker that could run this task."""
+        return max((worker.memory_bytes for worker in self._able_workers(task)), default=0)
 
     def _sweep_of(self, task: Task) -> SweepNeed | None:
         return self.sweeps.get(task.spec.entry.array) if task.spec.entry is not None else None
 
-    def _able(self, task: Task) -> list[KnownWorker]:
+    def _able_workers(self, task: Task) -> list[KnownWorker]:
+        """The connected, undrained workers that could run this task. Withheld GPUs count as present."""
         assert task.scheduling_class is not None
         in_use = (worker for worker in self._registry if worker.is_connected and worker.drain_reason is None)
         return [worker for worker in in_use if worker.could_run_later(task.scheduling_class)]
@@ -144,7 +156,7 @@ class MemoryNeeds:
     # -- Learning ------------------------------------------------------------------------------------------------------
 
     def on_measured(self, task: Task, size: int) -> None:
-        """The open attempt of a task has lately had this size."""
+        """Record the memory use that a worker reports for a running task."""
         if size != task.measured_bytes:  # A worker repeats the size with each report of progress.
             self._learn(task, size)
 
@@ -160,8 +172,11 @@ class MemoryNeeds:
             sweep.measured[task.id] = task
 
     def judge(self, task: Task, worker: KnownWorker, ended: AttemptEnded, now_utc: float) -> AttemptEnded:
-        """Learn from the end of a command's attempt, which has left the worker. Returns the end to record: that is
-        `preempted` if the machine's memory was full, and another attempt can have more."""
+        """Learn from the peak memory of a command that has ended, and return the end to record.
+
+        If the kernel has killed the command on a full machine, and another attempt can have more memory, the outcome
+        becomes `preempted`. The task then runs again without using a retry.
+        """
         report = decode_report(ended.report)
         peak = report.memory_peak_bytes
         self._learn(task, peak)
@@ -172,24 +187,27 @@ class MemoryNeeds:
                 sweep.on_success(peak)
         if ended.outcome != Outcome.OOM or report.error is None or report.error.type != MEMORY_FULL:
             return ended
-        room = _with_margin(peak, worker.memory_bytes)
+        next_need = _with_margin(peak, worker.memory_bytes)
         if sweep is not None and not sweep.covers(peak):
-            sweep.killed = max(sweep.killed, room)
+            sweep.killed = max(sweep.killed, next_need)
             sweep.killed_utc = now_utc
         has_company = worker.at_work or worker.deliveries
         was_alone = not has_company and worker.last_end_utc <= max(ended.started_utc, ended.ended_utc - COMPANY_S)
-        sequel = self._why_it_fails(task, worker, was_alone=was_alone)
-        if not sequel:
+        consequence = self._why_it_fails(task, worker, was_alone=was_alone)
+        if not consequence:
             ended = replace(ended, outcome=Outcome.PREEMPTED)
-            sequel = "It starts again with more memory"
+            consequence = "It starts again with more memory"
             if was_alone:  # No machine of this size is enough.
-                room = _with_margin(int(worker.memory_bytes / SAME_SIZE), self._largest_bytes(task))
-            task.record.memory_bytes = WHOLE_MACHINE if task.record.memory_bytes else max(1, room)
-        text = f"{report.error.message}; {worker.name} has {format_size(worker.memory_bytes)} for tasks. {sequel}"
+                next_need = _with_margin(int(worker.memory_bytes / SAME_SIZE), self._largest_bytes(task))
+            task.record.memory_bytes = WHOLE_MACHINE if task.record.memory_bytes else max(1, next_need)
+        text = f"{report.error.message}; {worker.name} has {format_size(worker.memory_bytes)} for tasks. {consequence}"
         return replace(ended, report=encode(replace(report, error=error_info(MEMORY_FULL, text))))
 
     def _why_it_fails(self, task: Task, worker: KnownWorker, *, was_alone: bool) -> str:
-        """A sentence for the owner of a killed task. Empty if the task is given back."""
+        """Why a task that was killed for lack of memory gets no attempt with more, for its owner.
+
+        Empty if it gets one.
+        """
         if task.spec.memory_bytes:
             return "The task stayed within its --memory, so other programs have filled the machine"
         is_largest = SAME_SIZE * self._largest_bytes(task) <= worker.memory_bytes
@@ -210,11 +228,15 @@ class MemoryNeeds:
 
 
 def _with_margin(size: int, worker_bytes: int) -> int:
-    """Twice a size, but at most halfway to the whole worker: a guess must not wait for each long task there to end."""
+    """A size with a safety margin: doubled, but at most halfway to the worker's whole memory.
+
+    Without that cap, a mere guess could make the task wait until every long task on the worker has ended.
+    """
     return min(max(2 * size, NOTABLE_MEMORY_BYTES), (size + worker_bytes) // 2, worker_bytes)
 
 
 def _are_siblings(one: Task, other: Task) -> bool:
+    """Whether both tasks are entries of the same array."""
     return (
         one.spec.entry is not None and other.spec.entry is not None and one.spec.entry.array == other.spec.entry.array
     )

@@ -1,4 +1,4 @@
-"""What is missing is not thereby deleted: a task waits for inputs that another scheduler may still bring.
+"""A task whose inputs are missing waits instead of failing, as long as another scheduler may still have them.
 
 A worker only reports that no scheduler that answers has some results or files. The leader knows whether all have been
 heard. Until then the attempt counts as returned, so the status lists it, and it is tried again after growing pauses.
@@ -22,7 +22,10 @@ NAMED_MAX = 3
 def judge_missing_inputs(
     task: Task, ended: AttemptEnded, context: LeaderContext, standbys: StandbyTracker, now: float
 ) -> AttemptEnded:
-    """The end to record for the open attempt of a task, which could not be started."""
+    """The end to record for an attempt that could not start. It changes only if the attempt's inputs were missing.
+
+    The attempt counts as returned if a scheduler is away, or has joined since it was handed out. Otherwise it fails.
+    """
     report = decode_report(ended.report)
     if report.error is None or report.error.type != INPUTS_MISSING:
         return ended

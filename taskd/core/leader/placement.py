@@ -26,6 +26,8 @@ stay in the queue until a worker has room.
 **The cost** of a round does not grow with the length of the queue. Tasks that fit the same workers form a class queue,
 of which only the first task is looked at. A class queue that has found no room is "stuck", and from then on tries only
 the workers that have gained capacity. All other class queues are "fresh" (tasks/ready_queue.py).
+
+To *park* a class queue is to skip it until the queue or limit that stops it (its *cap*) has room again.
 """
 
 from __future__ import annotations
@@ -91,6 +93,7 @@ class _Candidate(Struct, order=True):
 
     @classmethod
     def of(cls, worker: KnownWorker, scheduling_class: SchedulingClass, load: float) -> _Candidate:
+        """Rate a worker for a task of this class. `load` is the worker's load with that task."""
         is_busy = load > FULL
         wastes_gpus = not is_busy and "gpus" in worker.offer.capacity and not scheduling_class.needs_gpus
         return cls(is_busy, wastes_gpus, load, worker.node_id, worker)
@@ -131,6 +134,7 @@ class _Round:
         self._unclaimed = _with_free_slots(self._everyone.workers)
 
     def run(self) -> Iterator[tuple[Task, KnownWorker]]:
+        """Yield each placed task with its worker. Each iteration takes one step for the class queue that is first."""
         while self._turns:
             turn = self._turns[0]
             scheduling_class = turn.class_queue.scheduling_class
@@ -142,12 +146,13 @@ class _Round:
                 self._begin_turn(turn)
             elif (best := self._best_of(turn.candidates, turn)) is None:
                 self._skip(turn)
-            elif task := self._try(turn, best):
+            elif task := self._try_to_place(turn, best):
                 yield task, best.worker
 
     # -- The order of tasks --------------------------------------------------------------------------------------------
 
     def _turn_of(self, class_queue: ClassQueue, group: _Group) -> _Turn:
+        """The position of a class queue in this round, by its first task. `group` has the workers to try for it."""
         rank = class_queue.head()
         assert rank is not None
         priority = self._policy.priority(class_queue.scheduling_class)
@@ -155,9 +160,11 @@ class _Round:
         return _Turn(-priority, share, rank, class_queue, self._load_limit_of(class_queue), group)
 
     def _share_of(self, scheduling_class: SchedulingClass) -> float:
+        """The share of the cluster that this class's owner uses; 0 if no owners compete by fair share in this round."""
         return self._policy.share(scheduling_class.owner) if self._has_rival_owners else 0.0
 
     def _load_limit_of(self, class_queue: ClassQueue) -> float:
+        """The load up to which a worker may get tasks of this class queue. Above FULL, tasks are prefetched."""
         scheduling_class = class_queue.scheduling_class
         if self._queue.is_kept_back(scheduling_class):
             return NO_LOAD_ALLOWED
@@ -166,7 +173,10 @@ class _Round:
         return load_max(scheduling_class, self._prefetch_s, self._prefetch_max)
 
     def _advance(self, turn: _Turn) -> None:
-        """The class queue whose turn it is has lost its first task."""
+        """Reorder the current class queue after its first task has left, or drop it from the round if it is empty.
+
+        A reservation for that task ends.
+        """
         self._rules.reservations.release(turn.class_queue)
         rank = turn.class_queue.head()
         if rank is None:
@@ -181,8 +191,11 @@ class _Round:
         heappop(self._turns)
 
     def _skip(self, turn: _Turn) -> None:
-        """No worker has room for this class queue. Later tasks must not be sent ahead to the slots that it waits
-        for."""
+        """Drop the current class queue from the round, because no worker has room for it.
+
+        The queue becomes stuck, and may reserve a worker. Later tasks must not be prefetched to the slots that it waits
+        for.
+        """
         limit = FULL if turn.needs_free_slot else turn.load_limit
         limit_before = self._queue.prefetch_load_max
         self._queue.found_no_room(turn.class_queue, limit)
@@ -222,7 +235,7 @@ class _Round:
             heappop(candidates)  # Free capacity only shrinks during a round.
         return None
 
-    def _try(self, turn: _Turn, best: _Candidate) -> Task | None:
+    def _try_to_place(self, turn: _Turn, best: _Candidate) -> Task | None:
         """Give the first task of a class queue to its best candidate. If that is not allowed, drop the candidate or set
         the task aside, and return None."""
         task = turn.class_queue.first()
@@ -324,6 +337,7 @@ class _Group:
 
 
 def _unpark_for_new_offers(queue: ReadyQueue, registry: WorkerRegistry) -> None:
+    """Unpark the class queues that had no suitable worker, if a new or changed worker could run them."""
     for worker in registry.grown.values():
         if worker.has_new_offer:
             worker.has_new_offer = False

@@ -99,8 +99,11 @@ class PlacementRules:
         return None if node_id in self.memory.too_small(task, {}) else worker
 
     def _not_preferred(self, task: Task) -> dict[int, PlacementRule]:
-        """Three rules are preferences, the strongest first. Each applies only if it leaves the task some worker to wait
-        for, however busy that worker is."""
+        """The workers that this task should keep away from if it has a choice, each with the rule, by node id.
+
+        The rules are, strongest first: the worker lacks the program, its breaker is open, or the task has just failed
+        there. Each applies only if it leaves the task some worker to wait for, however busy that worker is.
+        """
         barred: dict[int, PlacementRule] = {}
         lacking = self.returns.missed_by(task)
         if lacking and self._has_other_worker(task, lacking):
@@ -114,7 +117,10 @@ class PlacementRules:
         return barred
 
     def _has_only_parents(self, task: Task, worker: KnownWorker) -> bool:
-        """Whether this is a child, and the memory there is taken by tasks that may be waiting for their children."""
+        """Whether a running task has submitted this task, and only such parent tasks use memory on this worker.
+
+        The task may then start although memory is short, because the parents may be waiting for their children.
+        """
         ancestors = self.parents.ancestors(task)
         if not ancestors:
             return False
@@ -122,6 +128,7 @@ class PlacementRules:
         return all(other in parents or not self.memory.need(other, worker) for other in worker.in_slots)
 
     def _has_other_worker(self, task: Task, node_ids: frozenset[int]) -> bool:
+        """Whether any available worker outside `node_ids` could run this task."""
         assert task.scheduling_class is not None
         others = (worker for worker in self._registry if worker.node_id not in node_ids)
         return any(worker.may_take and worker.could_run(task.scheduling_class) for worker in others)
@@ -143,7 +150,7 @@ class PlacementRules:
         return Restriction(array, history, ancestor_workers, estimate > 0, task.record.memory_bytes.bit_length())
 
     def _history_of(self, task: Task) -> History | None:
-        """What the task's own attempts keep it away from; None if nothing."""
+        """The workers that a task avoids or waits for because of its own earlier attempts; None if there are none."""
         if (awaited := self.awaited_by(task)) is not None:
             return History(frozenset(), paused=self.breakers.paused(task), awaited=awaited.node_id)
         if not task.record.attempts:
@@ -156,7 +163,7 @@ class PlacementRules:
     # -- When rules change ---------------------------------------------------------------------------------------------
 
     def on_ended(self, task: Task, now: float) -> None:
-        """The end of the task's last attempt has been recorded."""
+        """Report the outcome of the task's last attempt to the circuit breakers."""
         if task.state is SUCCEEDED:
             self.breakers.on_success(task, now)
         elif is_failure(task.record.attempts[-1].outcome) and not task.record.cancel_wanted:
@@ -165,7 +172,11 @@ class PlacementRules:
             self.breakers.on_given_back(task)
 
     def review(self, now_utc: float) -> None:
-        """Before and after each round of placement: offer workers again that a rule no longer keeps free."""
+        """End outdated reservations. If a reservation or a breaker has changed, let placement retry the workers kept
+        free.
+
+        Called before and after each round of placement.
+        """
         self.now_utc = now_utc
         self.reservations.review()
         if self.reservations.has_changed or self.breakers.has_changed:
@@ -190,5 +201,6 @@ class PlacementRules:
         self._offer_again()
 
     def _offer_again(self) -> None:
+        """Let the next round of placement try again the workers from which a rule has kept a task away."""
         self._registry.grown.update(self.kept_free)
         self.kept_free.clear()

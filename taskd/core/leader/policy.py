@@ -2,6 +2,9 @@
 
 Usage is never stored. It follows from the open attempts: `count` is called when a worker gets an attempt and when the
 attempt ends. So the numbers are correct at once after a change of leaders and during a merge.
+
+A *cap* is anything that can stop tasks although workers have room: a queue's settings, a named limit, or `user_max`,
+the most that one user may hold of a resource.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ class SchedulingPolicy:
         self.queues: dict[str, QueueSettings] = {}
         self.rates = RateLimits()
         self._in_use: Counter[Cap] = Counter()
-        self._uncounted: dict[SchedulingClass, int] = {}  # changes that `_add_up` has not applied yet
+        self._uncounted: dict[SchedulingClass, int] = {}  # changes that `_apply_pending_counts` has not applied yet
         self._released: dict[SchedulingClass, None] = {}
         # The resources that all workers offer together; empty if they must be counted again.
         self.totals: dict[str, int] = {}
@@ -83,6 +86,7 @@ class SchedulingPolicy:
         self._released[scheduling_class] = None
 
     def _count_caps(self, scheduling_class: SchedulingClass, count: int) -> None:
+        """Add `count` open attempts, which may be negative, to the queue and the limits of this class."""
         for cap in scheduling_class.caps:
             self._in_use[cap] += count
             if not self._in_use[cap]:
@@ -99,18 +103,19 @@ class SchedulingPolicy:
     @property
     def in_use(self) -> Counter[Cap]:
         """How many attempts are open, of each queue and limit."""
-        self._add_up()
+        self._apply_pending_counts()
         return self._in_use
 
-    def _add_up(self) -> None:
+    def _apply_pending_counts(self) -> None:
+        """Apply the changes that `count` has collected to the usage of each cap and each owner."""
         if not self._uncounted:
             return
         uncounted = self._uncounted
         self._uncounted = {}
         for scheduling_class, count in uncounted.items():
             self._count_caps(scheduling_class, count)
-            owner = self._owners.setdefault(scheduling_class.owner, Counter())
-            _add(owner, scheduling_class, count)
+            used = self._owners.setdefault(scheduling_class.owner, Counter())
+            _add_usage(used, scheduling_class, count)
             classes = self._open.setdefault(scheduling_class.owner, Counter())
             classes[scheduling_class] += count
             if not classes[scheduling_class]:
@@ -125,14 +130,14 @@ class SchedulingPolicy:
     @property
     def by_owner(self) -> dict[str, Counter[str]]:
         """What the open attempts of each owner take: slots, and resources."""
-        self._add_up()
+        self._apply_pending_counts()
         return self._owners
 
     def share(self, owner: str) -> float:
         """The largest fraction of any resource, of the slots or of the workers, that this owner's open attempts use.
         Dominant resource fairness calls this the dominant share."""
         used = self.by_owner.get(owner)
-        return 0.0 if used is None else self._share_of(used, self._whole_workers[owner])
+        return 0.0 if used is None else self._dominant_share(used, self._whole_workers[owner])
 
     def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
         """As `share`, if so many more attempts of these classes were open. Classes of other owners are ignored."""
@@ -140,12 +145,14 @@ class SchedulingPolicy:
         whole_workers = self._whole_workers[owner]
         for scheduling_class, count in changes.items():
             if scheduling_class.owner == owner:
-                _add(used, scheduling_class, count)
+                _add_usage(used, scheduling_class, count)
                 if scheduling_class.is_exclusive:
                     whole_workers += count
-        return self._share_of(used, whole_workers)
+        return self._dominant_share(used, whole_workers)
 
-    def _share_of(self, used: Counter[str], whole_workers: int) -> float:
+    def _dominant_share(self, used: Counter[str], whole_workers: int) -> float:
+        """The largest fraction of the cluster that this usage takes: of any resource, or of the workers held
+        exclusively."""
         share = max((used[name] / total for name, total in self.totals.items() if total), default=0.0)
         return max(share, whole_workers / self.worker_count) if whole_workers and self.worker_count else share
 
@@ -159,7 +166,7 @@ class SchedulingPolicy:
 
     def counts_for_user(self, scheduling_class: SchedulingClass) -> bool:
         """Whether these tasks count towards `user_max`."""
-        return any(self._counted(scheduling_class, name) for name in self.user_max)
+        return any(self._amount_for_user_max(scheduling_class, name) for name in self.user_max)
 
     def share_a_cap(self, one: SchedulingClass, other: SchedulingClass) -> bool:
         """Whether the start of a task of one class may stop the other class."""
@@ -190,11 +197,11 @@ class SchedulingPolicy:
 
     def beyond_user_max(self, scheduling_class: SchedulingClass, *, even_alone: bool = False) -> str:
         """The resource of which its owner would hold too much with one more such task; empty if there is none."""
-        self._add_up()
+        self._apply_pending_counts()
         held = () if even_alone else self._open.get(scheduling_class.owner, Counter()).items()
         for name, most in self.user_max.items():
-            wanted = self._counted(scheduling_class, name)
-            if wanted and wanted + sum(count * self._counted(other, name) for other, count in held) > most:
+            wanted = self._amount_for_user_max(scheduling_class, name)
+            if wanted and wanted + sum(count * self._amount_for_user_max(other, name) for other, count in held) > most:
                 return name
         return ""
 
@@ -215,7 +222,7 @@ class SchedulingPolicy:
         exception = ", apart from tasks that can give way (--resume)" if self._has_preemption else ""
         return f"one user may hold at most {most} {name} (user_max){exception}"
 
-    def _counted(self, scheduling_class: SchedulingClass, name: str) -> int:
+    def _amount_for_user_max(self, scheduling_class: SchedulingClass, name: str) -> int:
         """How much of a resource counts towards `user_max` for such a task."""
         if scheduling_class.is_notify or (scheduling_class.may_give_way and self._has_preemption):
             return 0
@@ -241,7 +248,8 @@ class SchedulingPolicy:
         return spec.priority > other.spec.priority
 
 
-def _add(used: Counter[str], scheduling_class: SchedulingClass, count: int) -> None:
+def _add_usage(used: Counter[str], scheduling_class: SchedulingClass, count: int) -> None:
+    """Add the slots and resources of `count` tasks of this class to `used`."""
     used["slots"] += count
     for name, amount in scheduling_class.needs:
         used[name] += count * amount

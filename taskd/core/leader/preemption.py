@@ -1,6 +1,9 @@
 """Tasks that can resume give way: to an owner who has less, and when their worker's hours end (decision 0120).
 
 The decision to stop an attempt is in its row, so the next leader carries it out too. Times are UTC seconds.
+
+To *give way* is to be stopped and queued again. The tasks that are stopped for a waiting task are its *victims*. Their
+worker gets a *pinned* reservation, so that the freed room goes to that task.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ class Preemption:
         }
         for worker, tasks in stoppable.items():
             if worker.offer.closed_by == "hours":
-                self._stop(tasks, f"it gave way, because the hours of {worker.name} were over")
+                self._mark_for_stop(tasks, f"it gave way, because the hours of {worker.name} were over")
         if stoppable and self._context.settings.preemption and self._policy.is_fair:
             self._make_room(stoppable, now_utc)
         self._tell_workers()
@@ -67,11 +70,16 @@ class Preemption:
         return resuming
 
     def on_registered(self, worker: KnownWorker) -> None:
-        """A request may have been lost with the worker's last connection."""
+        """Have the stop requests for this worker sent again, because they may have been lost with its last
+        connection."""
         self._told.difference_update(task.key for task in worker.assigned.values())
 
     def why_not_yet(self, task: Task, holders: Sequence[Task], now_utc: float) -> str:
-        """The setting or time that these tasks lack to give way to a waiting one. They may still free too little."""
+        """Explain why the running tasks `holders` do not give way to this task: preemption is off, or they are too
+        young.
+
+        Empty if neither is the reason. Whether they would free enough is not checked.
+        """
         if not self._policy.is_fair or task.scheduling_class is None or task.needs_whole_machine:
             return ""
         self._registry.count_totals()
@@ -81,20 +89,25 @@ class Preemption:
             return ""
         if not self._context.settings.preemption:
             return "their tasks do not give way, because the setting [scheduler] preemption is off"
-        left_s = min(map(self._safe_until_utc, allowed)) - now_utc
+        left_s = min(map(self._exempt_until_utc, allowed)) - now_utc
         return f"their tasks may give way, in {ceil(left_s / 60)} min at the earliest" if left_s > 0 else ""
 
     def _may_be_stopped(self, task: Task, now_utc: float) -> bool:
+        """Whether a task's own program is running, is not being stopped already, and is no longer exempt."""
         is_in_phase = task.progress is not None and bool(task.progress.phase)
         is_program_running = task.state is RUNNING and not is_in_phase
-        return is_program_running and not task.stopped_because and now_utc >= self._safe_until_utc(task)
+        return is_program_running and not task.stopped_because and now_utc >= self._exempt_until_utc(task)
 
-    def _safe_until_utc(self, task: Task) -> float:
-        """The safe time doubles after each stop, so that a program that saves rarely still reaches its next save."""
+    def _exempt_until_utc(self, task: Task) -> float:
+        """Until when a running task is exempt from preemption.
+
+        The time doubles after each stop, so that a program that saves rarely still reaches its next save.
+        """
         stops = sum(1 for attempt in task.record.attempts if attempt.stopped_because)
         return task.changed_s + self._context.settings.preemption_exempt_s * 2.0**stops
 
-    def _stop(self, tasks: list[Task], reason: str) -> None:
+    def _mark_for_stop(self, tasks: list[Task], reason: str) -> None:
+        """Record in the rows of these tasks that they must give way. `_tell_workers` sends the requests."""
         for task in tasks:
             task.record.attempts[-1].stopped_because = reason
             self._context.outbox.amend(task)
@@ -104,6 +117,7 @@ class Preemption:
         self._stopping += tasks
 
     def _tell_workers(self) -> None:
+        """Send Preempt for each attempt that must give way, unless it was already sent."""
         workers = {task.key: task.record.attempts[-1].worker for task in self._stopping if task.key is not None}
         for key, node_id in workers.items():
             if key not in self._told:
@@ -113,6 +127,8 @@ class Preemption:
     # -- For a task that waits -----------------------------------------------------------------------------------------
 
     def _make_room(self, stoppable: dict[KnownWorker, list[Task]], now_utc: float) -> None:
+        """Make room for one starved task, on the worker where that takes the fewest victims, and reserve that
+        worker."""
         self._registry.count_totals()
         class_queue = self._next_to_search(now_utc)
         task = class_queue.first() if class_queue is not None else None
@@ -123,7 +139,8 @@ class Preemption:
         self._context.common.random.shuffle(workers)
         choices: dict[KnownWorker, list[Task]] = {}
         searched = 0
-        workers.sort(key=lambda worker: any(other.stopped_because for other in worker.at_work))  # These come first.
+        # Workers where tasks already give way sort last, and so are popped first.
+        workers.sort(key=lambda worker: any(other.stopped_because for other in worker.at_work))
         while workers and searched < SEARCHED_TASKS_MAX:
             worker = workers.pop()
             searched += worker.slots_taken
@@ -132,7 +149,7 @@ class Preemption:
         if choices:
             best = min(choices, key=lambda worker: (len(choices[worker]), worker.node_id))
             reservations.pin(class_queue, best)
-            self._stop(choices[best], f"it gave way to a task of {task.spec.owner}")
+            self._mark_for_stop(choices[best], f"it gave way to a task of {task.spec.owner}")
 
     def _next_to_search(self, now_utc: float) -> ClassQueue | None:
         """The starved class queue for which to make room next: round robin over owners, then over their queues."""
@@ -154,7 +171,10 @@ class Preemption:
         return chosen
 
     def _starved(self, now_utc: float) -> dict[ClassQueue, Task]:
-        """The class queues whose first task has long lacked nothing but room, each with that task."""
+        """The class queues that deserve a preemption, each with its first task.
+
+        That task has waited for long, lacks nothing but capacity, and its owner has a smaller share than another owner.
+        """
         greatest_share = max(map(self._policy.share, self._policy.by_owner), default=0.0)
         starved = {}
         for class_queue in self._queue.stuck:
@@ -182,6 +202,7 @@ class Preemption:
         frees = {candidate: self._amounts(candidate, worker) for candidate in allowed}
 
         def order(candidate: Task) -> tuple[float, float]:
+            """A sort key, greatest for the best victim: how much of the lack it frees, then how recently it started."""
             usefulness = sum(min(1.0, frees[candidate][name] / amount) for name, amount in lack.items())
             return usefulness, candidate.changed_s  # The youngest attempt has the least work to lose.
 
@@ -212,20 +233,29 @@ class Preemption:
         return +amounts
 
     def _is_fair(self, task: Task, victims: Sequence[Task]) -> bool:
-        """Whether the last of these victims may be stopped for the task, together with the others."""
+        """Whether the last of these victims may be stopped for the task, together with the others.
+
+        The victim's queue must not have a higher priority. Its owner must have a greater share than the task's owner
+        now, and no smaller share afterwards.
+        """
         victim = victims[-1]
         if self._policy.priority(_class_of(victim)) > self._policy.priority(_class_of(task)):
             return False
         giver = victim.spec.owner
         taker = task.spec.owner
         total_memory = self._policy.totals.get("memory") or inf
-        of_memory = THOUSANDTHS_PER_UNIT * self._rules.memory.estimate(task) / total_memory
-        taken = max(self._share(taker, plus=[task]), of_memory)
+        memory_share = THOUSANDTHS_PER_UNIT * self._rules.memory.estimate(task) / total_memory
+        taker_share_after = max(self._share(taker, plus=[task]), memory_share)
         # Without the first condition, owners with equal shares could take a lesser resource from each other in turns.
-        return self._share(giver) > self._share(taker) and taken < 1 and taken <= self._share(giver, without=victims)
+        return (
+            self._share(giver) > self._share(taker)
+            and taker_share_after < 1
+            and taker_share_after <= self._share(giver, without=victims)
+        )
 
     def _share(self, owner: str, plus: Sequence[Task] = (), without: Sequence[Task] = ()) -> float:
-        """An owner's share after this change, and after all that are under way."""
+        """An owner's share if the tasks `plus` ran and the tasks `without` did not, after all preemptions in
+        progress."""
         changes = Counter(map(_class_of, (*plus, *self._rules.reservations.pinned_holders())))
         changes.subtract(map(_class_of, (*without, *self._stopping)))
         return self._policy.share_after(owner, changes)

@@ -60,8 +60,8 @@ def misplaced(workers: Iterable[KnownWorker], rules: PlacementRules) -> Iterator
     for worker, excess in crowded:
         if not idle_slots:
             return
-        last = worker.in_slots[-excess:]
-        waiting = [task for task in last if task.state is ASSIGNED and not task.is_recalled]
+        beyond_slots = worker.in_slots[-excess:]
+        waiting = [task for task in beyond_slots if task.state is ASSIGNED and not task.is_recalled]
         tasks = [task for task in waiting if _is_sooner_elsewhere(task, idle, rules)]
         tasks = tasks[-idle_slots:]
         idle_slots -= len(tasks)
@@ -70,6 +70,7 @@ def misplaced(workers: Iterable[KnownWorker], rules: PlacementRules) -> Iterator
 
 
 def _is_sooner_elsewhere(task: Task, idle: list[KnownWorker], rules: PlacementRules) -> bool:
+    """Whether an idle worker could start this waiting task now, and the task is long enough to be worth moving."""
     scheduling_class = task.scheduling_class
     assert scheduling_class is not None
     if (scheduling_class.mean_s or 0.0) < RECALL_TASK_S_MIN:

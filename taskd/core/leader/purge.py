@@ -1,4 +1,4 @@
-"""Deletes the finished tasks that are old both by the clock and by the count of retention.py.
+"""Deletes the finished tasks that are old both by the clock and by the running time of leaders (retention.py).
 
 A sweep is deleted as a whole: all its rows stay while any of its arrays is young, notable or needed.
 
@@ -65,6 +65,10 @@ class Purger:
                 self._review_some(on_more, now)
 
     def _review_some(self, on_more: Callable[[float], None], now: float) -> None:
+        """Take the next step of the history review, which unmarks old notable tasks.
+
+        Start a new review if one is due.
+        """
         if self._review is None:
             if now < self._reviewed_at + self._context.settings.review_wait_s:
                 return
@@ -82,7 +86,11 @@ class Purger:
         self._is_review_reading = True
         review.step(on_step, now)
 
-    def _start_of_pass(self, before_utc: float, now: float) -> bytes:
+    def _begin_pass(self, before_utc: float, now: float) -> bytes:
+        """Begin a pass, and return the id after which it reads. Ids sort by the time of their creation.
+
+        A pass usually starts one day before the age limit `before_utc`. Once a day it starts at the very first id.
+        """
         day_s = self._context.settings.review_wait_s
         if now < self._read_all_at + day_s:
             return last_id_of(before_utc - day_s)
@@ -90,12 +98,17 @@ class Purger:
         return b""
 
     def _purge_some(self, on_more: Callable[[float], None], now: float) -> None:
+        """Read the next page of old tasks, and delete those that need not stay.
+
+        Calls `on_more` if more pages follow.
+        """
         before_utc = self._context.utc(now) - self._context.settings.finished_age_max_s
         old_commits = self._retention.old_commits()
         if self._purged_up_to is None:
-            self._purged_up_to = self._start_of_pass(before_utc, now)
+            self._purged_up_to = self._begin_pass(before_utc, now)
 
-        def found(event: IdsRead, now: float) -> None:
+        def on_old_ids(event: IdsRead, now: float) -> None:
+            """Read the sweeps that these ids belong to. The page is cut off after ARRAYS_MAX arrays."""
             ids = event.ids
             after = event.after
             # The last id of each array leads to its sweep.
@@ -107,6 +120,7 @@ class Purger:
             read_arrays(self._context, members, partial(purge, ids, after), now)
 
         def purge(ids: list[bytes], after: bytes | None, arrays: dict[bytes, TaskRow], now: float) -> None:
+            """Delete the tasks among `ids` that need not stay, and note that the pass continues at `after`."""
             if self._is_merging():
                 return
             kept = self._kept_prefixes(arrays, before_utc)
@@ -114,13 +128,14 @@ class Purger:
             if ids:
                 self._context.outbox.purge(ids)
             if after and is_entry(after) and array_prefix_of(after) in kept:
-                after = entry_id(after, NUMBER_MAX)  # The purge of an array must begin with its first entry.
+                # Skip the rest of a kept array, because the purge of an array must begin with its first entry.
+                after = entry_id(after, NUMBER_MAX)
             self._purged_up_to = after
             if after is not None:
                 on_more(now)
 
         start = self._purged_up_to
-        self._context.read(lambda call: ReadOld(call, before_utc, old_commits, start), found)
+        self._context.read(lambda call: ReadOld(call, before_utc, old_commits, start), on_old_ids)
 
     def _must_stay(self, task_id: bytes, kept_prefixes: Container[bytes]) -> bool:
         """Whether an old task is still in use, or belongs to an array that is kept."""

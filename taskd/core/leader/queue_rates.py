@@ -26,7 +26,7 @@ class RateLimits:
         self._placed: list[str] = []
 
     def change(self, rates: dict[str, float], now: float) -> None:
-        """Use these rates from now on."""
+        """Use these rates from now on. All their queues are stopped until `take_due` has checked them."""
         is_new_leader = self._rates is None
         self._rates = rates
         for queue, rate in rates.items():
@@ -52,7 +52,7 @@ class RateLimits:
         return min((at for queue in self._stopped if (at := self._next_at[queue]) > self._now), default=None)
 
     def on_placed(self, queue: str) -> None:
-        """A task of this queue was given to a worker."""
+        """Count a task that was given to a worker, and stop its queue if the next task is not due yet."""
         if self._rates and queue in self._rates:
             self._next_at[queue] = max(self._next_at[queue], self._now - LATENESS_S) + 1 / self._rates[queue]
             self._unsent[queue] += 1
@@ -67,7 +67,10 @@ class RateLimits:
         return placed
 
     def on_sent(self, queues: list[str], now: float) -> None:
-        """Tasks have left. After a slow commit the interval starts now, or the next task would follow them at once."""
+        """Note that placed tasks of these queues have been committed and sent.
+
+        After a slow commit the interval starts now, because the next task would otherwise follow them at once.
+        """
         self._unsent -= Counter(queues)
         for queue, rate in (self._rates or {}).items():
             if queue in queues:
@@ -76,5 +79,6 @@ class RateLimits:
                     self._stopped[queue] = None
 
     def _may_hand_out(self, queue: str) -> bool:
+        """Whether the next task of this queue is due, and not too many of its tasks still wait for their commit."""
         assert self._rates is not None
         return self._next_at[queue] <= self._now and self._unsent[queue] < max(1.0, self._rates[queue] * UNSENT_S)

@@ -78,15 +78,15 @@ class Reconciler:
             self._lifecycle.task_cache.load_back(mine)
             if mine.finished_s and is_entry(mine.id):
                 self._lifecycle.task_cache.array_counts.leave(mine.id, TaskState(mine.state))
-        before = self._released(row.id)
-        given = before.key if before is not None else None
+        before = self._release_from_worker(row.id)
+        key_before = before.key if before is not None else None
         progress = before.progress if before is not None else None
         task = self._lifecycle.adopt(row, is_new=mine is None, now_utc=now_utc)
         if task.key is not None:
-            self._give(task, task.key, now_utc, is_ours=task.key == given)
+            self._assign_or_lose(task, task.key, now_utc, was_open_here=task.key == key_before)
         elif task.spec.type == "command" and task.record.attempts:
-            self._keep_command(task, given, now)
-        if progress is not None and given is not None and task.key == given:
+            self._adopt_if_still_running(task, key_before, now)
+        if progress is not None and key_before is not None and task.key == key_before:
             task.progress = progress
             if progress.is_delivery:
                 self._registry.known(task.record.attempts[-1].worker).begin_delivery(task)
@@ -94,35 +94,40 @@ class Reconciler:
     def drop(self, row: TaskRow) -> None:
         """Forget a task that another scheduler has purged after our last change of it."""
         self._lifecycle.task_cache.load_back(row)
-        task = self._released(row.id)
+        task = self._release_from_worker(row.id)
         if task is not None:
             self._lifecycle.task_cache.take_out(task)
             self._lifecycle.note(task)
 
-    def _keep_command(self, task: Task, given: AttemptKey | None, now: float) -> None:
-        """The other leader may have given up a command whose worker is with us. `given` was open before the merge."""
+    def _adopt_if_still_running(self, task: Task, key_before: AttemptKey | None, now: float) -> None:
+        """Reopen a command that the other leader has declared lost, if its worker is connected to us and still has it.
+
+        `key_before` is the attempt that was open here before the merge.
+        """
         attempt = task.record.attempts[-1]
         key = attempt.key(task.id)
         worker = self._registry.get(attempt.worker)
         if worker is None or not worker.is_connected:
             return
         has_waited_for_its_row = key in worker.foreign and key in worker.adoptable
-        if key == given or has_waited_for_its_row:
+        if key == key_before or has_waited_for_its_row:
             self._adoption.on_command_found(worker, key, now)
 
-    def _released(self, task_id: bytes) -> Task | None:
+    def _release_from_worker(self, task_id: bytes) -> Task | None:
         """Release a task from its worker, and return the task. None if it is not in memory."""
         task = self.tasks.get(task_id)
         if task is not None and task.key is not None:
             self._registry.known(task.record.attempts[-1].worker).release(task)
         return task
 
-    def _give(self, task: Task, key: AttemptKey, now_utc: float, *, is_ours: bool) -> None:
-        """Count an attempt as given to its worker. `is_ours`: it was open here before the merge, so it may still be on
-        its way to the worker."""
+    def _assign_or_lose(self, task: Task, key: AttemptKey, now_utc: float, *, was_open_here: bool) -> None:
+        """Count the open attempt of a merged task at its worker, or declare it lost if the worker does not have it.
+
+        An attempt that `was_open_here` before the merge is not lost, because it may still be on its way to the worker.
+        """
         worker = self._registry.known(task.record.attempts[-1].worker)
         worker.give(task)
-        if worker.is_connected and key not in worker.foreign and not is_ours:
+        if worker.is_connected and key not in worker.foreign and not was_open_here:
             # The worker has reported all its attempts, and this attempt was not among them.
             worker.release(task)
             self._lifecycle.lose(task, "its worker has lost it", "worker_forgot", now_utc)

@@ -3,6 +3,9 @@ and the task would never start.
 
 A reservation belongs to a class queue, and is for the first task of that queue: the holder. A worker has at most one
 reservation, and so has a class queue. Times are UTC seconds.
+
+A reservation is *pinned* if running tasks are being preempted for its holder. If no task ends on a reserved worker for
+a long time, the tasks there become *suspects*: they may be waiting for tasks that the reservation keeps away.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class Reservation:
         return self.class_queue.first()
 
     def may_be_awaited(self, task: Task) -> bool:
-        """Whether the worker makes no progress, and a task that runs there may have submitted this task."""
+        """Whether a suspect may have submitted this task, judging by their times, and so may be waiting for it."""
         return any(suspect.record.attempts[-1].dispatched_utc <= task.spec.submitted_s for suspect in self._suspects)
 
     def tick(self, now_utc: float, *, keeps_tasks_away: bool) -> None:
@@ -153,7 +156,11 @@ class Reservations:
     # -- For preemption.py ---------------------------------------------------------------------------------------------
 
     def lacks_only_room(self, class_queue: ClassQueue) -> bool:
-        """Whether the first task of this queue may start, even after the tasks for which others give way already."""
+        """Whether the first task of this queue could start if a preemption made room for it.
+
+        False if a preemption is already in progress for this queue, or for a task that may fill a limit which both
+        share.
+        """
         wanted = class_queue.scheduling_class
         served = (it.class_queue for it in self.by_worker.values() if it.is_pinned)
         if any(it is class_queue or self._registry.policy.share_a_cap(wanted, it.scheduling_class) for it in served):
@@ -161,11 +168,18 @@ class Reservations:
         return not wanted.is_notify and self._may_start(class_queue)
 
     def pinnable(self, task: Task, workers: Iterable[KnownWorker]) -> Iterator[KnownWorker]:
-        """The workers on which room that is made for this task would really go to it."""
+        """Yield the workers that could be pinned for this task, so that the room from a preemption would really go to
+        it.
+
+        That excludes workers with prefetched tasks, and workers that are pinned or reserved for a task with an earlier
+        turn.
+        """
         assert task.scheduling_class is not None
         policy = self._registry.policy
 
         def turn(scheduling_class: SchedulingClass) -> tuple[int, float]:
+            """A sort key in the order of placement: the higher queue priority first, then the owner with the smaller
+            share."""
             return -policy.priority(scheduling_class), policy.share(scheduling_class.owner)
 
         own_turn = turn(task.scheduling_class)
@@ -177,7 +191,7 @@ class Reservations:
 
     def pin(self, class_queue: ClassQueue, worker: KnownWorker) -> None:
         """Reserve this worker, in place of any other reservation that it or the class queue has."""
-        reservation = self._move(class_queue, worker)
+        reservation = self._set_reservation(class_queue, worker)
         reservation.is_pinned = True
         reservation.limit = 1.0
         self._registry.grown[worker.node_id] = worker
@@ -187,7 +201,7 @@ class Reservations:
         return [it.holder for it in self.by_worker.values() if it.is_pinned and it.holder is not None]
 
     def unpin_idle(self) -> None:
-        """Release the workers where all that had to give way has gone, and the holder has not started all the same."""
+        """End each pinned reservation whose holder has not started, although all preempted tasks have left."""
         for worker, reservation in list(self.by_worker.items()):
             was_tried = reservation.is_pinned and worker.node_id not in self._registry.grown
             if was_tried and not any(task.stopped_because for task in worker.assigned.values()):
@@ -201,8 +215,12 @@ class Reservations:
         self._claimed.clear()
 
     def on_no_room(self, class_queue: ClassQueue, limit: float, asked: list[KnownWorker]) -> None:
-        """The first task of this queue fits on none of the workers `asked`, up to the load `limit`. Placement calls
-        this method for the class queues in the order of their turn."""
+        """Reserve a worker for the first task of this queue if it needs one, or move its reservation to a better
+        worker.
+
+        The task fits on none of the workers `asked`, up to the load `limit`. Placement calls this method for the class
+        queues in the order of their turn.
+        """
         if limit < 0:
             return  # The class is kept back, and would not use any capacity.
         scheduling_class = class_queue.scheduling_class
@@ -225,7 +243,11 @@ class Reservations:
         return worker in self._claimed
 
     def _reserve(self, class_queue: ClassQueue, limit: float, workers: list[KnownWorker]) -> None:
-        """Reserve the worker that lacks least. Of equal workers the first wins, so the reservation does not move."""
+        """Reserve the least loaded suitable worker for the first task of this queue.
+
+        Workers that are held by parent tasks come last. Of equal workers the first wins, so a reservation does not move
+        needlessly.
+        """
         task = class_queue.first() if workers else None
         if task is None:
             return
@@ -236,9 +258,10 @@ class Reservations:
         best = min(
             candidates, key=lambda worker: (self._is_held_by_parents(worker, task), worker.load_with(scheduling_class))
         )
-        self._move(class_queue, best).limit = limit
+        self._set_reservation(class_queue, best).limit = limit
 
-    def _move(self, class_queue: ClassQueue, worker: KnownWorker) -> Reservation:
+    def _set_reservation(self, class_queue: ClassQueue, worker: KnownWorker) -> Reservation:
+        """Reserve this worker for this class queue, and end any other reservation that either of them has."""
         reservation = self.by_worker.get(worker)
         if reservation is None or reservation.class_queue is not class_queue:
             if reservation is not None:

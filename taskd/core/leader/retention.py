@@ -1,5 +1,8 @@
-"""Counts the seconds that this leader runs, stamps commits with that count, and says which commits are old enough for
-their finished tasks to be deleted. disk/ages.py describes the count."""
+"""Decides which commits are old enough for their finished tasks to be deleted, without trusting the clock.
+
+The *count* is the total of the seconds that leaders have run. A *stamp* records the count at which a commit already
+existed, so the commit's age is at least the difference. This module writes both, and disk/ages.py reads them.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +58,10 @@ class Retention:
         return bool(row.finished_s) and not row.notability and self._released.covers(row.commit_id)
 
     def _commit_stamps(self) -> tuple[Stamp, ...]:
+        """The stamps to store: the earlier ones thinned out, and a new one for each term that has unstamped commits.
+
+        A term gets at most STAMPS_PER_AGE stamps within `finished_age_max`.
+        """
         age_max_s = self._context.settings.finished_age_max_s or AWAY_MAX_S
         durable = self._context.outbox.version_vector.commit_ids()[-ages.TERMS_MAX :]
         terms = {commit_id.term for commit_id in durable}
@@ -68,8 +75,11 @@ class Retention:
         return tuple(stamps[-STAMPS_MAX:])
 
     def _thinned(self, stamps: list[Stamp], age_max_s: float) -> list[Stamp]:
-        """Stamps that are older than `age_max_s` only measure the year of notable tasks. So a term keeps the last one
-        of each hundredth of that year, and one from before it."""
+        """These stamps without most of those that are older than `age_max_s`.
+
+        Old stamps only measure the year for which notable tasks are kept, which needs less precision. So each term
+        keeps its last stamp of each hundredth of that year, and one from before the year.
+        """
         year_s = self._context.settings.history_age_max_s
         young = [stamp for stamp in stamps if stamp.count_s > self._count_s - age_max_s]
         last_of_period = {}
@@ -80,6 +90,10 @@ class Retention:
         return sorted(last_of_period.values(), key=lambda stamp: stamp.count_s) + young
 
     def _scheduler_stamps(self) -> dict[int, tuple[float, float]]:
+        """For each scheduler: when it was last in sync (UTC), and the count at which that value was first noticed.
+
+        The count shows for how long a scheduler has been away, even if the clock is wrong.
+        """
         known = self._ages.stamps.schedulers
         stamps = {}
         for row in self._context.common.nodes.values():

@@ -5,7 +5,11 @@ worker that lacks the program gets no trials while another worker might have it.
 a fault that somebody will repair, so that worker keeps getting trials. If all workers lack a name, it is a typing
 error, and the task fails (docs/decisions/0107-what-one-machine-lacks.md).
 
-All of this is in the leader's memory, and times are monotonic unless their names end in `_s`.
+All of this is in the leader's memory, and times are monotonic unless their names end in `_utc`.
+
+A *miss* is a worker's lack of a program, directory, secret or user that a task names. A *search* collects the misses of
+one task or array. A *streak* is a series of returns by one worker, for the status. breakers.py explains *work*,
+*obstacle* and *trial*.
 """
 
 from __future__ import annotations
@@ -103,17 +107,22 @@ class Returns:
         return ended
 
     def _on_return(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
+        """Pause the task's work on the worker that has returned it, and extend that worker's streak."""
         self._breakers.on_obstacle(task, now)
         if any(attempt.outcome is Outcome.RETURNED for attempt in task.record.attempts):
-            # The cause may lie in this task. It is the oldest one, and must not take every trial of its work.
+            # The task was returned before, so it may be the cause. It gets a breaker of its own, because as the
+            # oldest task it would otherwise take every trial of its work.
             self._breakers.judge_alone(task, now)
             self._breakers.on_obstacle(task, now)
         streak = self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
         streak.is_proven |= error.type in (NOT_MOUNTED, INPUTS_MISSING)
 
     def _on_unavailable(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Only the first such answer to a task pauses its work. The cause may be the task's input, so its later
-        attempts must not take the trials of the work."""
+        """Pause a task on the worker whose service was unavailable. The first time, pause its whole work there too.
+
+        From then on the task has a breaker of its own. The cause may be its input, so its later attempts must not take
+        the trials of the work.
+        """
         if self._breakers.obstacle_key(task) != task.id:
             self._breakers.on_obstacle(task, now)
             self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
@@ -121,7 +130,7 @@ class Returns:
         self._breakers.on_obstacle(task, now)
 
     def _judge_miss(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> Outcome:
-        """The outcome of an attempt whose worker lacks something that the task names."""
+        """Record a miss, and return the attempt's outcome: SPAWN_FAILED for a typing error, otherwise RETURNED."""
         node_id = task.record.attempts[-1].worker
         if task.spec.entry is None:
             self._breakers.judge_alone(task, now)
@@ -142,6 +151,10 @@ class Returns:
         return Outcome.RETURNED
 
     def _extend_streak(self, task: Task, node_id: int, error: ErrorInfo, now: float, now_utc: float) -> Streak:
+        """Add a return to the streak of this worker and the task's owner, and return the streak.
+
+        If the attempt was idle before it was returned, the streak is dated back by that time.
+        """
         idle_s = task.progress.idle_s if task.progress is not None else 0
         first = Streak(now_utc - idle_s, now - idle_s, now, task.id, error.message)
         streak = self.streaks.setdefault((node_id, task.spec.owner), first)
@@ -152,15 +165,18 @@ class Returns:
         return streak
 
     def _yet_to_try(self, task: Task, search: _Search) -> Iterator[KnownWorker]:
-        """The workers that may fit this task, and have missed nothing. One that is closed or drained will take tasks
-        again, and so may one that has just left."""
+        """Yield the workers that may fit this task, and that have not reported a miss.
+
+        Closed and drained workers are included, because they will take tasks again. So are workers that have just left.
+        """
         assert task.scheduling_class is not None
         for worker in self._registry:
-            is_unmet = not worker.is_connected and worker.offer == NOTHING_OFFERED  # by this leader
+            # The worker has not registered with this leader yet.
+            is_offer_unknown = not worker.is_connected and worker.offer == NOTHING_OFFERED
             # The row of a worker that has not stopped may be a day old.
-            seen_utc = self._began_utc if is_unmet and not worker.has_stopped else worker.seen_utc
+            seen_utc = self._began_utc if is_offer_unknown and not worker.has_stopped else worker.seen_utc
             is_expected = worker.is_connected or self._now_utc <= seen_utc + AWAITED_S
-            may_fit = is_unmet or worker.could_run_later(task.scheduling_class)
+            may_fit = is_offer_unknown or worker.could_run_later(task.scheduling_class)
             if is_expected and may_fit and worker.node_id not in search.misses:
                 yield worker
 
@@ -187,6 +203,8 @@ class Returns:
         return not any(self._search_of(other) is search for worker in others for other in worker.assigned.values())
 
     def _is_found(self, task: Task, search: _Search) -> bool:
+        """Whether some worker has had everything that this task names, or has run a similar entry of its array
+        successfully."""
         if search.is_found:
             return True
         if task.spec.entry is None or self._breakers.has_own_needs(task):
@@ -195,7 +213,10 @@ class Returns:
         return tally is not None and tally.counts[SUCCEEDED] > 0
 
     def _on_run(self, task: Task, now: float, now_utc: float) -> None:
-        """A worker has started the task's program. So what other workers have missed is not a typing error."""
+        """Note that a worker has started the task's program.
+
+        That rules out a typing error, so the status now lists the workers that lack its directory, secret or user.
+        """
         self._on_no_obstacle(task)
         search = self._search_of(task)
         if search is None:
@@ -208,6 +229,7 @@ class Returns:
         search.is_hopeless = False
 
     def _on_no_obstacle(self, task: Task) -> None:
+        """If the task's last attempt was a trial that could start, forget its worker's streak and miss."""
         if self._breakers.on_no_obstacle(task):
             node_id = task.record.attempts[-1].worker
             self.streaks.pop((node_id, task.spec.owner), None)
@@ -228,11 +250,13 @@ class Returns:
             is_open_array = isinstance(key, bytes) and self._task_cache.array_counts.get(key) is not None
             if now >= search.used_at + KEPT_S and not is_open_array:
                 del self._searches[key]
-        self.streaks = {key: streak for key, streak in self.streaks.items() if self._goes_on(streak, *key)}
+        self.streaks = {key: streak for key, streak in self.streaks.items() if self._is_ongoing(streak, *key)}
 
-    def _goes_on(self, streak: Streak, node_id: int, owner: str) -> bool:
-        """Whether the last return is recent, or the next one is coming: the task still avoids this worker, or an
-        attempt makes no progress."""
+    def _is_ongoing(self, streak: Streak, node_id: int, owner: str) -> bool:
+        """Whether a streak continues: its last return is recent, or another return is to be expected.
+
+        Another one is expected while the task still avoids this worker, or while an attempt of the owner is idle there.
+        """
         worker = self._registry.get(node_id)
         if worker is None or not worker.is_connected:
             return False

@@ -1,6 +1,10 @@
 """Starts the runs of schedules. The shell makes the tasks of a run, because that takes the checks of the API. They come
 back as Submitted and are written with the watermark of the schedule in one commit. So a leader that dies before that
-leaves nothing behind, and the next one starts the same run."""
+leaves nothing behind, and the next one starts the same run.
+
+Each schedule has two *watermarks*, stored times that only grow: "ran" is its last run that started, and "dealt" its
+last run that either started or was left out.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class Schedules:
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
         self._metadata = context.common.metadata
-        self._find = context.common.next_after
+        self._next_cron_time = context.common.next_after
         self._known: dict[Key, tuple[MetadataRow, Schedule]] = {}
         self._version = -1  # the version of the metadata from which the schedules were loaded
         self._due: Deadlines[Key] = Deadlines()  # when each schedule is due next, UTC
@@ -54,6 +58,7 @@ class Schedules:
         return [StuckSchedule(*key, reason) for key, reason in reasons.items() if reason]
 
     def _why_stuck(self, key: Key, now_utc: float) -> str:
+        """Why a schedule does not run although it should, for users. Empty if nothing is wrong."""
         row, schedule = self._known[key]
         if schedule.paused_because:
             return f"it was paused, because {schedule.paused_because}"
@@ -69,7 +74,7 @@ class Schedules:
         reason = watermark.value.decode() if watermark is not None else ""
         return "" if reason in ("", MISSED, OVERLAPS) else f"its last run failed to start: {reason}"
 
-    def _follow(self, now_utc: float) -> None:
+    def _reload(self, now_utc: float) -> None:
         """Reload the schedules, which a client or a merge has changed."""
         self._version = self._metadata.version
         rows = {(row.owner, row.name): row for row in self._metadata.of("schedule")}
@@ -82,30 +87,35 @@ class Schedules:
                 self._known[key] = row, decode_schedule(row.value)
                 self._due.set(key, now_utc)  # `end_turn` then computes the real time.
 
-    def _wait(self, key: Key) -> None:
+    def _set_timer(self, key: Key) -> None:
         """Set the timer to the first run that has neither started nor been left out."""
         row, schedule = self._known[key]
         after_utc = max(schedule.since_utc, self._metadata.watermark(row.owner, watermark_name("dealt", row)))
-        due_utc = None if schedule.paused else schedule.next_after(after_utc, self._find)
+        due_utc = None if schedule.paused else schedule.next_after(after_utc, self._next_cron_time)
         if due_utc is None:
             self._due.clear(key)
         else:
             self._due.set(key, due_utc)
 
     def end_turn(self, now: float) -> None:
+        """Reload the schedules if they have changed, and start the runs that are due."""
         now_utc = self._context.utc(now)
         if self._version != self._metadata.version:
-            self._follow(now_utc)
+            self._reload(now_utc)
         for key in self._due.pop_due(now_utc, AT_ONCE):
             # Compute the time again, because a merge may show that another leader has handled this run.
-            self._wait(key)
+            self._set_timer(key)
             first_utc = self._due.get(key)
             if first_utc is not None and first_utc <= now_utc:
-                self._start(key, first_utc, now)
+                self._start_run(key, first_utc, now)
             else:
                 self._asked_utc.pop(key, None)
 
-    def _start(self, key: Key, at_utc: float, now: float) -> None:
+    def _start_run(self, key: Key, at_utc: float, now: float) -> None:
+        """Ask the shell to submit the run that was due at `at_utc`. The request is repeated until it is answered.
+
+        Of several missed runs only the last one starts, or none if the schedule says so.
+        """
         row, schedule = self._known[key]
         now_utc = self._context.utc(now)
         if at_utc < now_utc - MISSED_S:
@@ -122,8 +132,8 @@ class Schedules:
     def _last_run_utc(self, now_utc: float, low_utc: float, schedule: Schedule) -> float:
         """The time of the last run that is not after `now_utc`, by bisection. An earlier run was at `low_utc`."""
         high_utc = now_utc
-        while (next_utc := schedule.next_after(low_utc, self._find)) is not None and next_utc <= now_utc:
-            middle_utc = schedule.next_after((next_utc + high_utc) / 2, self._find)
+        while (next_utc := schedule.next_after(low_utc, self._next_cron_time)) is not None and next_utc <= now_utc:
+            middle_utc = schedule.next_after((next_utc + high_utc) / 2, self._next_cron_time)
             if middle_utc is not None and middle_utc <= now_utc:
                 low_utc = middle_utc
             else:
@@ -142,20 +152,25 @@ class Schedules:
         )
 
     def started(self, run: ScheduledRun, now: float) -> None:
-        """The tasks of a run are written with this commit."""
+        """Record that a run has started, in the same commit as its tasks."""
         self._metadata.mark(run.owner, watermark_name("ran", run), run.at_utc, self._context.utc(now))
         if run.is_due:
-            self._deal_with(run, now)
+            self._mark_dealt(run, now)
 
     def leave_out(self, run: ScheduledRun, kind: Literal["skipped", "failed"], reason: str, now: float) -> None:
+        """Record and announce that a run was skipped or could not be submitted, unless the run is outdated."""
         if self.wants(run):
-            self._deal_with(run, now, reason)
+            self._mark_dealt(run, now, reason)
             node_id = self._context.common.node.node_id
             text = f"{run.name} of {run.owner}: {reason}"
             self._context.outbox.after_durable(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
 
-    def _deal_with(self, run: ScheduledRun, now: float, reason: str = "") -> None:
+    def _mark_dealt(self, run: ScheduledRun, now: float, reason: str = "") -> None:
+        """Raise the "dealt" watermark to this run, and set the timer for the next.
+
+        `reason` says why a run was left out.
+        """
         value = reason[:REASON_CHARS_MAX].encode()
         self._metadata.mark(run.owner, watermark_name("dealt", run), run.at_utc, self._context.utc(now), value)
         self._asked_utc.pop((run.owner, run.name), None)
-        self._wait((run.owner, run.name))
+        self._set_timer((run.owner, run.name))

@@ -1,5 +1,8 @@
 """Finds work that makes no progress although no error was reported. These queries change nothing. They read the heads
-of class queues and the open attempts, never a whole backlog. Times are UTC seconds."""
+of class queues and the open attempts, never a whole backlog. Times are UTC seconds.
+
+A *parent* is a running task that has submitted other tasks, its *children*.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +96,7 @@ def deadlock_of(leader: Leader, task: Task) -> Deadlock | None:
 
 
 def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
-    """Running tasks with unfinished children, except those that have a descendant at work. By id."""
+    """The parents that may be blocked, by id: they have unfinished children, and no descendant that is doing work."""
     parents = {task.id: task for worker in leader.registry for task in leader.rules.parents.running_on(worker)}
     if not parents:
         return parents
@@ -113,6 +116,7 @@ def _is_child(task: Task, parents: dict[bytes, Task]) -> bool:
 
 
 def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Deadlock | None:
+    """The deadlock of this child, if these waiting parents fill its queue or limit, or all suitable workers."""
     settings = leader.policy.queues.get(child.spec.queue)
     if not _is_child(child, parents) or (settings is not None and settings.paused):
         return None
@@ -129,7 +133,10 @@ def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Dea
 
 
 def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
-    """The parents, if only they fill the queue or limit that stops this scheduling class."""
+    """The parents that fill the queue, limit or `user_max` which stops this scheduling class.
+
+    Empty if nothing stops the class, or if any other task holds a part of the limit, because that task will free it.
+    """
     cap = leader.policy.stopped_by(scheduling_class)
     if cap is None:
         return []
@@ -168,13 +175,14 @@ def stalled_tasks(leader: Leader, now_utc: float) -> list[StalledTask]:
     found = (
         *_not_handed_out(leader, workers, now_utc),
         *_not_started(workers, now_utc),
-        *_returned(leader),
-        *_idle(leader, now_utc),
+        *_returned_repeatedly(leader),
+        *_without_progress(leader, now_utc),
     )
     return list({(stalled.node_id, stalled.owner): stalled for stalled in found}.values())
 
 
-def _idle(leader: Leader, now_utc: float) -> Iterator[StalledTask]:
+def _without_progress(leader: Leader, now_utc: float) -> Iterator[StalledTask]:
+    """Yield the attempts whose setup or upload of results has made no progress for IDLE_S_MAX."""
     for worker in leader.registry:
         if not worker.is_connected:
             continue
@@ -193,7 +201,9 @@ def _idle(leader: Leader, now_utc: float) -> Iterator[StalledTask]:
                 )
 
 
-def _returned(leader: Leader) -> Iterator[StalledTask]:
+def _returned_repeatedly(leader: Leader) -> Iterator[StalledTask]:
+    """Yield a task for each worker that keeps returning an owner's tasks, or is known to lack something that they
+    need."""
     for (node_id, owner), streak in leader.rules.returns.streaks.items():
         if streak.is_proven or streak.last_at - streak.first_at >= RETURNING_S:
             name = leader.registry.name_of(node_id)
@@ -201,6 +211,7 @@ def _returned(leader: Leader) -> Iterator[StalledTask]:
 
 
 def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
+    """Yield tasks that have been queued for long, although a worker has room and no rule or limit stops them."""
     queue = leader.task_cache.queue
     # Placement will ask these workers in a moment in any case.
     pending = leader.registry.grown.keys() | leader.rules.kept_free.keys()
@@ -226,6 +237,7 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_utc: float) 
 
 
 def _not_started(workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
+    """Yield tasks that a worker received long ago and has room for, but has not started."""
     for worker in workers:
         if now_utc - max(worker.reported_utc, worker.seen_utc) < QUIET_S:
             continue

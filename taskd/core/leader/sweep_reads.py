@@ -23,7 +23,10 @@ def read_arrays(
     known = dict.fromkeys(ids)
 
     def read(wanted: list[bytes], now: float) -> None:
+        """Read these rows, and follow their links to further arrays."""
+
         def found(rows: dict[bytes, TaskRow], now: float) -> None:
+            """Read the newly linked arrays. When there are no more, read all rows together, and pass them on."""
             new = {array: None for row in rows.values() for array in linked_arrays(row) if array not in known}
             known.update(new)
             if len(wanted) < len(known):
@@ -39,7 +42,10 @@ def read_arrays(
 def count_entries(
     context: LeaderContext, arrays: Iterable[TaskRow], then: Callable[[dict[bytes, int], float], None], now: float
 ) -> None:
-    """Call `then` with the number of entries that have a row, for each of these ended arrays."""
+    """Call `then` with the number of entries that have a row, for each of these ended arrays.
+
+    Only cancelled arrays need a read. Every other array has written all its entries.
+    """
     parts = list(map(SweepPart, arrays))
     counts = {part.id: count_of(part.array) for part in parts}
     cancelled = [part.id for part in parts if part.was_cancelled]
@@ -62,7 +68,10 @@ def read_end(context: LeaderContext, sweep: Sweep, then: Callable[[int | None, f
     entries = _entries_to_check(sweep)
 
     def read(page: dict[bytes, SweepPart]) -> None:
+        """Read the states of one page of entries, and continue until an entry is missing or has not succeeded."""
+
         def found(event: StatesRead, now: float) -> None:
+            """Report the sweep's state if this page decides it. Otherwise read the next page."""
             unsuccessful = [
                 part for entry, part in page.items() if SUCCEEDED not in (part.row.state, event.states.get(entry))
             ]
@@ -79,7 +88,10 @@ def read_end(context: LeaderContext, sweep: Sweep, then: Callable[[int | None, f
 
 
 def _entries_to_check(sweep: Sweep) -> Iterator[tuple[bytes, SweepPart]]:
-    """If an array has succeeded, one entry is enough to show that its purge has not begun."""
+    """Yield the entries whose states decide how a sweep has ended, each with its array.
+
+    If an array has succeeded, one entry is enough to show that its purge has not begun.
+    """
     for part in sweep.current:
         count = 1 if part.row.state == SUCCEEDED else None
         yield from ((entry, part) for entry in islice(sweep.current_entries(part), count))

@@ -70,10 +70,10 @@ class TaskCache:
         for ready in backlog.ready:
             spec = decode_spec(ready.spec)
             self.queue.load(spec, ready.timed_ids)
-            self._count(QUEUED, spec, ready.timed_ids)
+            self._count_on_disk(QUEUED, spec, ready.timed_ids)
         for delayed in backlog.delayed:
             self.timers.load(Due.READY, delayed.timed_ids)
-            self._count(TaskState(delayed.state), decode_spec(delayed.spec), delayed.timed_ids)
+            self._count_on_disk(TaskState(delayed.state), decode_spec(delayed.spec), delayed.timed_ids)
         self.timers.load(Due.TOO_LATE, backlog.deadlines)
         for dependent in backlog.dependents:
             if dependent.state == WAITING:
@@ -82,7 +82,7 @@ class TaskCache:
             self.counts.add(WAITING, decode_spec(waiting.spec), waiting.count)
         return tasks
 
-    def _count(self, state: TaskState, spec: TaskSpec, timed_ids: bytes) -> None:
+    def _count_on_disk(self, state: TaskState, spec: TaskSpec, timed_ids: bytes) -> None:
         """Count tasks that are only on disk. The tasks of one call are either all array entries, or all ordinary
         tasks."""
         self.counts.add(state, spec, len(timed_ids) // TIMED_ID_BYTES)
@@ -123,7 +123,7 @@ class TaskCache:
             self.timers.load_back(Due.TOO_LATE, task.id, deadline_utc)  # The task may have been only on disk.
             self.timers.set(Due.TOO_LATE, task.id, deadline_utc)
 
-    def _take_off(self, task: Task) -> None:
+    def _unindex(self, task: Task) -> None:
         """Remove a task from the timers and from the tasks that wait for dependencies."""
         if task.state in _DELAYED:
             self.timers.clear(Due.READY, task.id)
@@ -140,7 +140,7 @@ class TaskCache:
             self.array_counts.close(task)
         if task.state is QUEUED:
             self.queue.remove(task)
-        self._take_off(task)
+        self._unindex(task)
         del self.tasks[task.id]
         self.counts.add(task.state, task.spec, -1)
 
@@ -150,7 +150,7 @@ class TaskCache:
         if before in _WAITS:
             if before is QUEUED and task.key is None:  # Placement has already removed a task with an attempt.
                 self.queue.remove(task)
-            self._take_off(task)
+            self._unindex(task)
         task.move(state, now_utc)
         if state < SUCCEEDED:
             counts = self.counts.of(task.spec.queue)
@@ -165,7 +165,10 @@ class TaskCache:
             self._index(task)
 
     def isolate(self, task: Task) -> None:
-        """Let a call run alone from now on. Its attempt is open, and its worker has released it."""
+        """Give a call a process of its own from now on, and count it under the scheduling class that results.
+
+        Its attempt must still be open, and already released from its worker.
+        """
         self.counts.add(task.state, task.spec, -1)
         task.isolate()
         self.counts.add(task.state, task.spec)
@@ -184,10 +187,10 @@ class TaskCache:
             if pages:  # Otherwise the next tasks of those class queues were still in memory.
                 self._pages_coming += 1
                 self._read(
-                    [due_of(timed_id)[1] for _, page in pages for timed_id in page], partial(self._arrived, pages)
+                    [due_of(timed_id)[1] for _, page in pages for timed_id in page], partial(self._on_pages_read, pages)
                 )
         if self.timers.has_far and (due := self.timers.take_far(self._context.utc(now))):
-            self._read(sorted({task_id for _, task_id in due}), partial(self._came_due, due))
+            self._read(sorted({task_id for _, task_id in due}), partial(self._on_due_tasks_read, due))
 
     def _read(self, ids: list[bytes], then: Callable[[RowsRead, float], None]) -> None:
         self._context.read(lambda call: ReadRows(call, ids), then)
@@ -230,8 +233,8 @@ class TaskCache:
         task.scheduling_class = self.queue.class_of(task.spec)
         return task
 
-    def _arrived(self, pages: list[tuple[ClassQueue, list[bytes]]], event: RowsRead, now: float) -> None:
-        """The next pages of some class queues were read."""
+    def _on_pages_read(self, pages: list[tuple[ClassQueue, list[bytes]]], event: RowsRead, now: float) -> None:
+        """Put the tasks that were read from disk into memory, and into the heads of their class queues."""
         self._pages_coming -= 1
         tasks = {row.id: Task.from_row(row) for row in event.rows}
         for class_queue, page in pages:
@@ -240,7 +243,7 @@ class TaskCache:
                 self.tasks[task.id] = task
                 self._set_deadline(task)
 
-    def _came_due(self, due: list[tuple[Due, bytes]], event: RowsRead, now: float) -> None:
+    def _on_due_tasks_read(self, due: list[tuple[Due, bytes]], event: RowsRead, now: float) -> None:
         """Load tasks that were read because their timers are due."""
         for row in event.rows:
             self.load_back(row)

@@ -34,7 +34,7 @@ class WorkerExpiry:
         self._outbox = context.outbox
 
     def remember(self, worker: KnownWorker, now: float) -> None:
-        """Write the row of a worker."""
+        """Write the row of a worker, and forget absent workers if there are far too many."""
         self._write(worker)
         if len(self._registry) > len(self._connected) + AWAY_KEPT_MAX + AWAY_SURPLUS:
             self.prune(now)
@@ -63,6 +63,7 @@ class WorkerExpiry:
         self._outbox.after_durable(Reply(event.call, problem))
 
     def _why_kept(self, node_id: int) -> TaskdError | None:
+        """The error that explains why this node cannot be forgotten; None if it can."""
         worker = self._registry.get(node_id)
         row = self._nodes.get(node_id)
         if worker is None and (row is None or not row.roles):
@@ -91,7 +92,8 @@ class WorkerExpiry:
                 self._registry.remove(node.node_id)
 
     def prune(self, now: float) -> None:
-        """Forget workers that were away for too long."""
+        """Forget the workers that have been away for too long or are too many, and refresh the rows of connected
+        ones."""
         now_utc = self._context.utc(now)
         away: list[KnownWorker] = []
         for worker in self._registry:
@@ -113,7 +115,10 @@ class WorkerExpiry:
         self._forget(expired, now)
 
     def follow(self, node_id: int) -> None:
-        """A merge has changed or removed the row of this node."""
+        """Update the registry after a merge has changed or removed the row of this node.
+
+        If the other leader has forgotten a worker that is connected or has tasks here, its row is written again.
+        """
         row = self._nodes.get(node_id)
         worker = self._registry.get(node_id)
         if row is not None and "worker" in row.roles:

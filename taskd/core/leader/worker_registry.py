@@ -1,4 +1,9 @@
-"""The leader's view of workers: which are connected, what they run, and how much capacity is free."""
+"""The leader's view of workers: which are connected, what they run, and how much capacity is free.
+
+A worker's *offer* lists its slots, resources, labels and handlers. A *closed* worker offers no slots at the moment, and
+*withheld* GPUs exist but are not on offer. A *delivery* is an attempt whose command has ended, and whose result files
+are still being uploaded. *Concurrent* calls of an async handler each take only *parts* of a slot.
+"""
 
 from __future__ import annotations
 
@@ -136,7 +141,10 @@ class KnownWorker:
         return all(matches(constraint, offer.labels) for constraint in scheduling_class.constraints)
 
     def could_run_later(self, scheduling_class: SchedulingClass) -> bool:
-        """Like `could_run`, once the withheld GPUs have returned. Rules that would give up work ask this instead."""
+        """Whether the worker could run tasks of this class once its withheld GPUs are on offer again.
+
+        Rules that would give up work use this instead of `could_run`, because the GPUs are only missing for a while.
+        """
         offer = self.offer
         if not offer.withheld_because:
             return self.could_run(scheduling_class)
@@ -157,12 +165,13 @@ class KnownWorker:
         return not (scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class))
 
     def _lacks_withheld_gpus(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether too few GPUs are left for such a task while some are withheld."""
         if scheduling_class.is_exclusive and self.offer.usable_gpus <= 0:
             return True  # Such a task expects the GPUs of its worker, and would silently compute without them.
         return self.offer.usable_gpus < dict(scheduling_class.needs).get("gpus", 0)
 
     def is_too_large_for(self, exclusive: SchedulingClass) -> bool:
-        """Whether `user_max` keeps these exclusive tasks away."""
+        """Whether an exclusive task, which takes this whole worker, would hold more than one user may (`user_max`)."""
         return self._policy.is_too_large(exclusive, self.offer.full_capacity)
 
     @property
@@ -212,7 +221,7 @@ class KnownWorker:
 
     @property
     def at_work(self) -> list[Task]:
-        """Those of `in_slots` that have a slot. Thousands more may wait behind them."""
+        """The assigned tasks that occupy a slot, without the prefetched tasks that wait behind them."""
         waiting = max(0, self.slots_taken - self.offer.slots) if self.offer.slots else 0
         first = islice(self.without_deliveries(), len(self.assigned) - len(self.deliveries) - waiting)
         return [task for task in first if task.spec.type != NOTIFY]
@@ -357,6 +366,10 @@ class KnownWorker:
         self._policy.count(task.scheduling_class, -1)
 
     def _count(self, scheduling_class: SchedulingClass, sign: int) -> None:
+        """Add (`sign` 1) or remove (-1) the resources of one task in `used`.
+
+        Concurrent calls take CPUs by whole slots.
+        """
         used = self.used
         if self.slot_parts and (parts := self.parts_of(scheduling_class)):
             slots_before = slots_for(self._concurrent_parts)
@@ -370,7 +383,10 @@ class KnownWorker:
 
 
 def is_short(scheduling_class: SchedulingClass) -> bool:
-    """Whether tasks of this class are prefetched. With slow results they would meet the bound on deliveries."""
+    """Whether tasks of this class are known to be short enough for prefetching.
+
+    A class whose results upload slowly does not qualify, because its tasks would run into the bound on deliveries.
+    """
     mean_s = scheduling_class.mean_s
     return mean_s is not None and mean_s <= PREFETCH_TASK_S_MAX and not scheduling_class.has_slow_results
 
@@ -430,6 +446,7 @@ class WorkerRegistry:
             self._count_slot_shares()
 
     def _count_slot_shares(self) -> None:
+        """For each resource, find the smallest amount per slot on any connected worker that has the resource."""
         shares = self._slot_shares
         shares.clear()
         for offer in (worker.offer for worker in self if worker.is_connected and worker.offer.slots):
