@@ -1,4 +1,7 @@
-"""Which archives of the file store the row of a task names, and for what."""
+"""Which archives of the file store the row of a task names, and for what.
+
+A *copy* is a checkpoint of the directory of a task with `resume` (see checkpoints.py).
+"""
 
 from __future__ import annotations
 
@@ -49,16 +52,21 @@ class NamedArchives:
 
     @property
     def of_newest(self) -> set[str]:
+        """The archives of the copies from which the task's next attempt would start."""
         return {name for copy in self.newest for name in copy.archives}
 
     @property
     def kept(self) -> set[str]:
-        """All that the task keeps."""
+        """All archives that stay in the store because of this task."""
         return self.needed | self.of_newest | self.spare
 
 
 def archives_of_task(row: TaskRow) -> NamedArchives:
-    """With `resume`, a row also has the names of archives that it has given up. Those are not needed."""
+    """The archives that a task refers to, grouped by how much it needs them.
+
+    An ordinary task needs every archive that its row names. The row of a task with `resume` also names the archives of
+    outdated copies, so that row has to be decoded.
+    """
     if b"resume" not in row.spec or not (spec := decode_spec(row.spec)).resumes:  # The first test is much quicker.
         return NamedArchives(names_in(row.spec, row.record))
     record = decode_record(row.record)
@@ -84,12 +92,18 @@ def made_archives(row: TaskRow) -> set[str]:
 
 
 def inherited_states(spec: TaskSpec) -> list[ResumeState]:
-    """What a retry with `resume` has inherited. An array has a state for each entry."""
+    """The saved states that a retry with `resume` has taken over from the original task.
+
+    A single task has at most one such state, and an array at most one for each entry.
+    """
     if spec.array is not None:
         return list(spec.array.inherited.values())
     return [spec.files.inherited] if spec.files is not None and spec.files.inherited is not None else []
 
 
 def names_in(*values: bytes) -> set[str]:
-    """All that looks like the name of an archive. Functions name archives in their params."""
+    """Search these encoded values for anything that looks like the name of an archive.
+
+    Reading known fields would not be enough, because calls of Python functions name archives inside their params.
+    """
     return {found.decode() for value in values for found in _NAMES.findall(value)}

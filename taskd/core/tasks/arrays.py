@@ -97,10 +97,10 @@ def numbers_from(array: ArraySpec, start: int) -> Iterator[int]:
 
 def has_number(array: ArraySpec, number: int) -> bool:
     """Whether an array has this entry."""
-    place = bisect_right(array.numbers, (number, NUMBER_MAX + 1))
-    if place == 0:
+    ranges_started = bisect_right(array.numbers, (number, NUMBER_MAX + 1))  # the ranges that start at or below it
+    if ranges_started == 0:
         return False
-    _, last = array.numbers[place - 1]
+    _, last = array.numbers[ranges_started - 1]
     return number <= last
 
 
@@ -119,34 +119,37 @@ class Entries:
     def __init__(self, array: bytes, spec: TaskSpec) -> None:
         assert spec.array is not None
         self._array = array
-        self._blocks = spec.array.items
+        self._item_blocks = spec.array.items
         self._ranges = spec.array.numbers
-        self._common = replace(spec, array=None, not_before_utc=_NO_TIME, retry_of=b"", notify=None)
+        self._template = replace(spec, array=None, not_before_utc=_NO_TIME, retry_of=b"", notify=None)
         fetch = spec.files.fetch if spec.files is not None else ()
-        self._has_places = any("{" in text for text in (spec.name, spec.shell, *spec.argv, *fetch))
-        self._names = spec.array.names
-        self._send = spec.array.send
+        self._has_placeholders = any("{" in text for text in (spec.name, spec.shell, *spec.argv, *fetch))
+        self._parameter_names = spec.array.names
+        self._send_paths = spec.array.send
         self._archives = spec.array.archives
         self._inherited = spec.array.inherited
-        self._block: tuple[int, list[msgspec.Raw]] = (-1, [])  # the block that was unpacked last, with its index
+        self._cached_block: tuple[int, list[msgspec.Raw]] = (-1, [])  # the block that was unpacked last, with its index
 
     def spec(self, number: int) -> TaskSpec:
         """The entry with this number. Raises ValueError if its item cannot be read."""
-        spec = self._spec_with_parameters(number) if self._names else self._spec_with_item(number)
-        if self._send and spec.files is not None:
+        spec = self._spec_with_parameters(number) if self._parameter_names else self._spec_with_item(number)
+        if self._send_paths and spec.files is not None:
             spec = replace(spec, files=replace(spec.files, own=self.own_archives(number)))
         if number in self._inherited and spec.files is not None:
             spec = replace(spec, files=replace(spec.files, inherited=self._inherited[number]))
         return spec
 
     def own_archives(self, number: int) -> tuple[tuple[str, int], ...]:
-        """The value of `FilesSpec.own` for an entry. Raises ValueError."""
-        if self._names:
+        """The archives with the input files that are specific to this entry, each as a name and an offset.
+
+        Raises ValueError if the entry's item cannot be read, or if one of its files is in no archive.
+        """
+        if self._parameter_names:
             values = self.parameters(number)
-            paths = [self._placeholders.fill(template, values, number) for template in self._send]
+            paths = [self._placeholders.fill(template, values, number) for template in self._send_paths]
         else:
-            item = _read_text(self._item(number)) if self._blocks else str(number)
-            paths = [fill_item(template, number, item) for template in self._send]
+            item = _read_text(self._item(number)) if self._item_blocks else str(number)
+            paths = [fill_item(template, number, item) for template in self._send_paths]
         for path in paths:
             if path not in self._archive_by_path:
                 raise ValueError(f"entry {number} needs {path[:NAME_CHARS_MAX]!r}, which is in no archive")
@@ -157,23 +160,24 @@ class Entries:
         return {path: (name, offset) for name, offsets in self._archives.items() for path, offset in offsets.items()}
 
     def _spec_with_item(self, number: int) -> TaskSpec:
-        common = self._common
+        """Build the spec of an entry by filling its item and its number into the array's spec."""
+        common = self._template
         name = common.name
         argv = common.argv
         shell = common.shell
         params = common.params
         item = str(number)
-        if self._blocks and common.type == "command":
+        if self._item_blocks and common.type == "command":
             item = _read_text(self._item(number))
-        elif self._blocks:
+        elif self._item_blocks:  # The item of a handler is an object with further params.
             params = _encode_json(_read_object(params) | _read_object(self._item(number)))
             item = ""
-        elif b'"{' in params:
+        elif b'"{' in params:  # Without items, a param that is only a placeholder becomes the number.
             params = params.replace(b'"{}"', item.encode()).replace(b'"{#}"', item.encode())
             params = params.replace(b'"{{}}"', b'"{}"').replace(b'"{{#}}"', b'"{#}"')
-        if self._has_places:
+        if self._has_placeholders:
             name = fill_item(name, number, item)[:NAME_CHARS_MAX]
-            if self._blocks:
+            if self._item_blocks:
                 argv = tuple([fill_item(argument, number, item) for argument in argv])
                 shell = fill_item(shell, number, "{}")  # Only a number may become code.
             else:
@@ -184,16 +188,21 @@ class Entries:
                 common = replace(common, files=replace(common.files, fetch=fetch))
         entry = Entry(self._array, number, item, common.job_number)
         spec = replace(common, name=name, argv=argv, shell=shell, params=params, entry=entry)
-        if common.job_number:
+        if common.job_number:  # The Slurm job numbers of the entries follow that of their array.
             return replace(spec, job_number=later_number(common.job_number, 1 + self._entries_before(number)))
         return spec
 
     def parameters(self, number: int) -> dict[str, str]:
         """The values of an entry by name; empty if the array has no names. Raises ValueError."""
-        return dict(zip(self._names, _read_values(self._item(number)), strict=True)) if self._names else {}
+        return (
+            dict(zip(self._parameter_names, _read_values(self._item(number)), strict=True))
+            if self._parameter_names
+            else {}
+        )
 
     def _spec_with_parameters(self, number: int) -> TaskSpec:
-        common = self._common
+        """Build the spec of an entry by filling the values of its named parameters into the array's spec."""
+        common = self._template
         values = self.parameters(number)
         fill = partial(self._placeholders.fill, values=values, number=number)
         name = fill(common.name)
@@ -214,22 +223,25 @@ class Entries:
 
     @cached_property
     def _placeholders(self) -> Placeholders:
-        return Placeholders(self._names)
+        return Placeholders(self._parameter_names)
 
     def _entries_before(self, number: int) -> int:
+        """How many entries of the array have a lower number. The numbers can have gaps."""
         index = bisect_right(self._ranges, (number, NUMBER_MAX + 1)) - 1
         first, _ = self._ranges[index]
         return self._entries_before_range[index] + number - first
 
     @cached_property
     def _entries_before_range(self) -> list[int]:
+        """For each range of entry numbers, the count of entries in all earlier ranges."""
         return list(accumulate((last - first + 1 for first, last in self._ranges), initial=0))
 
     def _item(self, number: int) -> msgspec.Raw:
-        index, place = divmod(number - 1, BLOCK_ITEMS)
-        if self._block[0] != index:
-            self._block = (index, unpacked(self._blocks[index]))
-        return self._block[1][place]
+        """The JSON item of an entry. Items are stored in compressed blocks, and the last block used is cached."""
+        index, index_in_block = divmod(number - 1, BLOCK_ITEMS)
+        if self._cached_block[0] != index:
+            self._cached_block = (index, unpacked(self._item_blocks[index]))
+        return self._cached_block[1][index_in_block]
 
 
 def unpacked(block: bytes) -> list[msgspec.Raw]:

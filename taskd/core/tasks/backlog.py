@@ -23,7 +23,7 @@ due_of: Callable[[bytes], tuple[float, bytes]] = _TIMED_ID.unpack
 _QUEUED = int(TaskState.QUEUED)
 _WAITING = int(TaskState.WAITING)
 _DELAYED = (int(TaskState.SCHEDULED), int(TaskState.RETRYING))
-_IN_BRIEF = frozenset({_QUEUED, _WAITING, *_DELAYED})
+_COMPACT_STATES = frozenset({_QUEUED, _WAITING, *_DELAYED})
 
 
 class ReadyTasks(Struct, array_like=True):
@@ -117,6 +117,7 @@ class _ClassOfSpec(Struct):
 
     @property
     def may_give_way(self) -> bool:
+        """Whether the task can be preempted: it resumes from its saved state, and is not interactive or a Slurm job."""
         resumes = self.files is not None and self.files.resume
         may_start_again = not (self.terminal or self.port or self.job_number)
         return resumes and may_start_again
@@ -146,19 +147,22 @@ class BacklogLoader:
         for parts in tasks:
             self.count += 1
             self.last_id = parts[0]
-            if not self._takes(parts):
+            if not self._add_compact(parts):
                 yield parts
 
-    def _takes(self, parts: Parts) -> bool:
-        """Add a task. Returns False if its whole row is needed."""
-        task_id, state, priority, queue, type, owner, submitted_s, spec, record = parts
-        if state not in _IN_BRIEF or is_array(task_id):
+    def _add_compact(self, parts: Parts) -> bool:
+        """Add a waiting task in compact form, to the group of its scheduling class.
+
+        Returns False, and adds nothing, if the leader needs the task's whole row.
+        """
+        task_id, state, priority, queue, type, owner, submitted_s, spec, record_bytes = parts
+        if state not in _COMPACT_STATES or is_array(task_id):
             return False
-        known = decode_record(record)
-        if known.cancel_wanted or known.runs_alone:
+        record = decode_record(record_bytes)
+        if record.cancel_wanted or record.runs_alone:
             return False
         scheduling_class = _decode_class(spec)
-        if scheduling_class.deadline_utc and not known.may_have_begun:
+        if scheduling_class.deadline_utc and not record.may_have_begun:
             self._deadlines += timed_id_of(scheduling_class.deadline_utc, task_id)
         is_of_array = is_entry(task_id)
         if scheduling_class.after and not is_of_array:
@@ -187,7 +191,7 @@ class BacklogLoader:
             self._waiting.setdefault(group, WaitingCount(spec, 0)).count += 1
         elif state in _DELAYED:
             _, _, delayed = self._delayed.setdefault((state, group), (state, spec, bytearray()))
-            delayed.extend(timed_id_of(known.due_utc, task_id))
+            delayed.extend(timed_id_of(record.due_utc, task_id))
         else:
             _, ready = self._ready.setdefault((priority, group), (spec, bytearray()))
             ready.extend(timed_id_of(submitted_s, task_id))

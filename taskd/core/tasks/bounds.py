@@ -34,7 +34,7 @@ RESULT_DEPTH_MAX = 200  # Nested lists and objects. Python's JSON readers fail a
 RECORD_BYTES_MAX = 8 << 20
 
 _OUTCOMES = frozenset(Outcome)
-_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # As signed bytes: one level down, one level up.
+_DEPTH_CHANGES = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # As signed bytes: one level down, one level up.
 _NOT_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'"[]{}')
 
 
@@ -42,7 +42,7 @@ _NOT_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'"[]{}')
 
 
 def check_spec_size(spec: TaskSpec, spec_bytes: bytes) -> None:
-    """Raises TooLarge."""
+    """Raise TooLarge if the encoded spec exceeds its size limit."""
     bytes_max = SPEC_BYTES_MAX if spec.array is None else ARRAY_SPEC_BYTES_MAX
     if len(spec_bytes) > bytes_max:
         raise TooLarge(f"the task takes {len(spec_bytes)} bytes; {bytes_max} are allowed")
@@ -56,7 +56,7 @@ def bounded_end(ended: AttemptEnded) -> AttemptEnded:
 
     A report that is out of bounds gets an error that says so. An attempt that loses its result in this way has failed.
     """
-    substitute = _substitute(ended.report)
+    substitute = _substitute_report(ended.report)
     has_times = 0.0 <= ended.started_utc <= MOMENT_MAX and 0.0 <= ended.ended_utc <= MOMENT_MAX
     if substitute is None and has_times and ended.outcome in _OUTCOMES:
         return ended
@@ -64,21 +64,25 @@ def bounded_end(ended: AttemptEnded) -> AttemptEnded:
     if substitute is not None and outcome == Outcome.OK:
         outcome = Outcome.EXCEPTION
     report = ended.report if substitute is None else substitute
-    return AttemptEnded(ended.key, outcome, _moment(ended.started_utc), _moment(ended.ended_utc), report)
+    return AttemptEnded(
+        ended.key, outcome, _valid_time_utc(ended.started_utc), _valid_time_utc(ended.ended_utc), report
+    )
 
 
 def bounded_start(started: AttemptStarted) -> AttemptStarted:
     """The start or the progress of an attempt in a form that every node accepts."""
     progress = started.progress.bounded() if started.progress is not None else None
-    return AttemptStarted(started.key, _moment(started.started_utc), progress, started.copies, started.memory_bytes)
+    return AttemptStarted(
+        started.key, _valid_time_utc(started.started_utc), progress, started.copies, started.memory_bytes
+    )
 
 
-def _moment(time_utc: float) -> float:
+def _valid_time_utc(time_utc: float) -> float:
     """A time that messages can carry. Any other value becomes 0, which means that the time is unknown."""
     return time_utc if 0.0 <= time_utc <= MOMENT_MAX else 0.0
 
 
-def _substitute(data: bytes) -> bytes | None:
+def _substitute_report(data: bytes) -> bytes | None:
     """The report to store instead of this report; None if this report is within the bounds."""
     if len(data) > REPORT_BYTES_MAX:
         text = f"the report of the attempt takes {len(data)} bytes; {REPORT_BYTES_MAX} are allowed"
@@ -94,15 +98,18 @@ def _substitute(data: bytes) -> bytes | None:
     else:
         return None
     without_result = encode(replace(report, result=b"", error=ErrorInfo("ResultTooLarge", text)))
-    return _substitute(without_result) or without_result
+    return _substitute_report(without_result) or without_result  # The new error may itself exceed the bound.
 
 
 def _is_too_deep(json: bytes) -> bool:
     """Whether a JSON text is nested too deeply. A decoder cannot tell, because its limit depends on its caller."""
     if json.count(b"[") + json.count(b"{") <= RESULT_DEPTH_MAX:
         return False
-    structure = json.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_STEPS, _NOT_STRUCTURE)
+    # Drop escapes, keep only quotes and brackets, and turn each bracket into +1 or -1.
+    structure = json.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_DEPTH_CHANGES, _NOT_STRUCTURE)
+    # Every second piece between quotes is the inside of a string.
     outside_strings = b"".join(structure.replace(b'""', b"").split(b'"')[::2])
+    # The running sum is the depth.
     return max(accumulate(memoryview(outside_strings).cast("b")), default=0) > RESULT_DEPTH_MAX
 
 

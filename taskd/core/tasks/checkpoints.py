@@ -1,4 +1,9 @@
-"""From what the next attempt of a task with `resume` starts. This follows from the row of the task alone.
+"""Computes from the row of a task with `resume` which saved state its next attempt starts from.
+
+An attempt works in a *directory* on its worker. A *copy* is a checkpoint of that directory in the file store; a *final*
+copy is taken after the command has ended. The *origin* of an attempt is what it started from: the beginning, a
+directory or a copy. A *fallback* is an older copy that is tried when an attempt fails early, because its origin may be
+damaged. A *repair* is a change to a directory by `taskd exec`. A *chain* is a task with its manual retries.
 
 The state of a later attempt is newer than that of an earlier one, whenever it was reported. See
 docs/decisions/0131-the-same-directory-again.md.
@@ -62,10 +67,12 @@ class CopyId(NamedTuple):
 
     @property
     def task_id(self) -> bytes:
+        """The id of the task, which is the last part of the fencing token."""
         return bytes.fromhex(self.fence.rpartition(".")[2])
 
     @property
     def is_result(self) -> bool:
+        """Whether the archive holds the files that the attempt returns, instead of a checkpoint."""
         return self.number == 0
 
 
@@ -84,13 +91,16 @@ def record_copies(attempt: Attempt, status: CopyStatus | None) -> bool:
 
 
 def join_copies(copies: Iterable[CheckpointCopy]) -> tuple[CheckpointCopy, ...]:
-    """The copies with the greatest numbers, from several versions of one attempt."""
+    """Merge the copies that several versions of one attempt list, and keep the newest COPIES_KEPT, oldest first.
+
+    Ties between equal numbers are broken by the encoding, so the order of the input does not matter.
+    """
     by_number = {copy.number: copy for copy in sorted(copies, key=lambda copy: (copy.number, encode(copy)))}
     return tuple(by_number.values())[-COPIES_KEPT:]
 
 
 def join_origins(one: AttemptOrigin | None, other: AttemptOrigin | None) -> AttemptOrigin | None:
-    """The origin of an attempt, from two versions of it."""
+    """Merge the origins in two versions of one attempt. If they differ, the choice is arbitrary but deterministic."""
     return max(filter(None, (one, other)), key=encode, default=None)
 
 
@@ -117,7 +127,10 @@ def state_for_retry(row: TaskRow) -> ResumeState | None:
 
 
 def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState:
-    """The state after `taskd exec`. No attempt falls back behind its changes.
+    """The state after `taskd exec` has changed some directories.
+
+    If the newest directory was changed, the next attempt has to run on that worker. It must not fall back on an older
+    copy, which would lack the changes.
 
     Args:
         repairs: For the fencing token of each changed directory, the node id of its worker.
@@ -130,28 +143,35 @@ def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState
 
 
 def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_cancelled: bool) -> ResumeState:
+    """Apply one attempt to the state: add its run time, its copies and its directory.
+
+    If the directory holds much work that no copy has, the next attempt is tied to the same worker (`only_on`).
+    """
     is_lost = attempt.outcome is Outcome.LOST
-    if attempt.origin is None:  # After a loss, only its worker knows whether the command has started.
+    if attempt.origin is None:  # No start was reported. A lost attempt may still have started, and left a directory.
         return _with_directory(before, UsedDirectory(fence, attempt.dispatched_utc, is_lost)) if is_lost else before
     start = _at_start(before, attempt.origin)
-    own = [KeptCopy(copy, start.work_s + copy.ran_s) for copy in reversed(attempt.copies)]
+    new_copies = [KeptCopy(copy, start.work_s + copy.ran_s) for copy in reversed(attempt.copies)]
     state = replace(start, work_s=start.work_s + _run_time_s(attempt))
-    if own:
-        state = replace(state, newest=own[0], directories=())
-        copied_utc = own[0].copy.taken_utc
+    if new_copies:
+        state = replace(state, newest=new_copies[0], directories=())
+        copied_utc = new_copies[0].copy.taken_utc
     else:
         uncopied_s = start.work_s - start.copied_work_s
         copied_utc = attempt.started_utc - uncopied_s
-    state = _with_older_copies(state, own, attempt, was_cancelled=was_cancelled)
+    state = _with_fallback(state, new_copies, attempt, was_cancelled=was_cancelled)
     directory = UsedDirectory(fence, copied_utc, is_lost, state.is_repaired)
-    has_only_state = state.fallback is None and _is_far_ahead_of_copy(attempt, directory)
-    return replace(_with_directory(state, directory), only_on=attempt.worker if has_only_state else 0)
+    needs_same_worker = state.fallback is None and _is_far_ahead_of_copy(attempt, directory)
+    return replace(_with_directory(state, directory), only_on=attempt.worker if needs_same_worker else 0)
 
 
-def _with_older_copies(
-    state: ResumeState, own: list[KeptCopy], attempt: Attempt, *, was_cancelled: bool
-) -> ResumeState:
-    """Decide which copies of a running program stay, and whether the next attempt falls back on one."""
+def _with_fallback(state: ResumeState, own: list[KeptCopy], attempt: Attempt, *, was_cancelled: bool) -> ResumeState:
+    """Update the copies that can serve as a fallback, and choose one if this attempt has failed early.
+
+    An attempt that started from the beginning or ran for PROVEN_S had a sound state, so its own copies (`own`) become
+    the candidates. After an early failure, the newest untried candidate is chosen, unless the task has already fallen
+    back.
+    """
     assert attempt.origin is not None
     own_while_running = tuple(kept for kept in own if not kept.copy.is_final)
     if attempt.origin.kind == "beginning" or _run_time_s(attempt) >= PROVEN_S:
@@ -166,10 +186,13 @@ def _with_older_copies(
 
 
 def _at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
-    """The state at the moment when an attempt starts from this origin."""
+    """The state at the moment when an attempt starts from this origin.
+
+    `work_s` is set to the work that the origin contains. A start from the fallback discards all other saved states.
+    """
     fallback = state.fallback
     state = replace(state, fallback=None)
-    if origin.kind != "directory":  # The attempt has said that it lacks the repair.
+    if origin.kind != "directory":  # Repairs exist only in a directory, so this attempt runs without them.
         state = replace(state, directories=tuple(replace(it, is_repaired=False) for it in state.directories))
     if origin.kind == "beginning":
         return replace(state, work_s=0.0)
@@ -182,7 +205,10 @@ def _at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
 
 
 def _run_time_s(attempt: Attempt) -> float:
-    """For how long the command is known to have run. A loss is noticed at some later time."""
+    """For how long the command of an attempt is known to have run.
+
+    An open or lost attempt counts only until its last copy, because the time of its real end is unknown.
+    """
     until_copy_s = attempt.copies[-1].ran_s if attempt.copies else 0.0
     if attempt.outcome in (None, Outcome.LOST) or _has_final_copy(attempt):
         return until_copy_s
@@ -194,11 +220,11 @@ def _has_final_copy(attempt: Attempt) -> bool:
 
 
 def _is_far_ahead_of_copy(attempt: Attempt, directory: UsedDirectory) -> bool:
-    """Whether the directory of an attempt is worth waiting for."""
+    """Whether the directory of an ended attempt holds enough uncopied work to be worth waiting for its worker."""
     if attempt.outcome is None or _has_final_copy(attempt):
         return False
     left = decode_report(attempt.report).left
-    if left is not None and left.is_lost:
+    if left is not None and left.is_lost:  # The worker had no room to keep the directory.
         return False
     return directory.is_repaired or not directory.is_lost or attempt.ended_utc - directory.copied_utc > RECENT_S
 
@@ -211,7 +237,7 @@ def _with_directory(state: ResumeState, directory: UsedDirectory) -> ResumeState
 
 
 def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:
-    """The files that the last attempt whose command has started has returned."""
+    """The files that the latest attempt has returned, if any. Attempts whose command never started are skipped."""
     for attempt in reversed(attempts):
         files = decode_report(attempt.report).files
         if files is not None or attempt.origin is not None:
@@ -241,8 +267,12 @@ def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
 
 
 def is_settled(copy: CopyId, attempts: Sequence[Attempt]) -> bool:
-    """Whether these attempts prove that no report of this copy is still to come, or that it would be too old."""
-    for place, attempt in enumerate(attempts):
+    """Whether the task's row already shows for good if this uploaded copy is needed.
+
+    A worker uploads a copy before it reports it, so a copy that the row lacks may still be added. That is ruled out
+    once the attempt has reported its end, or once this copy or a newer one is recorded.
+    """
+    for index, attempt in enumerate(attempts):
         if attempt.key(copy.task_id).fence != copy.fence:
             continue
         if attempt.outcome is not None and not attempt.is_presumed_lost:
@@ -250,5 +280,5 @@ def is_settled(copy: CopyId, attempts: Sequence[Attempt]) -> bool:
         if copy.is_result:  # The success of a lost attempt can decide its task at any later time.
             return False
         was_reported = any(own.number >= copy.number for own in attempt.copies)
-        return was_reported or any(later.copies for later in attempts[place + 1 :])
+        return was_reported or any(later.copies for later in attempts[index + 1 :])
     return False

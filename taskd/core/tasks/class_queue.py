@@ -137,6 +137,7 @@ class ClassQueue:
                 return task
 
     def push(self, task: Task) -> None:
+        """Add a task: to the head, or to the spilled tasks if its turn comes after a task outside the head."""
         rank = rank_of(task)
         if self._limit is not None and rank > self._limit:
             self._spilled[rank[1]] = task
@@ -173,29 +174,33 @@ class ClassQueue:
         evicted = {timed_id: task for timed_id, task in self._spilled.items() if is_durable(task.id)}
         for timed_id, task in evicted.items():
             del self._spilled[timed_id]
-            self._on_disk_of(-task.spec.priority).add(timed_id)
+            self._on_disk_set(-task.spec.priority).add(timed_id)
         return list(evicted.values())
 
     def load(self, priority: int, timed_ids: bytes) -> None:
         """Add many tasks that are only on disk."""
-        packed = self._on_disk_of(-priority)
+        packed = self._on_disk_set(-priority)
         packed.extend(timed_ids)
         first = packed.first()
         if first is not None and (self._limit is None or (-priority, first) < self._limit):
             self._limit = (-priority, first)
 
-    def _on_disk_of(self, minus_priority: int) -> PackedSet:
+    def _on_disk_set(self, minus_priority: int) -> PackedSet:
+        """The set of the timed ids on disk that have this negated priority. It is created if it is missing."""
         packed = self._on_disk.get(minus_priority)
         if packed is None:
             packed = self._on_disk[minus_priority] = PackedSet(TIMED_ID_BYTES)
         return packed
 
     def load_back(self, spec: TaskSpec, task_id: bytes) -> bool:
-        """Remove a task from the timed ids that are only on disk. Returns whether the task was among them."""
+        """Stop tracking a task as only on disk, because the caller has loaded it.
+
+        Returns whether it was only on disk.
+        """
         timed_id = timed_id_of(spec.submitted_s, task_id)
         if self._coming.pop(timed_id, None) is not None:
             if not self._coming:
-                self._come_back()
+                self._unspill()
             return True
         packed = self._on_disk.get(-spec.priority)
         if packed is None or not packed.discard(timed_id):
@@ -205,11 +210,15 @@ class ClassQueue:
         return True
 
     def next_page(self, count_max: int) -> list[bytes]:
-        """The timed ids of tasks to read next, for `arrived`. Empty if the next tasks are still in memory."""
+        """Choose the next tasks to read from disk, and return their timed ids. The caller passes the tasks to
+        `arrived`.
+
+        If the next tasks are spilled, and so still in memory, they move to the head at once and the result is empty.
+        """
         bound = self._first_spilled() if self._spilled else None
         self._coming = take_first(self._on_disk, min(max(1, self._window // 2), count_max), bound)
         if not self._coming:
-            self._come_back()
+            self._unspill()
             return []
         first, minus_priority = next(iter(self._coming.items()))
         self._limit = (minus_priority, first)
@@ -217,28 +226,32 @@ class ClassQueue:
 
     def arrived(self, page: list[bytes], tasks: list[Task]) -> list[Task]:
         """Take in a page read from disk; return the tasks that are still needed."""
-        came = []
+        needed = []
         for task in tasks:
             rank = rank_of(task)
             if self._coming.pop(rank[1], None) is not None:
                 heappush(self._heap, rank)
                 self._waiting[rank[1]] = task
-                came.append(task)
+                needed.append(task)
         for timed_id in page:
             self._coming.pop(timed_id, None)
         if not self._coming:
-            self._come_back()
-        return came
+            self._unspill()
+        return needed
 
     def _first_on_disk(self) -> Rank:
-        first = min(self._on_disk)
-        return first, self._on_disk[first].first() or b""
+        """The rank of the first task that is only on disk. There must be such a task."""
+        minus_priority = min(self._on_disk)
+        return minus_priority, self._on_disk[minus_priority].first() or b""
 
     def _first_spilled(self) -> Rank:
         return min(map(rank_of, self._spilled.values()))
 
-    def _come_back(self) -> None:
-        """Move the spilled tasks whose turn it is back to the head. Only while no page is being read."""
+    def _unspill(self) -> None:
+        """Move spilled tasks back to the head, as far as they rank before all tasks on disk, and update `_limit`.
+
+        Must not be called while a page is being read.
+        """
         bound = self._first_on_disk() if self._on_disk else None
         ranks = nsmallest(max(1, self._window // 2), map(rank_of, self._spilled.values())) if self._spilled else []
         for rank in ranks:

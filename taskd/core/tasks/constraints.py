@@ -70,7 +70,7 @@ def parse(text: str) -> Constraint:
         return Constraint(stripped, "has")
     if at_least := _AT_LEAST.fullmatch(stripped):
         key, least = at_least.groups()
-        if not _numbers(least) and _size(least) is None:
+        if not _version_numbers(least) and _size(least) is None:
             raise ValueError(f"{text!r} is not a constraint: {_FORMS}")
         return Constraint(key, ">=", (least,))
     found = _CONSTRAINT.fullmatch(stripped)
@@ -83,7 +83,7 @@ def parse(text: str) -> Constraint:
             raise ValueError(f"the constraint {text!r} has no value: {_FORMS}")
         return Constraint(key, "!=" if found["sign"] == "!=" else "=", (value,))
     if found["word"]:
-        return Constraint(key, "in" if found["word"] == "in" else "not in", _values(text, found["list"] or ""))
+        return Constraint(key, "in" if found["word"] == "in" else "not in", _parse_values(text, found["list"] or ""))
     return Constraint(key, "lacks" if found["lacks"] else "has")
 
 
@@ -101,7 +101,7 @@ def parse_new(text: str) -> Constraint:
     return constraint
 
 
-def _values(text: str, listed: str) -> tuple[str, ...]:
+def _parse_values(text: str, listed: str) -> tuple[str, ...]:
     values = tuple(sorted({value.strip() for value in listed.split(",")}))
     if "" in values:
         raise ValueError(f"the constraint {text!r} has an empty value: {_FORMS}")
@@ -134,18 +134,26 @@ def mixes_size_and_number(constraint: Constraint, labels: Mapping[str, str]) -> 
     if constraint.op != ">=":
         return False
     sides = (labels.get(constraint.key, ""), constraint.values[0])
-    return any(map(_size_range, sides)) and any(map(_numbers, sides))
+    return any(map(_size_range, sides)) and any(map(_version_numbers, sides))
 
 
 def _is_at_least(value: str, least: str) -> bool:
+    """Whether a label's value is at least `least`.
+
+    They are compared as sizes if `least` has a unit, else as versions.
+    """
     least_bytes = _size(least)
     if least_bytes is None:
-        return _numbers(value) >= _numbers(least)
+        return _version_numbers(value) >= _version_numbers(least)
     sizes = _size_range(value)
     return sizes is not None and sizes.start >= least_bytes
 
 
 def _matches_sizes(constraint: Constraint, sizes: range) -> bool:
+    """Whether the range of a worker's GPU memory sizes meets a constraint with `=`, `in`, `!=` or `not in`.
+
+    Equality needs exactly this range. Inequality needs each named size to start outside the range.
+    """
     named = [found for found in map(_size_range, constraint.values) if found is not None]
     if constraint.op in ("=", "in"):
         return sizes in named
@@ -172,7 +180,8 @@ def _size(text: str) -> int | None:
         return None
 
 
-def _numbers(version: str) -> list[int]:
+def _version_numbers(version: str) -> list[int]:
+    """The numbers of a version, such as [2, 28] for "2.28". Empty for any other text."""
     return list(map(int, version.split("."))) if _VERSION.fullmatch(version) else []
 
 

@@ -1,5 +1,8 @@
 """How many tasks are unfinished: by queue and state, by owner, and by scheduling class. Updated as tasks move, because
-counting millions takes too long."""
+counting millions takes too long.
+
+The *weight* of a scheduling class is how much it counts towards the limit on classes (see scheduling_class.py).
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ class Counts:
             self._classes_by_owner.setdefault(owner, set()).add(key)
             self._add_weight(owner, weight_of(key))
         if not before + number:
-            self._forget(owner, key)
+            self._forget_class(owner, key)
 
     def _add_children(self, parent: tuple[str, bytes], number: int) -> None:
         self.children[parent] = self.children.get(parent, 0) + number
@@ -63,7 +66,8 @@ class Counts:
         self.weight += weight
         self._weights[owner] += weight
 
-    def _forget(self, owner: str, key: SchedulingClassKey) -> None:
+    def _forget_class(self, owner: str, key: SchedulingClassKey) -> None:
+        """Remove a scheduling class that has no tasks left, and its owner if that was the owner's last class."""
         self._add_weight(owner, -weight_of(key))
         del self.scheduling_classes[key]
         self._classes_by_owner[owner].remove(key)
@@ -83,14 +87,14 @@ class Counts:
         return self._classes_by_owner.get(owner, ())
 
     def weight_of(self, owner: str) -> int:
-        """How much the scheduling classes of this owner count together."""
+        """The total weight of this owner's scheduling classes."""
         return self._weights[owner]
 
     def of(self, queue: str) -> OfQueue:
         """The counts of a queue by state. Code that moves a task changes them directly."""
         found = self._queues.get(queue)
         if found is None:
-            if len(self._queues) >= self._queues_max:
+            if len(self._queues) >= self._queues_max:  # Forget the empty queues.
                 self._queues = {name: counts for name, counts in self._queues.items() if any(counts)}
                 self._queues_max = max(QUEUES_KEPT, 2 * len(self._queues))
             found = self._queues[queue] = [0] * (max(TaskState) + 1)

@@ -1,4 +1,7 @@
-"""The bound on the results that wait on one worker. The leader and the worker both apply it (decision 0122)."""
+"""The bound on the results that wait on one worker. The leader and the worker both apply it (decision 0122).
+
+A *delivery* is an attempt whose command has ended, and whose result files are still being uploaded.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,10 @@ from taskd.protocol.messages import AttemptProgress
 
 
 def owners_at_bound(deliveries: Iterable[tuple[str, AttemptProgress | None]], slots: int) -> set[str]:
-    """The owners who start no task with `fetch` on a worker, given the owner and the progress of each delivery there.
+    """The owners who may not start another task with `fetch` on a worker, because their results are piling up there.
 
-    Each slot may have one delivery behind it. Tasks that are running add as many again.
+    That is the case if an owner has more deliveries than the worker has slots, or if one of them waits for room in the
+    file store. `deliveries` has the owner and the progress of each delivery on that worker.
     """
     counts = Counter[str]()
     owners = set()

@@ -48,6 +48,7 @@ class Demand(Struct, frozen=True):
 
 
 def demand_of(owner: str, specs: Sequence[TaskSpec]) -> Demand:
+    """Add up what these new tasks need of each bound."""
     scheduling_classes = frozenset(map(class_key, specs))
     arrays = [spec for spec in specs if spec.array is not None]
     if not arrays:

@@ -37,7 +37,10 @@ class NotableRow(Struct, frozen=True, array_like=True, gc=False):
 
 
 def notability_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
-    """The mark that a task deserves for its own work, if it has ended at this UTC time."""
+    """Classify a task that has ended at the UTC time `finished_s`: HAS_FILES, WITHOUT_FILES or ORDINARY.
+
+    Only commands and arrays can be notable: by producing files, by running long, or by having a name to fetch files by.
+    """
     if spec.is_from_schedule:
         return ORDINARY
     if spec.array is not None:
@@ -48,7 +51,7 @@ def notability_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
         return HAS_FILES
     else:
         run_s = sum(attempt.ended_utc - attempt.started_utc for attempt in record.attempts if attempt.started_utc)
-    # If such a task went first, `taskd fetch NAME` would silently get the files of an older task with its name.
+    # If this task were purged, `taskd fetch NAME` would silently get the files of an older task with its name.
     is_fetched_by_name = bool(spec.name) and spec.returns_files
     return WITHOUT_FILES if run_s >= NOTABLE_RUN_S or is_fetched_by_name else ORDINARY
 

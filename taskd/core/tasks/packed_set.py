@@ -30,7 +30,7 @@ class PackedSet:
         if not self._chunks:
             return False
         chunk = self._chunks[self._chunk_of(element)]
-        at = self._place(chunk, element)
+        at = self._offset_in(chunk, element)
         return chunk[at : at + self._width] == element
 
     def add(self, element: bytes) -> None:
@@ -46,7 +46,7 @@ class PackedSet:
             return
         index = self._chunk_of(element)
         chunk = chunks[index]
-        at = self._place(chunk, element)
+        at = self._offset_in(chunk, element)
         if chunk[at : at + width] == element:
             return
         chunk[at:at] = element
@@ -63,9 +63,9 @@ class PackedSet:
         """Add many elements. This is fast if they ascend and come after all existing elements."""
         width = self._width
         chunks = self._chunks
-        each = [elements[start : start + width] for start in range(0, len(elements), width)]
-        if not self._can_append(each):
-            for element in each:
+        split_elements = [elements[start : start + width] for start in range(0, len(elements), width)]
+        if not self._can_append(split_elements):
+            for element in split_elements:
                 self.add(element)
             return
         start = 0
@@ -76,7 +76,7 @@ class PackedSet:
             end = start + self._chunk_bytes - len(chunks[-1])
             chunks[-1] += elements[start:end]
             start = end
-        self._count += len(each)
+        self._count += len(split_elements)
 
     def _can_append(self, elements: list[bytes]) -> bool:
         """Whether these elements ascend, and come after all existing elements."""
@@ -93,12 +93,12 @@ class PackedSet:
             return False
         index = self._chunk_of(element)
         chunk = self._chunks[index]
-        at = self._place(chunk, element)
+        at = self._offset_in(chunk, element)
         if chunk[at : at + self._width] != element:
             return False
         del chunk[at : at + self._width]
         self._count -= 1
-        self._trim(index)
+        self._update_after_removal(index)
         return True
 
     def first(self) -> bytes | None:
@@ -111,10 +111,10 @@ class PackedSet:
         low = after or prefix.ljust(width, b"\0")
         found: list[bytes] = []
         index = self._chunk_of(low)
-        start = self._place(self._chunks[index], low) if self._chunks else 0
+        start = self._offset_in(self._chunks[index], low) if self._chunks else 0
         for chunk in self._chunks[index:]:
-            for place in range(start, len(chunk), width):
-                element = bytes(chunk[place : place + width])
+            for offset in range(start, len(chunk), width):
+                element = bytes(chunk[offset : offset + width])
                 if len(found) == count or not element.startswith(prefix):
                     return found
                 if element != after:
@@ -125,14 +125,14 @@ class PackedSet:
     def take(self, count: int) -> list[bytes]:
         """Remove and return the smallest elements, at most `count`."""
         found = self.starting_with(b"", count)
-        left = len(found) * self._width
+        bytes_left = len(found) * self._width
         self._count -= len(found)
-        while left:
+        while bytes_left:
             chunk = self._chunks[0]
-            removed = min(left, len(chunk))
-            left -= removed
+            removed = min(bytes_left, len(chunk))
+            bytes_left -= removed
             del chunk[:removed]
-            self._trim(0)
+            self._update_after_removal(0)
         return found
 
     def count_below(self, element: bytes) -> int:
@@ -141,9 +141,9 @@ class PackedSet:
             return 0
         index = self._chunk_of(element)
         before = sum(map(len, self._chunks[:index]))
-        return (before + self._place(self._chunks[index], element)) // self._width
+        return (before + self._offset_in(self._chunks[index], element)) // self._width
 
-    def _trim(self, index: int) -> None:
+    def _update_after_removal(self, index: int) -> None:
         """Update `_firsts` after a removal from this chunk, or drop the chunk if it is empty."""
         chunk = self._chunks[index]
         if chunk:
@@ -155,7 +155,7 @@ class PackedSet:
         """Which chunk an element is in, or would be put into."""
         return max(0, bisect_right(self._firsts, element) - 1)
 
-    def _place(self, chunk: bytearray, element: bytes) -> int:
+    def _offset_in(self, chunk: bytearray, element: bytes) -> int:
         """The byte offset at which an element is in a chunk, or would be inserted."""
         width = self._width
         low = 0

@@ -31,6 +31,9 @@ class ReadyQueue:
     A class queue with tasks is fresh or stuck. A stuck queue has found no capacity, and only tries workers that have
     gained capacity since. So a long queue in front of busy workers costs no time. `window` is the most tasks of one
     class queue in memory.
+
+    A *parked* class queue is skipped altogether until its *cap* is lifted: a full or paused queue, a limit, or the lack
+    of any suitable worker.
     """
 
     def __init__(self, window: int) -> None:
@@ -57,7 +60,7 @@ class ReadyQueue:
         key = class_key(spec)
         scheduling_class = self._scheduling_classes.get(key)
         if scheduling_class is None:
-            if len(self._scheduling_classes) >= self._classes_max:
+            if len(self._scheduling_classes) >= self._classes_max:  # Forget the classes without waiting tasks.
                 in_use = self.waiting()
                 self._class_queues = {
                     scheduling_class: class_queue
@@ -86,7 +89,7 @@ class ReadyQueue:
             task.scheduling_class = self.class_of(task.spec)
         class_queue = self._class_queues[task.scheduling_class]
         class_queue.push(task)
-        self._look_at(class_queue)
+        self._update_sets(class_queue)
 
     def pop(self, class_queue: ClassQueue) -> Task:
         """Remove and return the first task of a class queue."""
@@ -94,7 +97,7 @@ class ReadyQueue:
         if class_queue.restriction is not None:
             del self._side_queue_of[task.id]
         if not class_queue.is_ready or class_queue.needs_refill:
-            self._look_at(class_queue)
+            self._update_sets(class_queue)
         return task
 
     def class_queue_of(self, task: Task) -> ClassQueue:
@@ -107,7 +110,7 @@ class ReadyQueue:
         assert task.scheduling_class is not None
         class_queue = self._side_queue_of.pop(task.id, self._class_queues[task.scheduling_class])
         class_queue.remove(task)
-        self._look_at(class_queue)
+        self._update_sets(class_queue)
 
     def move(self, task: Task, restriction: Restriction | None) -> ClassQueue | None:
         """Move a task to the side queue for this restriction, or (None) back to the class queue of its scheduling
@@ -126,7 +129,7 @@ class ReadyQueue:
             self._side_queues[key] = ClassQueue(task.scheduling_class, SIDE_TASKS_MAX, restriction)
         class_queue = self._side_queue_of[task.id] = self._side_queues[key]
         class_queue.push(task)
-        self._look_at(class_queue)
+        self._update_sets(class_queue)
         return class_queue
 
     def side_queues(self) -> list[ClassQueue]:
@@ -136,14 +139,15 @@ class ReadyQueue:
         """All class queues, also empty ones."""
         return [*self._class_queues.values(), *self._side_queues.values()]
 
-    def _look_at(self, class_queue: ClassQueue) -> None:
+    def _update_sets(self, class_queue: ClassQueue) -> None:
         """Update the sets that a class queue is in, after a task was added or removed."""
         if not class_queue.is_ready:
             self.fresh.pop(class_queue, None)
             self.stuck.pop(class_queue, None)
             if class_queue.restriction is not None:
                 del self._side_queues[class_queue.scheduling_class, class_queue.restriction]
-            # A suitable worker may never come, so the empty queue would stay for ever. A side queue is never reused.
+            # Drop an empty queue from `parked` if it could otherwise stay there for ever (a suitable worker may never
+            # come), or if it is a side queue, which is never reused.
             if class_queue.parked_by is not None and (
                 class_queue.parked_by == NO_WORKER or class_queue.restriction is not None
             ):
@@ -163,7 +167,7 @@ class ReadyQueue:
         scheduling_class = self.class_of(spec)  # This call may replace `_class_queues`.
         class_queue = self._class_queues[scheduling_class]
         class_queue.load(spec.priority, timed_ids)
-        self._look_at(class_queue)
+        self._update_sets(class_queue)
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
         """Remove spilled tasks that are on disk from memory; return them."""
@@ -179,7 +183,7 @@ class ReadyQueue:
         class_queue = self._class_queues[scheduling_class]
         if not class_queue.load_back(spec, task_id):
             return False
-        self._look_at(class_queue)
+        self._update_sets(class_queue)
         return True
 
     def next_pages(self, count_max: int) -> list[tuple[ClassQueue, list[bytes]]]:
@@ -193,7 +197,7 @@ class ReadyQueue:
             if page:
                 pages.append((class_queue, page))
                 count_max -= len(page)
-            self._look_at(class_queue)
+            self._update_sets(class_queue)
         return pages
 
     def arrived(self, class_queue: ClassQueue, page: list[bytes], tasks: list[Task]) -> list[Task]:
@@ -201,7 +205,7 @@ class ReadyQueue:
         for task in tasks:
             task.scheduling_class = class_queue.scheduling_class
         came = class_queue.arrived(page, tasks)
-        self._look_at(class_queue)
+        self._update_sets(class_queue)
         return came
 
     def oldest_utc(self) -> dict[str, float]:
@@ -216,8 +220,10 @@ class ReadyQueue:
     # -- Capacity ------------------------------------------------------------------------------------------------------
 
     def found_no_room(self, class_queue: ClassQueue, limit: float) -> None:
-        """No worker has capacity for this class queue, up to this load. From now on only workers that get more capacity
-        need to be asked."""
+        """Mark a class queue as stuck, because no worker can take its tasks without exceeding the load `limit`.
+
+        Prefetching by other classes is restricted to the same load, so that they cannot starve this queue.
+        """
         if 0 < limit < self.prefetch_load_max:
             self.prefetch_load_max = limit
         if class_queue in self.fresh:
@@ -232,13 +238,14 @@ class ReadyQueue:
         self.parked.setdefault(cap, {})[class_queue] = None
 
     def unpark(self, caps: Iterable[Cap]) -> None:
-        """These queues and limits may let tasks begin again."""
+        """Return to placement the class queues that these caps have parked, because their tasks may be able to start
+        now."""
         if not self.parked:
             return
         for cap in caps:
             for class_queue in self.parked.pop(cap, ()):
                 class_queue.parked_by = None
-                self._look_at(class_queue)
+                self._update_sets(class_queue)
 
     def unpark_for(self, could_run: Callable[[SchedulingClass], bool]) -> None:
         """Unpark the class queues that had no worker, and that a new or changed worker could run."""
@@ -247,7 +254,7 @@ class ReadyQueue:
         for class_queue in runnable:
             del self.parked[NO_WORKER][class_queue]
             class_queue.parked_by = None
-            self._look_at(class_queue)
+            self._update_sets(class_queue)
 
     def is_kept_back(self, scheduling_class: SchedulingClass) -> bool:
         """Whether tasks of this class are kept back, because they may have run and must not run twice."""
@@ -264,9 +271,11 @@ class ReadyQueue:
         rank = rank_of(task)
         count = 0
         for class_queue in self.class_queues():
-            first = compare(class_queue.scheduling_class)
-            if first >= 0 and (class_queue.parked_by is None or class_queue.scheduling_class is task.scheduling_class):
-                count += len(class_queue) if first else class_queue.count_before(rank)
+            precedence = compare(class_queue.scheduling_class)
+            if precedence >= 0 and (
+                class_queue.parked_by is None or class_queue.scheduling_class is task.scheduling_class
+            ):
+                count += len(class_queue) if precedence else class_queue.count_before(rank)
         return count
 
     def first(self, scheduling_class: SchedulingClass) -> bytes:

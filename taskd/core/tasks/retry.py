@@ -28,7 +28,7 @@ def failures(record: Record) -> int:
 
 
 def forgives_unavailable(spec: TaskSpec, record: Record, now_utc: float) -> bool:
-    """Whether a 503 gives this task back without using a retry."""
+    """Whether an HTTP 503 lets this task run again without using a retry. That holds only for a limited time."""
     return spec.on_lost != "fail" and _unavailable_for_s(record, now_utc) < UNAVAILABLE_S_MAX
 
 
@@ -56,9 +56,12 @@ def is_lost_too_often(record: Record, crash_limit: int) -> bool:
 
 
 def losses(attempts: Sequence[Attempt]) -> int:
-    """How many attempts were lost while they ran. An attempt that only waited at the worker has hardly crashed it. But
-    an attempt that crashes the worker before its start is reported looks the same, so ten of these count as one.
-    Attempts that were given up because another leader also handed out the task do not count."""
+    """How many lost attempts count as evidence that the task crashes its workers.
+
+    An attempt that had started counts fully. One that had not started counts a tenth: it was probably only waiting, but
+    it may have crashed the worker before its start was reported. An attempt that was given up because another leader
+    also handed out the task does not count.
+    """
     lost = [attempt for attempt in attempts if attempt.outcome is Outcome.LOST and not attempt.is_surplus]
     begun = sum(1 for attempt in lost if attempt.started_utc)
     return begun + (len(lost) - begun) // UNSTARTED_PER_LOSS

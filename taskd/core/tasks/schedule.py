@@ -52,6 +52,7 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
         return max(self.since_utc, dealt_utc) > now_utc + CLOCK_SLACK_S
 
     def next_after(self, moment_utc: float, find: NextAfter) -> float | None:
+        """The time of the first run after `moment_utc`; None if there is none. `find` evaluates cron patterns."""
         if self.cron:
             return find(self.cron, self.zone, moment_utc)
         return self.since_utc + (int(moment_utc - self.since_utc) // self.every_s + 1) * float(self.every_s)

@@ -47,6 +47,7 @@ def weight_of(key: SchedulingClassKey) -> int:
 
 
 def limits_of(key: SchedulingClassKey) -> Limits:
+    """The named limits (`--limit`) in the key of a scheduling class."""
     return key[1]
 
 

@@ -1,4 +1,7 @@
-"""Parts of slots. Concurrent calls of an async handler share one process, and that process holds one slot."""
+"""Parts of slots. Concurrent calls of an async handler share one process, and that process holds one slot.
+
+A slot is divided into SLOT_PARTS parts, so that fractions of slots can be counted in integers.
+"""
 
 from __future__ import annotations
 
@@ -19,5 +22,5 @@ def parts_by_type(offer: Offer) -> dict[str, int]:
 
 
 def slots_for(parts: int) -> int:
-    """The slots that calls with so many parts hold."""
+    """The number of whole slots that this many parts occupy, rounded up."""
     return (parts + SLOT_PARTS - 1) // SLOT_PARTS

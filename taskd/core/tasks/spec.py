@@ -47,7 +47,8 @@ NOTIFYING_MAX = 2  # The most `notify` tasks on one worker. They take no slots.
 # The most attempts whose report stays in the record; fewer if the reports are large (see bounds.py). Earlier attempts
 # keep only their outcome and times.
 REPORTS_KEPT = 10
-# Returns have no end. In a record with more attempts than this, each return replaces an earlier one by the same worker.
+# Workers can return a task any number of times. In a record with more attempts than this, each return replaces an
+# earlier one by the same worker.
 RETURNS_KEPT = 50
 
 
@@ -189,10 +190,12 @@ class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def is_repaired(self) -> bool:
+        """Whether a directory may have changes by `taskd exec` that no copy has."""
         return any(directory.is_repaired for directory in self.directories)
 
     @property
     def copied_work_s(self) -> float:
+        """How many seconds of work the newest copy contains; 0 without a copy."""
         return self.newest.work_s if self.newest is not None else 0.0
 
     @property
@@ -202,7 +205,7 @@ class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def archives(self) -> set[str]:
-        """Those of all copies."""
+        """The names of the archives that hold any of the copies."""
         return {name for kept in self.copies for name in kept.copy.archives}
 
 
@@ -423,7 +426,10 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def term_delay_s(self) -> float:
-        """The longest that TERM waits for the end of a save. The grace period begins afterwards."""
+        """For how long, at most, TERM is delayed so that a task with `resume` can finish writing a checkpoint.
+
+        The grace period begins afterwards.
+        """
         return self.grace_s * TERM_DELAY_PART if self.resumes else 0.0
 
     @property
@@ -593,6 +599,7 @@ class Record(Struct, array_like=True, gc=False):
 
     @property
     def open_attempt(self) -> Attempt | None:
+        """The attempt that has not ended yet, if there is one."""
         attempts = self.attempts
         return attempts[-1] if attempts and attempts[-1].outcome is None else None
 

@@ -44,12 +44,18 @@ class SweepPart:
 
     @property
     def was_cancelled(self) -> bool:
-        """Whether some entries may never get a row. An array that ends in any other way has written all."""
+        """Whether the array was cancelled, or is being cancelled.
+
+        Only then can it end with entries that have no row.
+        """
         return self.row.state == CANCELLED or decode_record(self.row.record).cancel_wanted
 
     @property
     def has_opened(self) -> bool:
-        """For an ended array: whether it had stopped waiting. Its reason then has its counts."""
+        """Whether this ended array was ever open, instead of ending while it waited for its time or for other tasks.
+
+        An array that was open has the counts of its entries as its `reason`.
+        """
         record = decode_record(self.row.record)
         return bool(record.reason) and record.reason_code != "dependency"
 
@@ -69,7 +75,7 @@ class Sweep:
         self.newest = self.parts[-1]
         # If two leaders have retried one array, the retry that it does not name needs an id of its own.
         forks = [part for older, part in pairwise(self.parts) if older.row.retried_as != part.id]
-        self.root = forks[-1] if forks else self.first
+        self.root = forks[-1] if forks else self.first  # the array that gives the sweep its id
         self.id = self.root.id
         self.range_count = sum(len(part.array.numbers) for part in self.parts)
         self.has_all_arrays = not (self.first.spec.retry_of or self.newest.row.retried_as)
@@ -112,14 +118,22 @@ class Sweep:
                     yield from (entry_id(part.id, number) for number in numbers)
 
     def deciding_part(self, unsuccessful: Sequence[SweepPart]) -> SweepPart:
-        """The array whose state is that of the sweep, given those with a current entry that has not succeeded."""
+        """The array whose state is reported as the state of the whole sweep.
+
+        That is an unfinished array if there is one, preferably open and not cancelled. Otherwise it is the last to end
+        of `unsuccessful`, the arrays with a current entry that has not succeeded. If there are none, it is the newest.
+        """
         if self.unfinished:
             return max(self.unfinished, key=lambda part: (part.row.state == OPEN, not part.was_cancelled))
         return max(unsuccessful, key=lambda part: part.row.finished_s, default=self.newest)
 
     @cached_property
     def _index(self) -> tuple[list[int], list[SweepPart | None]]:
-        """Ascending numbers, and for each the array that has the current entries from there to the next one."""
+        """An interval map from entry numbers to the array that has their current entries.
+
+        `holders[i]` has the numbers from `starts[i]` up to `starts[i + 1]`; None marks a gap. Arrays are inserted
+        oldest first, so a retry overwrites the numbers that it repeats.
+        """
         starts = [0, NUMBER_MAX + 1]
         holders: list[SweepPart | None] = [None, None]
         for part in self.parts:
@@ -131,14 +145,20 @@ class Sweep:
         return starts, holders
 
     def _ranges(self, first: int, last: int) -> Iterator[tuple[range, SweepPart]]:
+        """Yield the sweep's numbers from `first` to `last` as ranges, each with the array that has its current
+        entries."""
         starts, holders = self._index
-        for place in range(bisect_right(starts, first) - 1, bisect_right(starts, last)):
-            if (part := holders[place]) is not None:
-                yield range(max(first, starts[place]), min(last + 1, starts[place + 1])), part
+        for index in range(bisect_right(starts, first) - 1, bisect_right(starts, last)):
+            if (part := holders[index]) is not None:
+                yield range(max(first, starts[index]), min(last + 1, starts[index + 1])), part
 
 
 def _parts_of(array_id: bytes, rows: Mapping[bytes, TaskRow]) -> list[SweepPart]:
-    """Go forward to the newest retry, and from there back to the first array. Damaged rows could form a circle."""
+    """All arrays of the sweep that `array_id` belongs to, oldest first.
+
+    The links are followed forward to the newest retry, and from there back to the first array. Both loops stop at an
+    array that they have already seen, because damaged rows could form a cycle.
+    """
     passed = {array_id}
     while (later := rows[array_id].retried_as) in rows and later not in passed:
         passed.add(later)

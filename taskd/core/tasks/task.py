@@ -69,12 +69,12 @@ class Task:
 
     @property
     def needs_whole_machine(self) -> bool:
-        """Whether the task was killed twice for lack of memory."""
+        """Whether the task must run alone on the largest machine, because it was killed twice for lack of memory."""
         return self.record.memory_bytes == WHOLE_MACHINE
 
     @property
     def stopped_because(self) -> str:
-        """Why the open attempt has to give way; empty if it need not."""
+        """Why the leader is preempting the open attempt; empty if it is not."""
         return self.record.attempts[-1].stopped_because if self.key is not None else ""
 
     def move(self, state: TaskState, now_utc: float) -> None:
@@ -105,7 +105,10 @@ class Task:
         self.notability = merged.notability
 
     def isolate(self) -> None:
-        """Let all further attempts run alone in a process. That is another scheduling class."""
+        """Let all further attempts run alone in a process.
+
+        That changes the scheduling class, so the cached one is reset.
+        """
         self.record.runs_alone = True
         self.spec = replace(self.spec, runs_alone=True)
         self.scheduling_class = None
@@ -118,7 +121,10 @@ class Task:
         return None
 
     def row(self, commit_id: CommitId) -> TaskRow:
-        """The row to store with this commit."""
+        """The row to store with this commit.
+
+        Also records in the task if this commit is the one that accepts or ends it.
+        """
         spec = self.spec
         record = self.record
         term = commit_id.term

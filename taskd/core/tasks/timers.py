@@ -107,7 +107,10 @@ class TaskTimers:
         return self.came(kind, task_id) or self._far[kind].discard(timed_id_of(due_utc, task_id))
 
     def take_far(self, now_utc: float) -> list[tuple[Due, bytes]]:
-        """The far timers that are due, so that their tasks can be read. Empty while a read is in progress."""
+        """Mark a page of due far timers as coming, and return them so that their tasks can be read.
+
+        Returns nothing while the previous page is still being read.
+        """
         if self._coming:
             return []
         later = timed_id_of(now_utc, b"\xff" * ID_BYTES)  # `later` sorts after all timed ids with the time `now_utc`.

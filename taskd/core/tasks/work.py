@@ -19,6 +19,7 @@ UNLIKELY_ROW = 8  # If a third of the inputs are bad, a longer row comes once in
 
 
 def work_of(task_id: bytes, spec: TaskSpec) -> WorkKey:
+    """The key of the work that a task belongs to."""
     if spec.entry is not None:
         return spec.entry.array
     if spec.type in ("command", NOTIFY):
@@ -40,7 +41,7 @@ class BadInputs:
         self._has_failed: deque[bool] = deque(maxlen=RECENT_RESULTS)
 
     def add_success(self, failures_before: int) -> None:
-        """A worker has succeeded after this many failures in a row."""
+        """Record a success that followed this many failures in a row on one worker. Those now count as bad inputs."""
         if failures_before:
             self._has_failed.extend([True] * min(failures_before, RECENT_RESULTS))
         self._has_failed.append(False)
@@ -50,7 +51,10 @@ class BadInputs:
         return self._has_failed.count(True)
 
     def failures_max(self, slots: int) -> int:
-        """The number of failures in a row that these bad inputs do not explain, on a worker with so many slots. Bad
-        inputs often end sooner than good ones, so those of all slots can come in a row."""
+        """How many failures in a row make a worker with so many slots suspect, because bad inputs cannot explain them.
+
+        The number grows with the recent bad inputs. It also allows for the slots: bad inputs often end sooner than good
+        ones, so the failures of all slots can arrive together.
+        """
         explained = min(self.count + 1, slots + UNLIKELY_ROW)
         return max(FAILURES_MAX, explained + 1)

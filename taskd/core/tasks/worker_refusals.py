@@ -58,6 +58,10 @@ def refused_by(labels: Mapping[str, str], *, trusts_workers: bool = False) -> in
 
 
 def guards(*, holds_scheduler_key: bool, is_root: bool) -> dict[str, str]:
-    """The labels of a worker that runs tasks as its own user."""
+    """The labels that protect a worker which runs all tasks as the daemon's own user.
+
+    With the scheduler key, it refuses tasks that were submitted through a worker. As root, it refuses the commands of
+    other users.
+    """
     wanted = (FROM_WORKER if holds_scheduler_key else 0) | (OF_OTHERS if is_root else 0)
     return dict(guard for kind, guard in _GUARDS.items() if kind & wanted)
