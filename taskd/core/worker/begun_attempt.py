@@ -1,4 +1,8 @@
-"""What a worker knows about an attempt that it has passed to a runner."""
+"""What a worker knows about an attempt that it has passed to a runner.
+
+A *phase* is what the worker does for an attempt while the task's own code is not running, such as downloading its
+inputs (setup) or uploading its results (delivery).
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,10 @@ class BegunAttempt(Struct, eq=False):
 
     @property
     def is_adoptable(self) -> bool:
-        """Whether the attempt can go on if it was given up. After our TERM, its end would look like a failure."""
+        """Whether a leader that has declared this attempt lost may take it back and let it continue.
+
+        Only a command qualifies, and only before we have sent TERM, because its end would then look like a failure.
+        """
         return self.spec.type == "command" and self.terminated_at == math.inf
 
     @property
@@ -72,7 +79,10 @@ class BegunAttempt(Struct, eq=False):
         return self.progress.idle_s if self.progress is not None else 0
 
     def stop_grace_s(self, of_worker_s: float) -> float:
-        """The time between TERM and KILL when the worker stops. A task with `resume` needs it to save."""
+        """The time between TERM and KILL when the worker stops with the grace period `of_worker_s`.
+
+        A task with `resume` gets at least its own grace period, so that it can save its state.
+        """
         return max(of_worker_s, self.spec.grace_s) if self.spec.resumes else of_worker_s
 
     def advance(self, progress: AttemptProgress, now: float) -> bool:
@@ -87,17 +97,23 @@ class BegunAttempt(Struct, eq=False):
         return progress != before
 
     def reported_end(self, ended: AttemptEnded) -> AttemptEnded:
-        """The end that the leader gets for the end that the runner has reported. They differ if we have caused it."""
+        """Translate the end that the runner has reported into the end that the leader gets.
+
+        They differ if this worker has stopped the attempt. The outcome then names the reason (a timeout, a preemption,
+        or a stalled setup) instead of the signal.
+        """
         if ended.outcome == Outcome.OK or (ended.outcome == Outcome.TIMEOUT and not self.is_requeued):
             return ended
         if self.ends_as is Outcome.TIMEOUT and not self.is_requeued and is_lost_with_shared_process(ended.report):
             return ended  # Another call may have used up its time.
         if self.ends_as is not None:
-            # After a timeout or a stop of the worker, another attempt would repeat the work. After a cancel, `ends_as`
-            # is None: the user does not want a success, which would start the tasks that wait for it.
-            told = decode_report(ended.report)
-            if told.error is not None and told.error.type == LATE_SUCCESS:
-                success = replace(told, error=None, warnings=(*told.warnings, told.error.message))
+            # An HTTP call that has succeeded despite our stop counts as a success, or another attempt would repeat
+            # the work. This does not apply after a cancel, where `ends_as` is None: a success would start dependents.
+            runner_report = decode_report(ended.report)
+            if runner_report.error is not None and runner_report.error.type == LATE_SUCCESS:
+                success = replace(
+                    runner_report, error=None, warnings=(*runner_report.warnings, runner_report.error.message)
+                )
                 return replace(ended, outcome=Outcome.OK, report=encode(success))
             return replace(ended, outcome=self.ends_as)
         if self.stalled_in is None or ended.outcome == Outcome.LOST:

@@ -2,6 +2,8 @@
 
 The leader's circuit breaker decides what follows. But it hears of failures some milliseconds late, and a broken service
 could fail hundreds of prefetched calls in that time.
+
+A *work* is a group of tasks whose failures are counted together, such as a sweep (see tasks/work.py).
 """
 
 from __future__ import annotations
@@ -18,6 +20,8 @@ _OK = Outcome.OK  # Looked up once, because that is slow.
 
 
 class _Failures:
+    """The recent failures of one work on this worker."""
+
     def __init__(self) -> None:
         self.in_a_row = 0
         self.first_utc = 0.0  # when the first of that row started
@@ -29,6 +33,7 @@ class _Failures:
         self.in_a_row += 1
 
     def add_success(self, ended: AttemptEnded) -> None:
+        """End the run of failures, unless this success proves nothing because it started before them."""
         if self.in_a_row and ended.started_utc < self.first_utc and not self.bad_inputs.count:
             return  # The attempt may have started before the worker broke.
         self.bad_inputs.add_success(self.in_a_row)
@@ -43,8 +48,10 @@ class FailingWorks:
         self._stopped_by: dict[WorkKey, AttemptKey] = {}
 
     def on_ended(self, ended: AttemptEnded, spec: TaskSpec, slots: int) -> None:
-        """Count the end of an attempt. A row of failures stops its work only once, because the leader may then decide
-        that the inputs are at fault."""
+        """Count the end of an attempt, and stop its work after too many failures in a row or an unavailable service.
+
+        A run of failures stops the work only once, because the leader may then decide that the inputs are at fault.
+        """
         work = work_of(ended.key.task_id, spec)
         if ended.outcome == _OK:
             if (failures := self._failures.get(work)) is not None:
@@ -54,7 +61,7 @@ class FailingWorks:
         elif decode_report(ended.report).is_unavailable:
             self._stopped_by[work] = ended.key
         elif is_failure(Outcome(ended.outcome)):
-            failures = self._failures.pop(work, None) or _Failures()
+            failures = self._failures.pop(work, None) or _Failures()  # Inserting it again makes it the newest.
             self._failures[work] = failures
             if len(self._failures) > WORKS_MAX:
                 del self._failures[next(iter(self._failures))]

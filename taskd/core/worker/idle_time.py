@@ -48,7 +48,11 @@ def count_idle_time(attempts: Collection[BegunAttempt]) -> bool:
 
 
 def _line_of(attempt: BegunAttempt) -> tuple[str, str]:
-    """What attempts can have to wait in line for. Those of one owner share downloads, uploads and the cache."""
+    """A key for the line in which an attempt may be waiting behind other attempts.
+
+    Calls of handlers wait for the handler processes. Otherwise, the attempts of one owner in the same phase form a
+    line, because they share downloads, uploads and the cache.
+    """
     if attempt.spec.type not in BUILT_IN_TYPES and attempt.phase in ("", "starting"):
         return _HANDLER_PROCESSES
     return attempt.spec.owner, attempt.phase

@@ -36,11 +36,14 @@ class OutcomeBatch:
         self._unreported = []
 
     def due(self, waiting: int, slots: int) -> float | None:
-        """When to report, given how many attempts wait to start on this worker. None if the batch is empty."""
+        """When to report, given how many attempts wait to start on this worker. None if the batch is empty.
+
+        The result is 0, which means at once, if the worker is about to run out of attempts.
+        """
         if not self._unreported:
             return None
-        is_enough = waiting > BACKLOG_FACTOR * len(self._unreported) + slots
-        return self._reported_at + REPORT_S if is_enough else 0.0
+        has_enough_work = waiting > BACKLOG_FACTOR * len(self._unreported) + slots
+        return self._reported_at + REPORT_S if has_enough_work else 0.0
 
     def take(self, now: float) -> list[AttemptEnded]:
         """The outcomes to report now."""

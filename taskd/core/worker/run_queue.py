@@ -1,4 +1,8 @@
-"""A worker's run queue: the waiting attempts in order, and which of them fit next to the running attempts."""
+"""A worker's run queue: the waiting attempts in order, and which of them fit next to the running attempts.
+
+Most attempts take a whole slot. Two kinds of handler calls take only *parts* of a shared slot (tasks/slots.py):
+*concurrent* calls of an async handler, and *short* calls, which queue up inside one process.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class Allocation(Struct, frozen=True, gc=False):
     is_concurrent: bool = False  # Concurrent calls and short calls have different processes, and so different slots.
 
 
-_NOTIFYING = Allocation({}, 0, is_notify=True)
+_NOTIFYING = Allocation({}, parts=0, is_notify=True)
 
 
 class RunQueue:
@@ -50,6 +54,7 @@ class RunQueue:
         self._mean_s: dict[str, float] = {}  # the moving average of the call duration, by handler type
 
     def change(self, offer: Offer) -> None:
+        """Apply a new offer of this worker: its slots, resources and handlers."""
         self.offer = offer
         # Without services: their short calls would not wait for each other in a process, but all run at once.
         self._handler_types = frozenset(handler.type for handler in offer.handlers).difference(offer.types)
@@ -77,6 +82,7 @@ class RunQueue:
             self._waiting.append(key)
 
     def _with_whole_worker(self, spec: TaskSpec) -> TaskSpec:
+        """The spec of an exclusive task, changed to ask for all CPUs and GPUs of this worker."""
         whole = {name: amount for name, amount in self.offer.capacity.items() if name in ("cpus", "gpus") and amount}
         return replace(spec, resources=spec.resources | whole)
 
@@ -102,10 +108,10 @@ class RunQueue:
         amounts = self._amounts(spec, is_short=False)
         self._used.update(amounts)
         self._exclusive_count += spec.exclusive
-        return Allocation(amounts, 0, is_exclusive=spec.exclusive)
+        return Allocation(amounts, parts=0, is_exclusive=spec.exclusive)
 
     def release(self, allocation: Allocation) -> None:
-        """The processes of an attempt have ended."""
+        """Free the slot and the resources of an attempt whose processes have ended."""
         self._notifying -= allocation.is_notify
         self._exclusive_count -= allocation.is_exclusive
         for name, amount in allocation.amounts.items():
@@ -114,6 +120,7 @@ class RunQueue:
             self._count_shared(allocation, -1)
 
     def _count_shared(self, allocation: Allocation, sign: int) -> None:
+        """Add (`sign` 1) or remove (-1) a call that shares a slot."""
         self._sharing_count += sign
         if allocation.is_concurrent:
             self._concurrent_parts += sign * allocation.parts
@@ -136,10 +143,10 @@ class RunQueue:
         running -= self._notifying
         if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Most keys belong to discarded attempts.
             self._waiting = deque(key for key, spec in self._specs.items() if spec.type != NOTIFY)
-        aside: list[AttemptKey] = []
+        skipped: list[AttemptKey] = []
         waiting = self._waiting
         specs = self._specs
-        while waiting and len(aside) < SCANNED_MAX:
+        while waiting and len(skipped) < SCANNED_MAX:
             key = waiting[0]
             spec = specs.get(key)
             if spec is None:
@@ -154,7 +161,7 @@ class RunQueue:
             if amounts and any(
                 self._used[name] + amount > self.offer.capacity.get(name, 0) for name, amount in amounts.items()
             ):
-                aside.append(key)
+                skipped.append(key)
                 continue
             del specs[key]
             for name, amount in amounts.items():
@@ -164,16 +171,20 @@ class RunQueue:
                 self._count_shared(allocation, 1)
             self._exclusive_count += spec.exclusive
             fitting.append((key, spec, allocation))
-        waiting.extendleft(reversed(aside))
+        waiting.extendleft(reversed(skipped))
         if self._notifications:
             fitting += self._take_notifications()
         return fitting
 
     def _may_start(self, spec: TaskSpec) -> bool:
-        """Keeps exclusive tasks apart from calls in shared slots, which take no cpus here."""
+        """Whether exclusive tasks allow this start. Nothing starts next to one, and none starts next to shared slots.
+
+        Counting CPUs would not be enough, because calls in shared slots take none.
+        """
         return not self._exclusive_count and not (spec.exclusive and self._sharing_count)
 
     def _take_notifications(self) -> Iterator[tuple[AttemptKey, TaskSpec, Allocation]]:
+        """Take as many waiting `notify` attempts as may run at once. They need no slot, but the worker must be open."""
         while self._notifications and self._notifying < NOTIFYING_MAX and self.offer.slots:
             key = self._notifications.popleft()
             if (spec := self._specs.pop(key, None)) is not None:
@@ -181,8 +192,11 @@ class RunQueue:
                 yield key, spec, _NOTIFYING
 
     def _parts_of_short_call(self, type: str) -> int:
-        """How many parts of a shared slot a call takes; 0 for an attempt that takes a whole slot."""
-        mean_s = self._mean_s.get(type, 1.0)
+        """How many parts of a shared slot a call takes; 0 for an attempt that takes a whole slot.
+
+        The parts are proportional to the mean duration of the handler, so that a full slot holds SHARED_WORK_S of work.
+        """
+        mean_s = self._mean_s.get(type, 1.0)  # A handler that has never run counts as slow.
         if mean_s >= SHORT_CALL_S or type not in self._handler_types:
             return 0
         return (ceil(mean_s * (SHORT_CALLS_MAX / SHARED_WORK_S)) or 1) * (SLOT_PARTS // SHORT_CALLS_MAX)

@@ -2,6 +2,10 @@
 
 The worker obeys one leader at a time: the leader with the greatest term that it has seen. Without a leader, the worker
 continues to run its attempts.
+
+The worker's *offer* lists its slots, resources and handlers. To *give back* an attempt is to end it unstarted, so that
+the leader places the task again. A *delivery* is an attempt whose command has ended, and whose result files are still
+being uploaded.
 """
 
 from __future__ import annotations
@@ -69,7 +73,7 @@ class Worker:
         """`utc` turns the monotonic `now` of events into UTC."""
         self.node = node
         self._effects: list[Effect] = []
-        self.offer = self._fitting(offer)
+        self.offer = self._trimmed_offer(offer)
         self.utc = utc
         self.term: msg.Term | None = None  # the greatest term that this worker has obeyed
         self.leader: int | None = None
@@ -95,7 +99,7 @@ class Worker:
         self._proof = b""  # the leader's signature of our term, which schedulers require from workers
         self._ended: list[msg.AttemptEnded] = []  # the attempts that ended in this turn
         self._batch = OutcomeBatch()
-        self._forgotten: list[msg.AttemptKey] = []
+        self._newly_acknowledged: list[msg.AttemptKey] = []
 
     # -- The leader ----------------------------------------------------------------------------------------------------
 
@@ -116,11 +120,13 @@ class Worker:
         report = encode(Report(error=ErrorInfo(WORKER_RESTARTED, "the worker ended while the task ran")))
         for key in event.interrupted:
             if key not in self._unacknowledged and key not in self._running:
-                self._end(msg.AttemptEnded(key, Outcome.LOST, 0.0, self.utc(now), report))
+                self._record_outcome(msg.AttemptEnded(key, Outcome.LOST, 0.0, self.utc(now), report))
 
     def on_leading(self, sender: int, message: msg.Leading, now: float) -> None:
-        """A scheduler reports which leader it follows. Accepted only from the leader itself, unless its term is
-        stale."""
+        """Handle a scheduler's report of who leads. If the sender itself is a new leader, follow it and register there.
+
+        A stale or impossible term is refused. If our leader reports that it no longer leads, we have no leader.
+        """
         term = message.term
         if term is None or term.node_id != sender:
             if self.leader == sender:
@@ -138,7 +144,7 @@ class Worker:
         if sender == self.leader and term == self.term:
             if message.proof != self._proof:  # The cluster key has been replaced meanwhile.
                 self._proof = message.proof
-                self._effects.append(WriteJournal(term, [], [], [], self._proof))
+                self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._proof))
                 self._notify_schedulers()
             return  # A duplicate. A second Register could cross the attempts sent in answer to the first Register.
         self.term = term
@@ -146,18 +152,21 @@ class Worker:
         self._proof = message.proof
         self._registered = False
         self._timers.clear("inventory")
-        self._effects.append(WriteJournal(term, [], [], [], self._proof))
+        self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._proof))
         self._effects.append(Follow(sender, term))
         self._notify_schedulers()
         held = (*self._running, *self._run_queue)
-        owed = tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
+        unacknowledged = tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
         # Two leaders that do not know of each other can together send us more than ATTEMPTS_MAX attempts.
         for key in held[msg.ATTEMPTS_MAX :]:
             self._run_queue.discard(key)  # The leader runs attempts that Register omits on another worker.
         held = held[: msg.ATTEMPTS_MAX]
         adoptable = tuple(key for key in held if key in self._running and self._running[key].is_adoptable)
         self._effects.append(
-            Send(sender, msg.Register(self._offered, held, owed, term, self._proof, self._newest, adoptable))
+            Send(
+                sender,
+                msg.Register(self._effective_offer, held, unacknowledged, term, self._proof, self._newest, adoptable),
+            )
         )
 
     def on_registered(self, sender: int, message: msg.Registered, now: float) -> None:
@@ -177,10 +186,10 @@ class Worker:
         """Send a newly connected scheduler the term that we follow."""
         if "scheduler" in event.node.roles and "scheduler" not in self.node.roles:
             self._schedulers[event.node.node_id] = None
-            self._effects.append(Send(event.node.node_id, self._leading))
+            self._effects.append(Send(event.node.node_id, self._leading_message))
 
     def on_collided(self, event: ev.Collided, now: float) -> None:
-        """Another live node has our id, and the schedulers accepted that node first."""
+        """Handle the news that another live node has our id: exit, or only log an error if we already have a leader."""
         if "scheduler" in self.node.roles:
             return  # The scheduler role handles the collision.
         reason = event.text(self.node.node_id)
@@ -208,14 +217,15 @@ class Worker:
         On a node with both roles, only the scheduler role reports this.
         """
         for node_id in self._schedulers:
-            self._effects.append(Send(node_id, self._leading))
+            self._effects.append(Send(node_id, self._leading_message))
 
     @property
-    def _leading(self) -> msg.Leading:
+    def _leading_message(self) -> msg.Leading:
         return msg.Leading(self.term, proof=self._proof) if self.leader is not None else msg.Leading(None)
 
     @property
-    def _offered(self) -> msg.Offer:
+    def _effective_offer(self) -> msg.Offer:
+        """The offer to report to the leader. It has no slots while the worker restarts or stops."""
         if self._keeps_tasks:
             return replace(self.offer, slots=0, closed="restarting", closed_by="restart")
         if self.is_stopping:
@@ -223,6 +233,7 @@ class Worker:
         return self.offer
 
     def _obeys(self, sender: int, term: msg.Term) -> bool:
+        """Whether a message comes from our current leader, in its current term."""
         return sender == self.leader and term == self.term
 
     # -- The leader's requests -----------------------------------------------------------------------------------------
@@ -241,7 +252,9 @@ class Worker:
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
                 # The spec is damaged or comes from a newer scheduler. Another worker may be able to read it.
                 text = ErrorInfo("UnreadableTask", f"this worker cannot read the task's specification: {error}")
-                self._end(msg.AttemptEnded(key, Outcome.SPAWN_FAILED, 0.0, self.utc(now), encode(Report(error=text))))
+                self._record_outcome(
+                    msg.AttemptEnded(key, Outcome.SPAWN_FAILED, 0.0, self.utc(now), encode(Report(error=text)))
+                )
                 continue
             if self.is_stopping or not self._run_queue.could_run(spec):
                 self._give_back(key, now)
@@ -276,6 +289,7 @@ class Worker:
             self._effects.append(TakeBack(with_runners))
 
     def on_preempt(self, sender: int, message: msg.Preempt, now: float) -> None:
+        """Stop a running attempt, so that the leader can queue its task again."""
         running = self._running.get(message.key)
         if running is not None and self._obeys(sender, message.term):
             running.is_requeued = True
@@ -286,11 +300,13 @@ class Worker:
             self._effects.append(SendSignal(message.key, message.number, message.target))
 
     def on_enter(self, sender: int, message: msg.Enter, now: float) -> None:
+        """Connect a client's stream to a running command, as for `taskd exec`, unless this worker forbids that."""
         is_allowed = self._run_queue.offer.labels.get(EXEC_LABEL) != EXEC_OFF
         if is_allowed and message.key in self._running and self._obeys(sender, message.term):
             self._effects.append(ConnectStream(message.key, message.stream))
 
     def on_download_ahead(self, sender: int, message: msg.DownloadAhead, now: float) -> None:
+        """Download the inputs of a task that the leader expects to send here later."""
         if self._obeys(sender, message.term) and not self.is_stopping:
             self._effects.append(CacheArchives(message.archives))
 
@@ -302,20 +318,25 @@ class Worker:
         self._run_queue.discard(key)
         self._batch.hurry(now)
         if obstacle is None:
-            self._end(msg.AttemptEnded(key, Outcome.PREEMPTED, 0.0, self.utc(now)))
+            self._record_outcome(msg.AttemptEnded(key, Outcome.PREEMPTED, 0.0, self.utc(now)))
         else:
-            self._end(msg.AttemptEnded(key, Outcome.RETURNED, 0.0, self.utc(now), encode(Report(error=obstacle))))
+            self._record_outcome(
+                msg.AttemptEnded(key, Outcome.RETURNED, 0.0, self.utc(now), encode(Report(error=obstacle)))
+            )
 
     def on_acknowledged(self, sender: int, message: msg.Acknowledged, now: float) -> None:
         """These outcomes are recorded: forget them."""
-        self._give_back_failing(now)  # The leader has sent all waiting attempts before it knew these outcomes.
+        # Do this first, because the acknowledgement lets failing works start again. The attempts that wait here were
+        # sent before the leader knew of the failures.
+        self._give_back_failing(now)
         for key in message.keys:
             if self._unacknowledged.pop(key, None) is not None:
-                self._forgotten.append(key)
+                self._newly_acknowledged.append(key)
 
     # -- Task processes ------------------------------------------------------------------------------------------------
 
     def on_progressed(self, event: ev.Progressed, now: float) -> None:
+        """Record the starts, progress and ends that the runners report, and set the time limits of started calls."""
         for started in map(bounded_start, event.started):
             running = self._running.get(started.key)
             if running is None:
@@ -323,7 +344,7 @@ class Worker:
             was_in_setup = running.is_in_setup
             is_new = not running.started_utc and started.started_utc > 0
             if started.progress is not None:
-                self._advance(started.key, running, started.progress, now)
+                self._record_progress(started.key, running, started.progress, now)
             elif is_new and running.progress is not None:
                 running.advance(msg.NO_PROGRESS, now)  # The phases before the start are over.
             if is_new:
@@ -351,8 +372,14 @@ class Worker:
         if event.ended and self.is_stopping and not self._keeps_tasks:  # A delivery can outlast the grace period.
             self._timers.set("stop", max(self._timers.get("stop") or now, now + STOP_ACKNOWLEDGED_S))
 
-    def _advance(self, key: msg.AttemptKey, running: BegunAttempt, progress: msg.AttemptProgress, now: float) -> None:
-        """A delivery frees the slot. The leader hears at once of all that changes which tasks can start here."""
+    def _record_progress(
+        self, key: msg.AttemptKey, running: BegunAttempt, progress: msg.AttemptProgress, now: float
+    ) -> None:
+        """Record an attempt's progress, and free its slot when its delivery begins.
+
+        The start of a delivery, and a change in whether the file store is full, are reported to the leader in this
+        turn, because they affect which tasks can start here.
+        """
         was_store_full = running.progress is not None and running.progress.is_store_full
         self._has_progress |= running.advance(progress, now)
         if progress.is_delivery and key not in self._deliveries:
@@ -363,6 +390,7 @@ class Worker:
             self._unreported[key] = None
 
     def _on_ended(self, ended: msg.AttemptEnded) -> None:
+        """Free the resources and timers of an attempt that a runner has ended, and record its outcome."""
         key = ended.key
         running = self._running.pop(key, None)
         if running is None:
@@ -380,9 +408,10 @@ class Worker:
         self._unreported.pop(key, None)
         reported = running.reported_end(ended)
         self._failing_works.on_ended(reported, running.spec, self.offer.slots)
-        self._end(reported)
+        self._record_outcome(reported)
 
-    def _end(self, ended: msg.AttemptEnded) -> None:
+    def _record_outcome(self, ended: msg.AttemptEnded) -> None:
+        """Queue an outcome for the journal and the leader, and keep it until the leader acknowledges it."""
         self._unacknowledged[ended.key] = ended
         self._ended.append(ended)
 
@@ -408,7 +437,7 @@ class Worker:
 
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
         """Use a new offer. All waiting attempts are given back, because they may no longer fit."""
-        self.offer = self._fitting(event.offer)
+        self.offer = self._trimmed_offer(event.offer)
         self._run_queue.change(self.offer)
         if self.leader is not None and not self.is_stopping:
             self._effects.append(Send(self.leader, msg.Offering(self.offer)))
@@ -418,7 +447,7 @@ class Worker:
             for key, running in self._running.items():
                 self._preempt(key, now, running.spec.grace_s)
 
-    def _fitting(self, offer: msg.Offer) -> msg.Offer:
+    def _trimmed_offer(self, offer: msg.Offer) -> msg.Offer:
         """The offer with as many of its handlers as fit into a message."""
         parts = batches(offer.handlers, lambda info: len(encode(info)), HANDLERS_BYTES_MAX, msg.HANDLERS_MAX)
         handlers = next(parts, ())
@@ -442,12 +471,13 @@ class Worker:
         The worker has stopped when the last outcome is acknowledged or the time is up. A restart keeps commands
         running, and does not wait for acknowledgements.
         """
+        # A second request counts only if it turns a restart into a stop.
         if self.is_stopping and (event.keeps_tasks or not self._keeps_tasks):
             return
         self.is_stopping = True
         self._keeps_tasks = event.keeps_tasks
         if self.leader is not None:
-            self._effects.append(Send(self.leader, msg.Offering(self._offered)))
+            self._effects.append(Send(self.leader, msg.Offering(self._effective_offer)))
         for key in list(self._run_queue):
             self._give_back(key, now)
         calls = 0
@@ -471,11 +501,11 @@ class Worker:
             return
         self._hurried_because = self._hurried_because or event.reason
         for key, running in self._running.items():
-            if not self._survives(running):
+            if not self._survives_restart(running):
                 self._limits.clear(("stop", key))
                 self._preempt(key, now, INTERRUPTED_S)
 
-    def _survives(self, running: BegunAttempt) -> bool:
+    def _survives_restart(self, running: BegunAttempt) -> bool:
         return self._keeps_tasks and running.spec.type == "command"
 
     def assigned(self) -> dict[msg.AttemptKey, TaskSpec]:
@@ -486,7 +516,7 @@ class Worker:
         """The attempts whose files a stop waits for, each with its progress."""
         awaited = {}
         for key, running in self._running.items():
-            if running.progress is not None and running.is_delivering and not self._survives(running):
+            if running.progress is not None and running.is_delivering and not self._survives_restart(running):
                 awaited[key] = running.progress
         return awaited
 
@@ -495,7 +525,7 @@ class Worker:
         """Whether nothing is left to do after StopRequested."""
         is_time_up = self._timers.get("stop") is None
         if self._keeps_tasks:
-            return is_time_up or all(map(self._survives, self._running.values()))
+            return is_time_up or all(map(self._survives_restart, self._running.values()))
         if not self.is_stopping or self._running:
             return False
         return not self._unacknowledged or not self._registered or is_time_up
@@ -517,6 +547,8 @@ class Worker:
         return earliest(self._limits.next(), self._timers.next())
 
     def on_ticked(self, event: ev.Ticked, now: float) -> None:
+        """Stop or kill the attempts whose time is up, and run the periodic inventory and the check for idle
+        attempts."""
         for kind, key in self._limits.pop_due(now):
             running = self._running.get(key)
             if running is None:
@@ -526,7 +558,7 @@ class Worker:
                 self._terminate(key, now, running.spec.grace_s)
             elif kind == "stop":
                 self._preempt(key, now, INTERRUPTED_S)
-            elif self._hurried_because and running.spec.type == "command" and not self._survives(running):
+            elif self._hurried_because and running.spec.type == "command" and not self._survives_restart(running):
                 self._effects.append(EndDelivery(key, self._hurried_because))
             else:
                 self._effects.append(Kill(key))
@@ -542,7 +574,10 @@ class Worker:
                 self._end_stalled_attempts()
 
     def _end_stalled_attempts(self) -> None:
-        """Give up the attempts that do not get to their start. A delivery goes on, because its work is done."""
+        """Update the idle times, and kill the attempts whose setup has made no progress for IDLE_S_MAX.
+
+        A stalled delivery is left alone, because its command has already done the work.
+        """
         self._has_progress |= count_idle_time(self._running.values())
         for key, running in self._running.items():
             if running.is_in_setup and running.idle_s >= IDLE_S_MAX and running.stalled_in is None:
@@ -560,12 +595,14 @@ class Worker:
         self._unacknowledged_before = dict.fromkeys(unacknowledged)
 
     def _report_started(self) -> None:
-        self._effects.append(WriteJournal(None, list(self._unreported), [], []))
+        """Write the newly started attempts to the journal, and report them to the leader if we are registered."""
+        self._effects.append(WriteJournal(term=None, begun=list(self._unreported), ended=[], acknowledged=[]))
         if self._registered:
             self._send_started(self._unreported)
         self._unreported.clear()
 
     def _send_started(self, keys: Iterable[msg.AttemptKey], *, with_copies: bool = True) -> None:
+        """Send the leader the start time and progress of these attempts; `with_copies` adds their checkpoint status."""
         assert self.leader is not None
         started = [(key, self._running[key]) for key in keys]
         attempts = tuple(
@@ -600,24 +637,28 @@ class Worker:
             self._effects.append(Start([Begin(key, spec) for key, spec, _ in fitting]))
             if self._timers.get("idle") is None:
                 self._timers.set("idle", now + IDLE_CHECK_S)
-        if self._ended or self._forgotten:
-            self._effects.append(WriteJournal(None, [], self._ended, self._forgotten, newest=self._newest))
+        if self._ended or self._newly_acknowledged:
+            self._effects.append(WriteJournal(None, [], self._ended, self._newly_acknowledged, newest=self._newest))
         if self._registered:
             self._batch.add(self._ended)
             self._report_outcomes(now)
         self._ended = []
-        self._forgotten = []
+        self._newly_acknowledged = []
         effects = self._effects
         self._effects = []
         return effects
 
     def _give_back_failing(self, now: float) -> None:
+        """Give back the waiting attempts of each sweep or handler that keeps failing here (see failing_works.py)."""
         if works := self._failing_works.stopped(self._unacknowledged, self.term):
             for key in self._run_queue.of_works(works):
                 self._give_back(key, now)
 
     def _give_back_beyond_bound(self, now: float) -> None:
-        """The leader may have sent these attempts before it heard of the deliveries."""
+        """Give back the waiting attempts with `fetch` whose owner already has too many deliveries here.
+
+        The leader applies the same bound, but may have sent these attempts before it heard of the deliveries.
+        """
         deliveries = ((it.spec.owner, it.progress) for it in self._deliveries.values())
         if owners := owners_at_bound(deliveries, self.offer.slots):
             for key in self._run_queue.returning_files(owners):
