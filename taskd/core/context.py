@@ -101,23 +101,24 @@ class LeaderContext:
 
         The rows are current when `then` is called: the read is repeated if a task changes or leaves `but` meanwhile.
         """
-        read: dict[bytes, TaskRow | None] = {}
+        rows_read: dict[bytes, TaskRow | None] = {}  # None: the task does not exist
 
-        def go_on(now: float) -> None:
+        def deliver_or_read(now: float) -> None:
+            """Call `then` if all wanted rows have been read and are still current. Otherwise read them (again)."""
             is_outdated = self.outbox.is_outdated
             # If any row is stale, read all rows again: changes are tracked only during a read, so older rows cannot be
             # trusted.
             wanted = [id for id in ids if id not in but]
-            if all(id in read and not is_outdated(id, read[id]) for id in wanted):
-                then({id: row for id, row in read.items() if row is not None and id not in but}, now)
+            if all(id in rows_read and not is_outdated(id, rows_read[id]) for id in wanted):
+                then({id: row for id, row in rows_read.items() if row is not None and id not in but}, now)
                 return
 
-            def found(event: RowsRead, now: float) -> None:
-                read.clear()
-                read.update(dict.fromkeys(wanted))
-                read.update((row.id, row) for row in event.rows)
-                go_on(now)
+            def on_rows(event: RowsRead, now: float) -> None:
+                rows_read.clear()
+                rows_read.update(dict.fromkeys(wanted))
+                rows_read.update((row.id, row) for row in event.rows)
+                deliver_or_read(now)
 
-            self.after_commit(lambda now: self.read(lambda call: ReadRows(call, wanted), found))
+            self.after_commit(lambda now: self.read(lambda call: ReadRows(call, wanted), on_rows))
 
-        go_on(now)
+        deliver_or_read(now)

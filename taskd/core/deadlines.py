@@ -91,6 +91,7 @@ class Deadlines(Generic[Key]):
         return keys
 
     def _drop_garbage(self) -> None:
+        """Rebuild the heap if it consists mostly of deadlines that were moved or cleared."""
         if len(self._heap) > GARBAGE_MIN + 2 * len(self._items):
             self._heap = list(self._items.values())
             heapify(self._heap)

@@ -56,8 +56,8 @@ class Scheduler:
         self._standby = Standby(self.outbox, common.sender, common.metadata)
         self.leadership = Leadership(common, self._standby, files_port)
         self.election = self.leadership.election
-        self._no_task_cache = TaskCache(LeaderContext(NO_TERM, common))
-        self._no_registry = WorkerRegistry()
+        self._empty_task_cache = TaskCache(LeaderContext(NO_TERM, common))
+        self._empty_registry = WorkerRegistry()
 
     # -- Views ---------------------------------------------------------------------------------------------------------
 
@@ -87,12 +87,12 @@ class Scheduler:
     @property
     def task_cache(self) -> TaskCache:
         """The unfinished tasks; none if we do not lead."""
-        return self.leader.task_cache if self.leader is not None else self._no_task_cache
+        return self.leader.task_cache if self.leader is not None else self._empty_task_cache
 
     @property
     def registry(self) -> WorkerRegistry:
         """The workers; none if we do not lead."""
-        return self.leader.registry if self.leader is not None else self._no_registry
+        return self.leader.registry if self.leader is not None else self._empty_registry
 
     def gives_up_utc(self, task: Task) -> float | None:
         """When a task's open attempt counts as lost if its worker stays disconnected, UTC."""
@@ -134,10 +134,13 @@ class Scheduler:
         the commit, and could lead and decide differently."""
         if self.outbox.is_shared:
             return False
-        return not all(self._has(node_id, commit_id) for node_id in self.nodes.lacking(commit_id))
+        return not all(self._scheduler_has_commit(node_id, commit_id) for node_id in self.nodes.lacking(commit_id))
 
-    def _has(self, node_id: int, commit_id: msg.CommitId) -> bool:
-        """Whether a scheduler has a commit, by what this process has heard since the scheduler's row was written."""
+    def _scheduler_has_commit(self, node_id: int, commit_id: msg.CommitId) -> bool:
+        """Whether the scheduler `node_id` is known to have a commit, judging by replication instead of its stored row.
+
+        A leader knows this of its standbys, and a standby only of its leader.
+        """
         if node_id == self.node.node_id:
             return True
         if self.leader is not None:
@@ -153,14 +156,18 @@ class Scheduler:
     # -- Start-up and configuration ------------------------------------------------------------------------------------
 
     def on_loaded(self, event: ev.Loaded, now: float) -> None:
+        """Restore the state that the database had at start-up, and start looking for other schedulers.
+
+        A scheduler with an empty database looks for longer before it may lead, because another one may have the tasks.
+        """
         self.election.greatest = event.term
         self.outbox.load(event.version_vector, event.purged, has_unreplicated=event.has_unreplicated)
         self.metadata.load(event.metadata)
-        waits = event.is_empty and not self._is_founder
+        may_lack_tasks = event.is_empty and not self._is_founder
         if self._common.is_shared:
             self.election.join(now, HEARTBEAT_TIMEOUT_S)
         else:
-            self.election.join(now, max(JOIN_S, self.settings.empty_wait_s) if waits else JOIN_S)
+            self.election.join(now, max(JOIN_S, self.settings.empty_wait_s) if may_lack_tasks else JOIN_S)
 
     def on_settings_changed(self, event: ev.SettingsChanged, now: float) -> None:
         self._common.settings = event.settings
@@ -176,6 +183,10 @@ class Scheduler:
     # -- Clients and workers -------------------------------------------------------------------------------------------
 
     def on_client(self, event: ClientRequest, now: float) -> None:
+        """Pass a client's request to the leader, or reject it if this scheduler does not lead or cannot accept tasks.
+
+        The request is deferred while the leader is quiesced, for example during a hand-over.
+        """
         leadership = self.leadership
         if leadership.quiesce:
             if isinstance(event, ev.Submitted):
@@ -186,12 +197,12 @@ class Scheduler:
                 leadership.quiesce.defer(lambda now: self.on_client(event, now))
         elif leadership.leader is None:
             self.outbox.at_once(Reply(event.call, NoLeader()))
-        elif isinstance(event, ev.Submitted) and (refusal := self._refusal()) is not None:
+        elif isinstance(event, ev.Submitted) and (refusal := self._submission_refusal()) is not None:
             self.outbox.at_once(Reply(event.call, refusal))
         else:
             ON_CLIENT[type(event)](leadership.leader, event, now)
 
-    def _refusal(self) -> Unavailable | None:
+    def _submission_refusal(self) -> Unavailable | None:
         if self.leadership.is_stopping:
             return Stopping()
         if self.lacks_copies:
@@ -199,16 +210,19 @@ class Scheduler:
         return None
 
     def on_copies_awaited(self, event: ev.CopiesAwaited, now: float) -> None:
+        """Reply when the standbys that are in sync have all commits so far; at once if we do not lead."""
         if self.leader is not None:
             self.leader.standbys.await_copies(event.call)
         else:
             self.outbox.at_once(Reply(event.call, None))
 
     def on_list_ended(self, event: ev.ListEnded, now: float) -> None:
+        """Release the capacity that was reserved for the remaining parts of a long submission."""
         if self.leader is not None:
             self.leader.admission.end_list(event.list_id)
 
     def on_run_left_out(self, event: ev.RunLeftOut, now: float) -> None:
+        """Record that a run of a schedule was skipped, or could not be submitted."""
         self.leadership.ask_leader(
             lambda leader, now: leader.schedules.leave_out(event.run, event.kind, event.reason, now), now
         )
@@ -224,7 +238,7 @@ class Scheduler:
         """Receive rows that we lack, as a candidate, a leader or a standby."""
         claim = self.leadership.claim
         leader = self.leader
-        if self._refuses(sender, message):
+        if self._disconnect_if_invalid(sender, message):
             return
         if claim is not None and message.term == claim.term:
             claim.merger.page(sender, message, now)
@@ -235,7 +249,7 @@ class Scheduler:
             if self._standby.stage is Stage.IN_SYNC:
                 self.election.found_data(now)
 
-    def _refuses(self, sender: int, message: msg.Page | msg.Replicate) -> bool:
+    def _disconnect_if_invalid(self, sender: int, message: msg.Page | msg.Replicate) -> bool:
         """Return whether the message has invalid rows. If so, disconnect the sender, which then has to start again."""
         problem = first_problem(message.rows, message.metadata)
         if problem:
@@ -244,6 +258,7 @@ class Scheduler:
         return bool(problem)
 
     def on_attach(self, sender: int, message: msg.Attach, now: float) -> None:
+        """Accept the sender as a standby, if we lead in the term that it wants to follow."""
         node = self._common.connected.get(sender)
         leader = self.leader
         if leader is not None and node is not None and message.term == leader.term:
@@ -254,10 +269,11 @@ class Scheduler:
             self.leader.standbys.replicated(sender, message, now)
 
     def on_wanted(self, sender: int, message: msg.Wanted, now: float) -> None:
+        """As a standby, send the leader the rows that it lacks."""
         self._standby.wanted(sender, message)
 
     def on_replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
-        if not self._refuses(sender, message):
+        if not self._disconnect_if_invalid(sender, message):
             self._standby.replicate(sender, message, now)
 
     # -- The disk ------------------------------------------------------------------------------------------------------
@@ -303,13 +319,16 @@ class Scheduler:
     # -- Turns ---------------------------------------------------------------------------------------------------------
 
     def end_turn(self, now: float) -> list[Effect]:
-        """Finish the turn, and return its effects."""
+        """Make the decisions that follow from this turn's events, and return the effects that may happen now.
+
+        If a commit is among these effects, a leader streams it to the standbys too.
+        """
         leadership = self.leadership
         leadership.consider(now)
         leader = leadership.leader
         if leader is not None and not leadership.quiesce:
             leader.end_turn(now)
-        lsn = self.outbox.lsn
+        lsn = self.outbox.lsn  # the number of the open commit, before `release` starts the next one
         released = self.outbox.release()
         if leader is not None:
             leader.standbys.answer_waiting_calls()
@@ -318,7 +337,7 @@ class Scheduler:
                     leader.standbys.stream(effect, lsn, now)
         at_once = self.outbox.take_at_once()
         leadership.end_turn(at_once + released, now)
-        return at_once + self.outbox.take_at_once() + released
+        return at_once + self.outbox.take_at_once() + released  # `leadership.end_turn` may have added effects.
 
     def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
         """When on_ticked has something to do, monotonic."""

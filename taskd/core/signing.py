@@ -96,6 +96,7 @@ def _sign_term(term: Term, secret: bytes) -> bytes:
 
 
 def _term_key(term: Term, secret: bytes) -> bytes:
+    """Derive the key that signs the attempts of this term."""
     return blake2b(_term_bytes(term), digest_size=32, key=secret, person=b"taskd attempts").digest()
 
 

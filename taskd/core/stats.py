@@ -42,12 +42,13 @@ class Stats:
         self.duration = Histogram()  # the durations of attempts, as the workers measured them
 
     def count_submitted(self, type: str, queue: str) -> None:
-        self.submitted[self._name(type, queue)] += 1
+        self.submitted[self._counter_key(type, queue)] += 1
 
     def count_finished(self, type: str, queue: str, outcome: Outcome) -> None:
-        self.finished[(*self._name(type, queue), outcome)] += 1
+        self.finished[(*self._counter_key(type, queue), outcome)] += 1
 
-    def _name(self, type: str, queue: str) -> tuple[str, str]:
+    def _counter_key(self, type: str, queue: str) -> tuple[str, str]:
+        """The key under which to count a task: its type and queue, or OTHER once NAMES_MAX such keys exist."""
         name = (type, queue)
         if name in self._names:
             return name

@@ -1,8 +1,10 @@
 """The ages of commits, measured without a clock: in the seconds that leaders have run.
 
+The *count* is the total of these seconds. A *stamp* records the count at which a commit already existed.
+
 A clock can be wrong by years, now or when a task ended. So whatever is given up for its age must be old by this count
-too. The count and its stamps are one watermark. Each version of that row is true by itself, so a merge may keep any
-version: an age can become too small, but never too large.
+too. The count and its stamps are stored in one metadata row, a watermark. Each version of that row is true by itself,
+so a merge may keep any version: an age can become too small, but never too large.
 """
 
 from __future__ import annotations
@@ -64,7 +66,10 @@ class Ages:
         }
 
     def old_commits(self, age_s: float, durable: VersionVector) -> tuple[CommitId, ...]:
-        """Like `older_than`, but also for the terms of `durable` that are too early to have stamps."""
+        """For each term, the last commit that is at least `age_s` old.
+
+        Only the newest TERMS_MAX terms of `durable` have stamps. If the first of them is old, so are all earlier terms.
+        """
         lsns = self.older_than(age_s)
         old = [CommitId(term, lsn) for term, lsn in lsns.items()]
         last_commits = durable.commit_ids()
@@ -73,13 +78,16 @@ class Ages:
         return tuple(old)
 
     def unseen_s(self, scheduler: NodeRow) -> float:
-        """For how long, at least, this scheduler has not been in sync."""
+        """For how many leader seconds, at least, this scheduler has not been in sync.
+
+        The result is 0 if the scheduler has been seen again since it was stamped.
+        """
         seen_utc, since_count_s = self.stamps.schedulers.get(scheduler.node_id, (None, 0.0))
         return self.count_s - since_count_s if seen_utc == scheduler.seen_utc else 0.0
 
 
 def stored_old_commits(loaded: Loaded, age_s: float) -> VersionVector:
-    """The commits that are at least this old, by the count in a database."""
+    """The commits of a loaded database that are at least `age_s` old, measured in the seconds that leaders have run."""
     metadata = MetadataTable(Outbox())
     metadata.load(loaded.metadata)
     return VersionVector(Ages(metadata).old_commits(age_s, VersionVector(loaded.version_vector)))

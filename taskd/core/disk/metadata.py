@@ -78,7 +78,7 @@ class MetadataTable:
         """
         before = self._rows.get((kind, owner, name))
         if value:
-            row = self._new_row((kind, owner, name), value, 0.0, now_utc)
+            row = self._new_row((kind, owner, name), value, number=0.0, now_utc=now_utc)
             self._check_share(row, before, may_use_reserve=may_use_reserve)
             self._write(row)
         elif before is not None:
@@ -92,6 +92,10 @@ class MetadataTable:
             self._write(self._new_row(("mark", owner, name), value, number, now_utc))
 
     def _new_row(self, key: MetadataKey, value: bytes, number: float, now_utc: float) -> MetadataRow:
+        """Build a row for the open commit.
+
+        If it replaces a row, it keeps the id of the commit that created that row.
+        """
         commit_id = self._outbox.commit_id
         before = self._rows.get(key)
         return MetadataRow(*key, value, number, now_utc, commit_id, before.created if before is not None else commit_id)
@@ -109,7 +113,10 @@ class MetadataTable:
             )
 
     def _remove_unused_watermarks(self) -> None:
-        """Remove the watermarks of schedules that have changed or are gone. All others have no owner."""
+        """Remove the watermarks of schedules that have changed or are gone.
+
+        Only watermarks of schedules have an owner.
+        """
         used = {(row.owner, watermark_name(kind, row)) for row in self.of("schedule") for kind in ("dealt", "ran")}
         for row in [row for row in self._rows.values() if row.kind == "mark" and row.owner]:
             if (row.owner, row.name) not in used:
@@ -123,7 +130,7 @@ class MetadataTable:
             self._write(row)
 
     def replace_all(self, rows: Mapping[MetadataKey, MetadataRow]) -> None:
-        """Have exactly these rows, which are those of our leader."""
+        """Write the changes and removals that make the table equal to `rows`."""
         for row in [row for key, row in self._rows.items() if key not in rows]:
             self._write(row.removal())
         for key, row in rows.items():
@@ -134,7 +141,7 @@ class MetadataTable:
         """Merge all rows of another scheduler, which has the commits `theirs`. The caller adds these commits to our
         version vector in the same commit.
 
-        Returns the queues and schedules that have lost against a change which did not know of them.
+        Returns the rows of queues and schedules that a concurrent change has overwritten or removed.
         """
         ours = self._outbox.covers
         joined = {}
@@ -157,16 +164,18 @@ class MetadataTable:
     # -- Memory --------------------------------------------------------------------------------------------------------
 
     def _reset(self, rows: Iterable[MetadataRow]) -> None:
+        """Replace all rows in memory, without writing to the disk."""
         for row in list(self._rows.values()):
-            self._put(row.removal())
+            self._apply_in_memory(row.removal())
         for row in rows:
-            self._put(row)
+            self._apply_in_memory(row)
 
     def _write(self, row: MetadataRow) -> None:
-        self._put(row)
+        self._apply_in_memory(row)
         self._outbox.write_metadata(row)
 
-    def _put(self, row: MetadataRow) -> None:
+    def _apply_in_memory(self, row: MetadataRow) -> None:
+        """Apply a row or a removal to the table, and to the sizes and indexes that are derived from it."""
         before = self._rows.get(row.key)
         self._bytes[row.owner] += _counted_bytes(row) - _counted_bytes(before)
         if not self._bytes[row.owner]:
@@ -175,9 +184,10 @@ class MetadataTable:
         if row.kind in _SETTINGS:
             self.version += 1
         elif row.kind == "node":
-            self._put_node(row)
+            self._index_node(row)
 
-    def _put_node(self, row: MetadataRow) -> None:
+    def _index_node(self, row: MetadataRow) -> None:
+        """Update `nodes` and `schedulers` from the row of a node, or from its removal."""
         node_id = int(row.name)
         self.schedulers.pop(node_id, None)
         if row.is_removal:
@@ -193,7 +203,11 @@ _Covers = Callable[[CommitId], bool]
 
 
 def _join(mine: MetadataRow | None, other: MetadataRow | None, ours: _Covers, theirs: _Covers) -> MetadataRow | None:
-    """Of two schedulers' rows with one key, the row that stays. A removal wins against any change of the same row."""
+    """Of two schedulers' rows with one key, the row that stays. A removal wins against any change of the same row.
+
+    `ours` and `theirs` tell whether each side has a commit. A side that lacks a row, but has the commit that created
+    it, has removed that row.
+    """
     if mine is None:
         return None if other is None or ours(other.created) else other
     if other is None:
@@ -204,6 +218,7 @@ def _join(mine: MetadataRow | None, other: MetadataRow | None, ours: _Covers, th
 
 
 def _wins(row: MetadataRow, other: MetadataRow) -> bool:
+    """Whether `row` beats another version of itself: the higher number wins, and then the later commit."""
     return (row.number, row.commit_id.rank()) > (other.number, other.commit_id.rank())  # Only watermarks have a number.
 
 

@@ -45,7 +45,10 @@ class KnownNodes(Mapping[int, NodeRow]):
             self._metadata.change("node", "", str(row.node_id), msgspec.json.encode(row), row.seen_utc)
 
     def forget(self, node_ids: Iterable[int], now_utc: float) -> None:
-        """Keep only the names of these nodes, which are still shown with the attempts of old tasks."""
+        """Reduce the rows of these nodes to their names, which are still shown with the attempts of old tasks.
+
+        A row without roles marks a forgotten node. Such rows are removed when they are too old or too many.
+        """
         for node_id in node_ids:
             old = self._rows.get(node_id)
             self.write(NodeRow(node_id, old.name if old is not None else str(node_id), (), None, now_utc))
@@ -80,7 +83,7 @@ class KnownNodes(Mapping[int, NodeRow]):
         return (row for row in self._rows.values() if "worker" in row.roles)
 
     def is_scheduler(self, node_id: int) -> bool:
-        """Whether the cluster has this scheduler. It has it until an operator forgets it."""
+        """Whether this node is a scheduler of the cluster. A disconnected one counts until an operator forgets it."""
         return node_id in self._metadata.schedulers
 
     def lacking(self, commit_id: CommitId) -> Iterator[int]:
@@ -92,10 +95,14 @@ class KnownNodes(Mapping[int, NodeRow]):
         return [] if self._outbox.is_shared else self.recently_seen(now_utc, but=present)
 
     def recently_seen(self, now_utc: float, but: Container[int]) -> list[NodeRow]:
-        """The schedulers that were in sync within the last AWAY_MAX_S, by the clock or by the count of ages.py."""
+        """The schedulers that were in sync within the last AWAY_MAX_S, except those in `but`."""
         rows = [self._rows[node_id] for node_id in self._metadata.schedulers if node_id not in but]
         return [row for row in rows if self._is_recent(row, now_utc)]
 
     def _is_recent(self, row: NodeRow, now_utc: float) -> bool:
+        """Whether a scheduler was in sync within AWAY_MAX_S.
+
+        The clock may be wrong, so it is enough if either the clock or the running time of leaders (ages.py) says so.
+        """
         is_recent_by_clock = row.seen_utc > now_utc - AWAY_MAX_S
         return is_recent_by_clock or self._ages.unseen_s(row) < AWAY_MAX_S

@@ -6,6 +6,8 @@ and many steps when it is busy.
 This file enforces the one ordering rule of taskd: no effect leaves before the rows of its own step and of all earlier
 steps are durable on this node and, while any standby is in sync, on a standby too. New commits continue while earlier
 commits wait for a standby.
+
+The *open* commit is the one that collects changes. An *lsn* is the number of a commit within its term.
 """
 
 from __future__ import annotations
@@ -98,9 +100,8 @@ class Outbox:
         before = self._open
         self._open = _Batch()
         self._open.greatest = before.greatest
-        if (
-            before.has_unreplicated is not None
-        ):  # The changes that would have covered the unreplicated rows are dropped.
+        if before.has_unreplicated is not None:
+            # The changes that would have covered the unreplicated rows are dropped.
             self.has_unreplicated = self._open.has_unreplicated = True
         self.term = NO_TERM
         self.lsn = 0
@@ -110,7 +111,10 @@ class Outbox:
         return dropped
 
     def fenced(self, seq: int) -> None:
-        """The commit in flight was not written. Resign first, if we still lead under its term."""
+        """Discard the commit in flight, which a shared database has refused because another scheduler leads.
+
+        If we still lead under the term of that commit, the caller must call `resign` first.
+        """
         assert seq == self._seq, (seq, self._seq)
         self._in_flight = None
 
@@ -269,6 +273,7 @@ class Outbox:
         batch.inserted = {}
         batch.updated = {}
         batch.taken = []
+        # The batch has no decisions of ours, so it needs no copy. Its effects only have to stay in order.
         if not batch.lsn:
             if self._waiting:
                 self._waiting[-1].effects += batch.effects
@@ -288,6 +293,7 @@ class Outbox:
         return self._take_released()
 
     def _take_released(self) -> list[Effect]:
+        """Remove the durable batches that no longer wait for a standby, oldest first, and return their effects."""
         released: list[Effect] = []
         waiting = self._waiting
         while waiting:
@@ -332,12 +338,16 @@ class Outbox:
         return [*self._waiting, self._in_flight, self._open]
 
     def _next_commit(self) -> Commit:
+        """Close the open batch, and return it as the Commit effect that is now in flight.
+
+        This encodes the changed tasks, notes them in `recent_changes`, and queues the announcement of their new states.
+        """
         self._seq += 1
         batch = self._open
         self._open = _Batch()
         self._in_flight = batch
         commit_id = self.commit_id
-        if self.lsn:
+        if self.lsn:  # We lead, so the commit gets the next number of our term.
             self.lsn += 1
             batch.lsn = batch.version_vector[commit_id.term] = commit_id.lsn
             if batch.purged_again:

@@ -26,7 +26,7 @@ class Reads:
         self._outbox = outbox
         self._in_progress: dict[int, tuple[Then, int]] = {}
         self._waiting: deque[tuple[ReadEffect, Then]] = deque()
-        self._count = 0
+        self._last_call = 0
 
     def ask(self, make: ReadEffect, then: Then) -> None:
         """Request a read, and call `then` with the answer. The answer includes everything that is durable now."""
@@ -34,14 +34,16 @@ class Reads:
         self._start_waiting()
 
     def answered(self, event: ReadDone, now: float) -> None:
+        """Pass the answer of a read to its callback, and start the next waiting read."""
         then, read = self._in_progress.pop(event.call)
         self._outbox.recent_changes.end_read(read)
         self._start_waiting()
         then(event, now)
 
     def _start_waiting(self) -> None:
+        """Start waiting reads, up to AT_ONCE_MAX. Changes are tracked during each read, to detect outdated answers."""
         while self._waiting and len(self._in_progress) < AT_ONCE_MAX:
             make, then = self._waiting.popleft()
-            self._count += 1
-            self._in_progress[self._count] = then, self._outbox.recent_changes.begin_read()
-            self._outbox.at_once(make(self._count))
+            self._last_call += 1
+            self._in_progress[self._last_call] = then, self._outbox.recent_changes.begin_read()
+            self._outbox.at_once(make(self._last_call))

@@ -63,14 +63,14 @@ class RecentChanges:
         oldest_read = next(iter(self._reading), self._reads + 1)
         while len(last) > self.ids_max:
             task_id, change = last.popitem(last=False)
-            if change.reads_before >= oldest_read:
+            if change.reads_before >= oldest_read:  # A read in progress still needs this change, so put it back.
                 last[task_id] = change
                 last.move_to_end(task_id, last=False)
                 break
             self._floor.advance(change.commit_id)
 
     def forget(self, ids: Iterable[bytes]) -> None:
-        """These tasks were purged."""
+        """Drop the changes of these tasks, which were purged."""
         for task_id in ids:
             self._last.pop(task_id, None)
 

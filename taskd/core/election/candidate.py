@@ -43,7 +43,7 @@ class Candidate:
         """Make the term durable, and send the claim to the other schedulers."""
         self._had_unreplicated = self._outbox.has_unreplicated
         self._outbox.begin(self.term)
-        self._context.after_commit(partial(self._granted, self.term.node_id))
+        self._context.after_commit(partial(self._stop_waiting_for, self.term.node_id))
         if self._outbox.is_shared:
             return
         for node_id in others:
@@ -54,66 +54,73 @@ class Candidate:
         if self.is_loading or self._outbox.is_shared:
             return
         self._missing[node_id] = None
-        self.merger.expect(node_id, self.term, partial(self._granted, node_id))
+        self.merger.expect(node_id, self.term, partial(self._stop_waiting_for, node_id))
         self._outbox.send(node_id, msg.Claim(self.term, self._outbox.version_vector.commit_ids()))
 
     def gone(self, node_id: int, now: float) -> None:
         """Continue without a scheduler that has disconnected."""
         self.merger.forget(node_id)
-        self._granted(node_id, now)
+        self._stop_waiting_for(node_id, now)
 
     def close(self) -> None:
+        """Abandon the claim. Its pending callbacks are dropped."""
         self._context.is_over = True
 
-    def _granted(self, node_id: int, now: float) -> None:
+    def _stop_waiting_for(self, node_id: int, now: float) -> None:
+        """Note that a scheduler has sent all its rows or is gone. After the last scheduler, start loading the tasks."""
         self._missing.pop(node_id, None)
         if not self._missing and not self.is_loading:
             self.is_loading = True
             if self._outbox.is_shared:
-                self._context.read(ReadAll, self._reloaded)
+                self._context.read(ReadAll, self._on_reloaded)
                 return
             if not self._had_unreplicated and not self.merger.leaves_unreplicated:
                 self._outbox.expect_unreplicated(has_unreplicated=False)  # Every scheduler's pages arrived completely.
-            self._context.after_commit(lambda now: self._take_in_unreplicated(b""))
+            self._context.after_commit(lambda now: self._rewrite_unreplicated(after=b""))
 
-    def _reloaded(self, event: Reloaded, now: float) -> None:
+    def _on_reloaded(self, event: Reloaded, now: float) -> None:
         """Load what other schedulers have written to the shared database since our last read."""
         common = self._context.common
         loaded = event.loaded
         self._outbox.reload(loaded.version_vector)
         common.metadata.load(loaded.metadata)
         self._leader = Leader(self._context)
-        self._load(b"")
+        self._read_backlog(after=b"")
 
-    def _take_in_unreplicated(self, after: bytes) -> None:
-        """Write the unreplicated rows again as commits of our own term, so that the standbys receive them."""
+    def _rewrite_unreplicated(self, after: bytes) -> None:
+        """Write the unreplicated rows again as commits of our own term, so that the standbys receive them.
+
+        These are the rows that our version vector does not cover. When none are left, the tasks are loaded.
+        """
         if self._outbox.has_unreplicated:
             version_vector = self._outbox.version_vector.commit_ids()
-            self._context.read(lambda call: ReadLacking(call, version_vector, after), self._found_unreplicated)
+            self._context.read(lambda call: ReadLacking(call, version_vector, after), self._rewrite_page)
         else:
-            self._load(b"")
+            self._read_backlog(after=b"")
 
-    def _found_unreplicated(self, event: RowsRead, now: float) -> None:
+    def _rewrite_page(self, event: RowsRead, now: float) -> None:
+        """Write one page of unreplicated rows as a commit of our own term, and continue when that is durable."""
         outbox = self._outbox
         outbox.take([row.at(outbox.commit_id) for row in event.rows])
         after = event.after
         if after is None:
             outbox.expect_unreplicated(has_unreplicated=False)
-        self._context.after_commit(lambda now: self._take_in_unreplicated(after or b""))
+        self._context.after_commit(lambda now: self._rewrite_unreplicated(after or b""))
 
-    def _load(self, after: bytes) -> None:
-        self._context.read(lambda call: ReadBacklog(call, after), self._loaded)
+    def _read_backlog(self, after: bytes) -> None:
+        """Read the next page of unfinished tasks, with ids above `after`."""
+        self._context.read(lambda call: ReadBacklog(call, after), self._on_backlog_read)
 
-    def _loaded(self, event: BacklogRead, now: float) -> None:
-        self._take_in(event.backlog.parts(LOADED_AT_ONCE), event.after, now)
+    def _on_backlog_read(self, event: BacklogRead, now: float) -> None:
+        self._load_parts(event.backlog.parts(LOADED_AT_ONCE), event.after, now)
 
-    def _take_in(self, parts: list[Backlog], after: bytes | None, now: float) -> None:
-        """Load the parts of one page, each part in a separate turn."""
+    def _load_parts(self, parts: list[Backlog], after: bytes | None, now: float) -> None:
+        """Load the parts of one page, each part in a separate turn. After the last page, the claim is won."""
         self._leader.load(parts[0], now)
         if parts[1:]:
             # An empty read ends this turn, and its answer starts the next turn.
-            self._context.read(lambda call: ReadRows(call, []), lambda _, now: self._take_in(parts[1:], after, now))
+            self._context.read(lambda call: ReadRows(call, []), lambda _, now: self._load_parts(parts[1:], after, now))
         elif after is not None:
-            self._load(after)
+            self._read_backlog(after)
         else:
             self._leader.arrays.load(lambda now: self._won(self._leader, now), now)

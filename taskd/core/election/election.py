@@ -2,6 +2,8 @@
 
 The node id only selects the candidate. Terms decide what is valid: each new leader has a term that is greater than all
 earlier terms. This file tracks the connected nodes and the leaders that they report. candidate.py carries out a claim.
+
+A *claim* is a scheduler's attempt to become leader. The other schedulers *grant* or *deny* it.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ class Election:
         self._joined_at = now + wait_s
 
     def found_data(self, now: float) -> None:
-        """Stop the wait for data that an empty disk causes, because we are now in sync with a leader."""
+        """End the search for other nodes early, because we are in sync and so have the cluster's tasks."""
         self._joined_at = now if self._joined_at is None else min(self._joined_at, now)
 
     def next_deadline(self, now: float) -> float | None:
@@ -88,9 +90,10 @@ class Election:
         for term in (self.followed, self.granted):
             if term is not None and term.node_id == node_id and not is_orderly:
                 self._wait_until = max(self._wait_until, now + LOST_WAIT_S)
-        self._forget(node_id)
+        self._stop_following(node_id)
 
-    def _forget(self, node_id: int) -> None:
+    def _stop_following(self, node_id: int) -> None:
+        """Stop regarding this node as our leader, or as the candidate that we wait for."""
         if self.followed is not None and self.followed.node_id == node_id:
             self.followed = None
         if self.granted is not None and self.granted.node_id == node_id:
@@ -127,7 +130,7 @@ class Election:
         if not peer.is_scheduler:
             return
         if term is None or term.node_id != sender:
-            self._forget(sender)
+            self._stop_following(sender)
         elif self.greatest is not None and term.rank() >= self.greatest.rank():
             self.followed = term
             self.granted = None
@@ -177,6 +180,7 @@ class Election:
         return all(not self._is_in_the_way(peer, now) for peer in self._peers.values())
 
     def _is_in_the_way(self, peer: _Peer, now: float) -> bool:
+        """Whether this peer keeps us from claiming: it may know another leader, or it would lead and has a lower id."""
         if not peer.has_reported:
             return now < peer.report_due_at  # The peer is about to report its leader.
         if peer.follows is not None and peer.follows.node_id != self.node.node_id:

@@ -1,6 +1,8 @@
 """Moves a scheduler between its states: following, claiming, leading, handing over and stepping down.
 
 election.py decides which scheduler should lead, candidate.py carries out a claim, and leader/leader.py runs one term.
+
+A *claim* is an attempt to become leader. A leader is *quiesced* while it must not decide anything (quiesce.py).
 """
 
 from __future__ import annotations
@@ -64,7 +66,7 @@ class Leadership:
         node = event.node
         self._connected[node.node_id] = node
         self.election.peer_up(node, now)
-        self._outbox.send(node.node_id, self._leading(now))
+        self._outbox.send(node.node_id, self._leading_message(now))
         if "scheduler" in node.roles and node.node_id != self._node.node_id:
             if self.leader is not None:
                 known = self._nodes.get(node.node_id)
@@ -78,6 +80,7 @@ class Leadership:
         self.on_peer_up(ev.PeerUp(self._node), now)
 
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
+        """Remove a disconnected node from the election, from replication, and from our claim or term."""
         node_id = event.node_id
         was_followed = self.election.followed
         node = self._connected.pop(node_id, None)
@@ -103,12 +106,15 @@ class Leadership:
         self.election.is_dialling = event.is_dialling
 
     def _note_leader(self, node: msg.NodeInfo | None, now: float) -> None:
-        """Keep what we know about the leader that we stop following. Only the next leader can store it."""
+        """Remember which commits the leader had that we stop following, so that we can store that if we lead next."""
         if node is not None and self._standby.stage is Stage.IN_SYNC:
             self._last_leader = (node, self._common.utc(now), self._standby.leader_commits())
 
     def on_collided(self, event: ev.Collided, now: float) -> None:
-        """Another live node has our id. The newer node exits: the node that is still looking for other nodes."""
+        """Handle another live node with our id.
+
+        We exit if we are the newcomer, which is still looking for other nodes. Otherwise we log an error.
+        """
         reason = event.text(self._node.node_id)
         if self._followed is None and not self.election.is_ready(now):
             self._outbox.at_once(Exit(1, reason))
@@ -142,7 +148,7 @@ class Leadership:
     # -- The leader that we follow -------------------------------------------------------------------------------------
 
     def on_leading(self, sender: int, message: msg.Leading, now: float) -> None:
-        """A node reports which leader it follows."""
+        """Record which leader a node reports. If that changes our own leader, start or stop replicating."""
         term = message.term
         followed = self.election.followed
         # The greatest term that we already know needs no signature.
@@ -164,30 +170,31 @@ class Leadership:
         """The term of the leader that we obey; our own while we lead."""
         return self.leader.term if self.leader is not None else self.election.followed
 
-    def _standing(self, now: float) -> tuple[msg.Term | None, bool]:
+    def _own_status(self, now: float) -> tuple[msg.Term | None, bool]:
+        """What we report to other nodes: the term that we follow, and whether we are willing to lead."""
         return self._followed, self.election.is_ready(now) and not self.is_stopping
 
-    def _leading(self, now: float) -> msg.Leading:
+    def _leading_message(self, now: float) -> msg.Leading:
         """The message that reports which leader we follow."""
-        term, may_lead = self._standing(now)
+        term, may_lead = self._own_status(now)
         signature = self._signer.of(self.leader.term) if self.leader is not None else b""
         return msg.Leading(term, may_lead, signature, self.files_port)
 
     def broadcast_leading(self, now: float) -> None:
         """Send every connected node the term that we follow."""
-        leading = self._leading(now)
+        leading = self._leading_message(now)
         for node_id in self._connected:
             self._outbox.send(node_id, leading)
 
     def _broadcast_change(self, now: float) -> None:
         """Notify the shell and all nodes if our leader, or our willingness to lead, has changed."""
-        standing = self._standing(now)
-        if standing == self._last_sent:
+        status = self._own_status(now)
+        if status == self._last_sent:
             return
-        if standing[0] != self._last_sent[0]:
-            term = standing[0]
+        if status[0] != self._last_sent[0]:  # The leader has changed.
+            term = status[0]
             self._outbox.at_once(Follow(term.node_id if term is not None else None, term))
-        self._last_sent = standing
+        self._last_sent = status
         self.broadcast_leading(now)
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
@@ -195,6 +202,7 @@ class Leadership:
         term = message.term
 
         def learn() -> None:
+            """Record the worker's term. Raises ValueError if the term is new to us and no leader has signed it."""
             if term is not None:
                 greatest = self.election.greatest
                 is_news = greatest is None or term.rank() > greatest.rank()  # Only a new term needs a signature.
@@ -205,7 +213,7 @@ class Leadership:
         if not self._learn(sender, learn, now):
             return
         if self.leader is None or term not in (None, self.leader.term):  # The worker does not know our term yet.
-            self._outbox.send(sender, self._leading(now))
+            self._outbox.send(sender, self._leading_message(now))
             return
         self.ask_leader(lambda leader, now: leader.on_register(sender, message, now), now)
 
@@ -270,6 +278,7 @@ class Leadership:
         leader.begin(list(self.election.schedulers()), now, is_behind=is_behind)
 
     def _drop_claim(self) -> None:
+        """Abandon our claim, if we have one."""
         if self.claim is not None:
             self.claim.close()
             self.claim = None
@@ -278,6 +287,7 @@ class Leadership:
             self._last_sent = (None, not self._last_sent[1])
 
     def _resign(self) -> None:
+        """Discard our uncommitted changes. Waiting clients get NoLeader; log lines and node events still go out."""
         dropped = self._outbox.resign()
         self._common.metadata.take_back()
         for effect in dropped:
@@ -382,13 +392,14 @@ class Leadership:
         self._broadcast_change(now)
 
     def _notify_successor(self, leader: Leader, now: float) -> None:
+        """Ask the successor to take over, once all our commits are durable and it has acknowledged them."""
         successor = self.quiesce.successor
         if successor is not None and self._outbox.is_idle and leader.standbys.is_level(successor):
             self._outbox.send(successor, msg.HandOver(leader.term, leader.standbys.last_lsn))
             self.quiesce.begin(QuiesceReason.HANDING_OVER, now + HAND_OVER_S)
 
     def on_hand_over(self, sender: int, message: msg.HandOver, now: float) -> None:
-        """Our leader has stopped deciding so that we lead."""
+        """Claim the lead at our leader's request, once all of its commits are durable here."""
         term = message.term
         if self._standby.term != term or sender != term.node_id or self.is_stopping:
             return
@@ -402,7 +413,7 @@ class Leadership:
 
         self._outbox.after_durable(Continue(claim))
 
-    def _go_on(self, now: float) -> None:
+    def _on_quiesce_timeout(self, now: float) -> None:
         """Continue leading after a quiesce has timed out: the wait after a pause is over, or the hand-over failed.
 
         A successor that was asked to claim may have taken the next term. In that case, skip that term and claim again.
@@ -412,7 +423,7 @@ class Leadership:
             self.leader.standbys.put_off(self.quiesce.successor, now)
         if was_asked and self.leader is not None and not self.is_stopping:
             self._step_down("the standby chosen as the next leader does not answer", now)
-            self.election.next_term()
+            self.election.next_term()  # Uses up the term that the successor may have taken.
             self._start_claim(now)
         else:
             self.quiesce.end(now)
@@ -423,7 +434,7 @@ class Leadership:
 
     def on_ticked(self, event: ev.Ticked, now: float) -> None:
         if self.quiesce.until is not None and now >= self.quiesce.until:
-            self._go_on(now)
+            self._on_quiesce_timeout(now)
 
     def _log(self, level: str, event: str, **fields: object) -> None:
         self._outbox.at_once(Log(level, event, fields))

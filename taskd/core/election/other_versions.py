@@ -40,6 +40,7 @@ class OtherVersions:
         self._without_workers_since: float | None = None
 
     def on_refused(self, event: VersionRefused, now: float) -> None:
+        """Record whether a scheduler of another version leads or would lead, as its refusal reports."""
         if not event.is_scheduler:
             return
         earlier = self._schedulers.pop(event.node_id, None)

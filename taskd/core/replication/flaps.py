@@ -26,7 +26,7 @@ class Flaps:
         self._times: dict[int, list[float]] = {}
 
     def note(self, node_id: int, now: float) -> None:
-        """A peer was lost without a goodbye."""
+        """Record that a peer has disconnected without a goodbye."""
         times = [time for time in self._times.pop(node_id, ()) if time > now - KEPT_S]
         self._times[node_id] = [*times, now][-TIMES_MAX:]
         if len(self._times) > PEERS_MAX:
@@ -45,5 +45,5 @@ class Flaps:
         The wait is `base_s`, doubled for each further loss within an hour. The limit is ten minutes or `base_s`,
         whichever is longer.
         """
-        again = sum(1 for time in self._times.get(node_id, ()) if time > well_since - KEPT_S) - 1
-        return min(base_s * 2.0 ** min(max(again, 0), 30), max(WAIT_MAX_S, base_s))
+        repeated_losses = sum(1 for time in self._times.get(node_id, ()) if time > well_since - KEPT_S) - 1
+        return min(base_s * 2.0 ** min(max(repeated_losses, 0), 30), max(WAIT_MAX_S, base_s))

@@ -66,27 +66,37 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     record.memory_bytes = max(one.memory_bytes, other.memory_bytes)
     changed_s = max(mine.changed_s, theirs.changed_s)
     retried_as = max(mine.retried_as, theirs.retried_as)
-    base = _with_valid_number(mine, theirs)
+    base = _row_with_valid_spec(mine, theirs)
     joined = replace(base, state=state, changed_s=changed_s, finished_s=finished_s, retried_as=retried_as)
     notability = max(mine.notability, theirs.notability)
     return replace(joined, record=encode_record(record), notability=notability).at(commit_id)
 
 
-def _with_valid_number(mine: TaskRow, theirs: TaskRow) -> TaskRow:
-    """The row whose spec is kept. If two leaders have accepted one Slurm job, each has given it a number. The client
-    asked the second leader because the first one did not answer, so the user knows the later number."""
+def _row_with_valid_spec(mine: TaskRow, theirs: TaskRow) -> TaskRow:
+    """Choose the row whose spec the merged task keeps: ours, unless the rows have different Slurm job numbers.
+
+    If two leaders have accepted one job, each has given it a number. The client asked the second leader because the
+    first one did not answer, so the user knows the later number.
+    """
     if mine.job_number == theirs.job_number or mine.owner != theirs.owner:
         return mine
     return max(mine, theirs, key=lambda row: (row.submitted_s, row.job_number))
 
 
 def _may_stay_open(attempt: Attempt, attempts: list[Attempt]) -> bool:
-    """An adoption is void if another leader has handed out a later attempt."""
+    """Whether an attempt is open, and may remain so after the merge.
+
+    An attempt that was declared lost and then taken back (adopted) may not, if a leader has handed out a later one.
+    """
     is_void = attempt.adoptions > 0 and any(other.number > attempt.number for other in attempts)
     return attempt.outcome is None and not is_void
 
 
 def _open_state(record: Record, current: Attempt | None, further: int) -> TaskState:
+    """The state of a merged task that has not ended.
+
+    `current` is its open attempt, if any, and `further` the more advanced of the states of its two versions.
+    """
     if current is not None:
         if record.cancel_wanted:
             return TaskState.CANCELLING
@@ -98,12 +108,15 @@ def _open_state(record: Record, current: Attempt | None, further: int) -> TaskSt
 
 
 def _decision_rank(row: TaskRow, record: Record) -> tuple[object, ...]:
+    """A sort key for the results of a task: success beats failure, cancellation and expiry; then the later commit
+    wins."""
     decided = record.decided or _NEVER
     # The last three fields only break ties, to make the order total.
     return _RANK[TaskState(row.state)], decided.rank(), row.state, row.finished_s, record.reason
 
 
 def _token(attempt: Attempt) -> _Token:
+    """The identity of an attempt, which is the same in all its versions."""
     return attempt.number, attempt.term.rank(), attempt.lsn
 
 
@@ -117,6 +130,7 @@ def _join_attempts(ours: list[Attempt], theirs: list[Attempt]) -> list[Attempt]:
 
 
 def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
+    """Merge two versions of one attempt: take the more advanced one, and add what only the other one knows."""
     return replace(
         max(one, other, key=_progress),
         worker=max(one.worker, other.worker),

@@ -4,6 +4,8 @@ A row that was written with knowledge of our row replaces our row. Concurrent ro
 lack a task although our version vector covers its acceptance, we have purged the task, and its row is ignored. Pages
 are processed one at a time, so that each page is compared with the result of all earlier pages. Metadata
 is merged as a whole, with the last page (disk/metadata.py).
+
+A row is *unreplicated* if its scheduler's version vector does not cover it, as after an interrupted merge.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class Merger:
         self._reconciler = reconciler
         self._sources: dict[int, _Source] = {}
         self._pages: deque[tuple[_Source, Page]] = deque()
-        self._is_busy = False  # a page is being processed
+        self._is_processing_page = False  # a page is being processed
         self.leaves_unreplicated = False  # some rows that we took are not covered by a version vector
 
     @property
@@ -72,18 +74,20 @@ class Merger:
         if source is not None and (source.term, source.number) == (page.term, page.number):
             source.number += 1
             self._pages.append((source, page))
-            self._next(now)
+            self._process_next_page(now)
 
-    def _next(self, now: float) -> None:
-        if self._is_busy or not self._pages:
+    def _process_next_page(self, now: float) -> None:
+        """Start on the next queued page, unless one is in progress: read our own rows of its tasks, then merge."""
+        if self._is_processing_page or not self._pages:
             return
-        self._is_busy = True
+        self._is_processing_page = True
         source, page = self._pages.popleft()
         ids = [row.id for row in page.rows]
         in_memory = self._reconciler.tasks if self._reconciler is not None else ()
-        self._context.read_rows(ids, partial(self._take, source, page), now, but=in_memory)
+        self._context.read_rows(ids, partial(self._merge_page, source, page), now, but=in_memory)
 
-    def _take(self, source: _Source, page: Page, found: dict[bytes, TaskRow], now: float) -> None:
+    def _merge_page(self, source: _Source, page: Page, found: dict[bytes, TaskRow], now: float) -> None:
+        """Merge the rows of a page with our own, which are in memory or in `found`. Then apply the sender's purges."""
         if self._is_given_up(source):
             self._drop_page(now)
             return
@@ -101,7 +105,7 @@ class Merger:
         if page.present is not None:
             self._follow_purges(source, page, now)
         else:
-            self._end(source, page, now)
+            self._finish_page(source, page, now)
 
     def _is_given_up(self, source: _Source) -> bool:
         """Whether the sender has disconnected since this page arrived. The sender may have started a new stream."""
@@ -109,33 +113,41 @@ class Merger:
 
     def _drop_page(self, now: float) -> None:
         """Skip a page of a sender that we gave up. Its rows must not be written now: the tasks may be in memory."""
-        self._is_busy = False
-        self._next(now)
+        self._is_processing_page = False
+        self._process_next_page(now)
 
     def _follow_purges(self, source: _Source, page: Page, now: float) -> None:
-        """Apply the sender's purges. The page lists all its tasks in a range: a task that it once had is purged if
-        missing."""
+        """Purge the tasks that the sender has purged, and then finish the page.
+
+        The page lists all ids that the sender has in a range. If it once had one of our tasks in that range, and does
+        not list it, it has purged that task.
+        """
         outbox = self._outbox
         reconciler = self._reconciler
         present = frozenset(page.present or ())
         theirs = VersionVector(page.version_vector)
         after: bytes | None = page.after  # where to continue; None at the end of the range
 
-        def look(now: float) -> None:
+        def read_own_ids(now: float) -> None:
             assert after is not None
             start = after
-            self._context.read(lambda call: ReadIds(call, start), found)
+            self._context.read(lambda call: ReadIds(call, start), on_own_ids)
 
-        def found(event: IdsRead, now: float) -> None:
+        def on_own_ids(event: IdsRead, now: float) -> None:
+            """Pick out our ids in the page's range that the sender does not list."""
             nonlocal after
             ids = [task_id for task_id in event.ids if not page.until or task_id <= page.until]
             after = event.after if len(ids) == len(event.ids) else None
-            compare([task_id for task_id in ids if task_id not in present])
+            read_unlisted_rows([task_id for task_id in ids if task_id not in present])
 
-        def compare(missing: list[bytes]) -> None:
-            self._context.read(lambda call: ReadRows(call, missing), judge)
+        def read_unlisted_rows(missing: list[bytes]) -> None:
+            self._context.read(lambda call: ReadRows(call, missing), purge_unlisted)
 
-        def judge(event: RowsRead, now: float) -> None:
+        def purge_unlisted(event: RowsRead, now: float) -> None:
+            """Purge the rows that the sender has purged.
+
+            Then read changed rows again, or continue with the next ids.
+            """
             if self._is_given_up(source):
                 self._drop_page(now)
                 return
@@ -150,28 +162,29 @@ class Merger:
                     reconciler.drop(row)
                 outbox.purge([row.id])
             if changed:
-                self._context.after_commit(lambda now: compare(changed))
+                self._context.after_commit(lambda now: read_unlisted_rows(changed))
             elif after is not None:
-                look(now)
+                read_own_ids(now)
             else:
                 # Even if we had none of the purged tasks: other schedulers may have missed the purge.
                 outbox.remember_purge(outbox.commit_id)
-                self._end(source, page, now)
+                self._finish_page(source, page, now)
 
-        self._context.after_commit(look)  # Commit our changes first, because reads see only durable rows.
+        self._context.after_commit(read_own_ids)  # Commit our changes first, because reads see only durable rows.
 
-    def _end(self, source: _Source, page: Page, now: float) -> None:
+    def _finish_page(self, source: _Source, page: Page, now: float) -> None:
         """Acknowledge a page that has been merged, and continue with the next page."""
         if page.is_last:
             self._merge_metadata(source.metadata, VersionVector(page.version_vector))
             self._outbox.see(page.version_vector)
         self._outbox.send(source.node_id, PageTaken(page.term, page.number))
         if page.is_last:
-            self._context.after_commit(partial(self._done, source))
-        self._is_busy = False
-        self._next(now)
+            self._context.after_commit(partial(self._on_last_page_durable, source))
+        self._is_processing_page = False
+        self._process_next_page(now)
 
     def _merge_metadata(self, rows: dict[MetadataKey, MetadataRow], theirs: VersionVector) -> None:
+        """Merge the sender's metadata. Announce the settings that were overwritten, and report the changed nodes."""
         common = self._context.common
         nodes_before = dict(common.nodes)
         for lost in common.metadata.merge(rows, theirs):
@@ -183,7 +196,8 @@ class Merger:
             if nodes_before.get(node_id) != common.nodes.get(node_id):
                 self._follow_node(node_id)
 
-    def _done(self, source: _Source, now: float) -> None:
+    def _on_last_page_durable(self, source: _Source, now: float) -> None:
+        """Report that the merge with this sender is complete, unless we have given it up meanwhile."""
         if self._sources.get(source.node_id) is source:
             del self._sources[source.node_id]
             source.on_done(now)
@@ -191,6 +205,7 @@ class Merger:
     # -- One row -------------------------------------------------------------------------------------------------------
 
     def _merge(self, row: TaskRow, mine: TaskRow | None, theirs: VersionVector, now: float) -> None:
+        """Merge the sender's `row` with our row of the same task, by the rules at the top of this module."""
         if mine is None:
             accepted = decode_record(row.record).accepted
             if accepted is None or not self._outbox.version_vector.covers(accepted):
@@ -204,19 +219,26 @@ class Merger:
         else:
             # Written even if the content equals our row's, because all stores must end up with the same row.
             joined = join(mine, row, self._outbox.commit_id)
-            if mine.finished_s and row.finished_s and _decided(mine) == _decided(joined) != _decided(row):
-                self._supersede(row, mine)  # Our result wins. Notify clients that saw the other leader's result.
+            if (
+                mine.finished_s
+                and row.finished_s
+                and _deciding_commit(mine) == _deciding_commit(joined) != _deciding_commit(row)
+            ):
+                self._announce_superseded(
+                    row, mine
+                )  # Our result wins. Notify clients that saw the other leader's result.
             self._write(joined, mine, now)
 
     def _write(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
-        if mine is not None and mine.state >= TaskState.SUCCEEDED and _decided(mine) != _decided(row):
-            self._supersede(mine, row)
+        """Store the result of a merge in place of `mine`. If that replaces the task's result, notify the clients."""
+        if mine is not None and mine.state >= TaskState.SUCCEEDED and _deciding_commit(mine) != _deciding_commit(row):
+            self._announce_superseded(mine, row)
         if self._reconciler is not None:
             self._reconciler.adopt(row, mine, now)
         else:
             self._outbox.take([row])
 
-    def _supersede(self, loser: TaskRow, winner: TaskRow) -> None:
+    def _announce_superseded(self, loser: TaskRow, winner: TaskRow) -> None:
         before = TaskState(loser.state)
         after = TaskState(winner.state)
         self._outbox.after_durable(Superseded(loser.id, before, after))
@@ -241,5 +263,5 @@ def _was_purged(row: TaskRow, theirs: VersionVector) -> bool:
     return all(theirs.covers(CommitId(attempt.term, attempt.lsn)) for attempt in record.attempts)
 
 
-def _decided(row: TaskRow) -> CommitId | None:
+def _deciding_commit(row: TaskRow) -> CommitId | None:
     return decode_record(row.record).decided

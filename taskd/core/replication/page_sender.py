@@ -47,7 +47,7 @@ class PageSender:
         stream = self._streams[receiver] = _Stream(
             receiver, term, theirs, ours.commit_ids(), metadata, must_send_ids, ids
         )
-        self._go_on(stream)
+        self._advance(stream)
 
     def stop(self, receiver: int) -> None:
         """Stop the stream, because the receiver has disconnected or no longer needs the pages."""
@@ -63,7 +63,7 @@ class PageSender:
         if stream is None or not stream.is_sent or (stream.term, stream.number) != (message.term, message.number):
             return
         stream.is_sent = False
-        self._go_on(stream)
+        self._advance(stream)
 
     def given(self, receiver: int) -> int:
         """The number of tasks sent to `receiver` so far; 0 if it has no stream."""
@@ -72,7 +72,11 @@ class PageSender:
 
     # -- One stream ----------------------------------------------------------------------------------------------------
 
-    def _go_on(self, stream: _Stream) -> None:
+    def _advance(self, stream: _Stream) -> None:
+        """Send the next page of a stream, or start the read for it.
+
+        A stream has three parts: the rows of tasks, the ids of all tasks if a purge was missed, and the metadata.
+        """
         if stream.rows:
             self._send(stream, stream.take_rows())
         elif stream.ids:
@@ -93,6 +97,8 @@ class PageSender:
                 self._streams.pop(stream.receiver, None)
 
     def _read(self, stream: _Stream, make: ReadEffect, then: Callable[[_Stream, Any], None]) -> None:
+        """Request a read, and call `then` with the answer unless the stream was stopped or replaced meanwhile."""
+
         def answered(event: Any, now: float) -> None:
             if self._streams.get(stream.receiver) is stream:
                 then(stream, event)
@@ -102,11 +108,12 @@ class PageSender:
     def _on_rows(self, stream: _Stream, event: RowsRead) -> None:
         stream.rows = list(event.rows)
         stream.after = event.after
-        self._go_on(stream)
+        self._advance(stream)
 
     def _on_ids(self, stream: _Stream, event: IdsRead) -> None:
+        """Send all our ids in one range, so that the receiver can tell which tasks in that range were purged."""
         after = stream.ids_sent_up_to
-        until = event.ids[-1] if event.after is not None and event.ids else b""
+        until = event.ids[-1] if event.after is not None and event.ids else b""  # Empty: no upper bound.
         stream.ids_sent_up_to = until
         stream.must_send_ids = event.after is not None
         self._send(stream, (), present=tuple(event.ids), after=after, until=until)
@@ -170,7 +177,10 @@ class _Stream(Struct, eq=False):
 
 
 def task_bytes(row: TaskRow) -> int:
-    """About half of a row's size or more, because the spec repeats the texts of the columns."""
+    """A cheap estimate of a row's size.
+
+    It is at least about half the true size, because the spec repeats the columns.
+    """
     return len(row.spec) + len(row.record)
 
 

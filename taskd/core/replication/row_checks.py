@@ -31,6 +31,7 @@ def first_problem(rows: Iterable[TaskRow], metadata: Iterable[MetadataRow]) -> s
 
 
 def _is_valid_node(row: MetadataRow) -> bool:
+    """Whether a node's row can be decoded, has no owner, and is named after the node's id."""
     try:
         node_id = int(row.name) if row.is_removal else decode_node(row.value).node_id
     except (msgspec.DecodeError, ValueError):
@@ -39,6 +40,7 @@ def _is_valid_node(row: MetadataRow) -> bool:
 
 
 def _problem(row: TaskRow) -> str:
+    """What is wrong with the row of a task; empty if it is valid."""
     try:
         spec = decode_spec(row.spec)
         record = decode_record(row.record)

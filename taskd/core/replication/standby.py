@@ -60,6 +60,7 @@ class Standby:
         self._attach()
 
     def _attach(self) -> None:
+        """Start replication afresh. Once our own writes are durable, tell the leader which commits we have."""
         self.stage = Stage.ATTACHING
         self.in_sync_since = None
         self._page_number = 1
@@ -94,7 +95,11 @@ class Standby:
         return term == self.term and sender == term.node_id
 
     def leader_commits(self) -> list[msg.CommitId]:
-        """The commits that the leader is known to have on its disk; none unless we are in sync."""
+        """The commits that the leader is known to have on its disk; none unless we are in sync.
+
+        These are our own commits, except those that came last: the leader streams a commit while it is still writing
+        it.
+        """
         if self.stage is not Stage.IN_SYNC or self.term is None:
             return []
         unconfirmed = {commit_id.term: commit_id.lsn for commit_id in self._unconfirmed}
@@ -104,27 +109,31 @@ class Standby:
         return commit_ids
 
     def leader_has(self, commit_id: msg.CommitId) -> bool:
-        """Whether `leader_commits` covers a commit."""
+        """Whether the leader is known to have this commit on its disk.
+
+        That is true of all our commits while we are in sync, except those that came last, which it may still be
+        writing.
+        """
         for last in self._unconfirmed:
             if last.term == commit_id.term:
                 return self.stage is Stage.IN_SYNC and last.term == self.term and commit_id.lsn < last.lsn
         return self.stage is Stage.IN_SYNC and self._outbox.version_vector.covers(commit_id)
 
     def on_leader_idle(self) -> None:
-        """The leader has said that all its commits are durable."""
+        """Note that the leader has all its commits on its own disk, as it reports with a hand-over."""
         self._unconfirmed = ()
 
     # -- What we have and the leader lacks -----------------------------------------------------------------------------
 
     def wanted(self, sender: int, message: msg.Wanted) -> None:
-        """The leader asks for what it lacks."""
+        """Start sending the leader the rows that it lacks, at its request."""
         if self._is_of_leader(sender, message.term):
             self._sender.start(sender, message.term, VersionVector(message.version_vector))
 
     # -- What the leader has -------------------------------------------------------------------------------------------
 
     def page(self, sender: int, page: msg.Page, now: float) -> None:
-        """Store a page of rows that we missed."""
+        """Store and acknowledge a page of rows that we missed. With the last page, we are in sync."""
         if not self._is_of_leader(sender, page.term) or self.stage is Stage.IN_SYNC:
             return
         if page.number != self._page_number:
@@ -135,19 +144,19 @@ class Standby:
         purged = self._purged_meanwhile
         outbox.take(row for row in page.rows if row.id not in purged)
         self._metadata_of_pages.update((row.key, row) for row in page.metadata)
-        given_lsn = VersionVector(page.version_vector).lsn_of(page.term)
+        pages_lsn = VersionVector(page.version_vector).lsn_of(page.term)
         if page.present is not None:
             outbox.follow_purge(Purge(page.after, page.until, page.present, page.version_vector))
             # With each page, because this node may lead before the last one. It must then pass on these purges.
-            outbox.remember_purge(msg.CommitId(page.term, given_lsn))
+            outbox.remember_purge(msg.CommitId(page.term, pages_lsn))
         if not page.is_last:
             if page.rows:
                 outbox.expect_unreplicated(has_unreplicated=True)
             self._answer(msg.PageTaken(page.term, page.number))
             return
-        self._write_metadata(given_lsn)
+        self._write_metadata(pages_lsn)
         outbox.see(page.version_vector)
-        self._streamed_lsn = max(self._streamed_lsn, given_lsn)
+        self._streamed_lsn = max(self._streamed_lsn, pages_lsn)
         outbox.see([*self._covered_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
         self._covered_meanwhile = []
         self._purged_meanwhile = set()
@@ -157,11 +166,15 @@ class Standby:
         self._answer(msg.Replicated(page.term, self._streamed_lsn))
         outbox.after_durable(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
 
-    def _write_metadata(self, given_lsn: int) -> None:
-        """Replace our metadata, which the leader has merged, with that of the pages and of all later commits."""
+    def _write_metadata(self, pages_lsn: int) -> None:
+        """Replace our metadata with the leader's: that of the pages, plus the commits that were streamed since.
+
+        The pages reflect the commits up to `pages_lsn`. Nothing of ours is lost, because the leader has merged it
+        first.
+        """
         rows = self._metadata_of_pages
         for lsn, row in self._metadata_meanwhile.values():
-            if lsn > given_lsn:
+            if lsn > pages_lsn:
                 row.apply_to(rows)
         self._metadata.replace_all(rows)
         self._metadata_of_pages = {}

@@ -87,7 +87,7 @@ class StandbyTracker:
         self.last_lsn = 0  # the lsn of the last commit that was streamed
         self.last_joined_lsn = 0  # the open commit when a scheduler has last attached, or has given us its rows
         self._progress_at = 0.0  # when a standby last acknowledged a commit, or had nothing to acknowledge
-        self._alone_at: float | None = None  # From this time on, replies no longer wait for a standby.
+        self._stop_waiting_at: float | None = None  # From this time on, replies no longer wait for a standby.
         self._is_replicated = False  # "durability.replicated" was announced, and still applies
         self._awaiting: deque[tuple[int, int]] = deque()  # calls that wait for all standbys, each with an lsn
 
@@ -105,7 +105,7 @@ class StandbyTracker:
 
     def expect_nobody(self, now: float) -> None:
         """Other schedulers are known, but none is connected. If that lasts, log that there is no copy."""
-        self._alone_at = now + self._context.settings.copy_wait_s
+        self._stop_waiting_at = now + self._context.settings.copy_wait_s
 
     # -- Attached standbys ---------------------------------------------------------------------------------------------
 
@@ -127,12 +127,14 @@ class StandbyTracker:
         self._outbox.send(node_id, msg.Wanted(self._term, self._outbox.version_vector.commit_ids()))
 
     def _on_merged(self, node_id: int, now: float) -> None:
+        """Continue after a standby's rows have been merged: notify the leader, and send the standby what it lacks."""
         self.last_joined_lsn = self._outbox.lsn
         self._merged(now)
         if node_id in self._standbys:
             self._catch_up(node_id, now)
 
     def _catch_up(self, node_id: int, now: float) -> None:
+        """Start sending a standby the rows that it lacks. From now on it also receives each new commit."""
         standby = self._standbys[node_id]
         standby.stage = StandbyStage.CATCHING_UP
         standby.since = now
@@ -145,26 +147,31 @@ class StandbyTracker:
         self._sender.start(node_id, self._term, standby.version_vector)
 
     def gone(self, node_id: int, now: float, *, is_orderly: bool) -> None:
+        """Remove a scheduler that has disconnected, and store how far it had come.
+
+        If it was the last standby and did not leave in an orderly way, replies wait a moment for it to return.
+        """
         standby = self._standbys.pop(node_id, None)
         self._expected.discard(node_id)
         if standby is None:
             if not self._expected and not self._is_replicated:
-                self._check_copies(now, 0.0)  # No other standby is expected.
+                self._check_copies(now, 0.0)  # No other standby is expected, so stop waiting at once.
             return
         self._sender.stop(node_id)
         self._merger.forget(node_id)
         if standby.stage in (StandbyStage.IN_SYNC, StandbyStage.STALLED):
             held_until = now if standby.behind_since is None else standby.behind_since
-            self._remember(standby, held_until)
+            self._store_row_of(standby, held_until)
             self._outbox.at_once(AnnounceNode("standby.gone", node_id, standby.info.name))
         self._check_copies(now, 0.0 if is_orderly else self._context.settings.lost_standby_wait_s)
 
     def remember_all(self, now: float) -> None:
         """Record which standbys are in sync. A scheduler that is out of sync for days is no longer waited for."""
         for node_id in self.in_sync:
-            self._remember(self._standbys[node_id], now)
+            self._store_row_of(self._standbys[node_id], now)
 
-    def _remember(self, standby: _Attached, in_sync_at: float) -> None:
+    def _store_row_of(self, standby: _Attached, in_sync_at: float) -> None:
+        """Store when a standby was last in sync, and which commits it has acknowledged."""
         self._nodes.write_scheduler(standby.info, self._context.utc(in_sync_at), standby.confirmed.commit_ids())
 
     def has(self, node_id: int, commit_id: msg.CommitId) -> bool:
@@ -212,7 +219,7 @@ class StandbyTracker:
         """Send a commit to the standbys, so that they write it while our own disk does."""
         self._in_flight = commit
         self.last_lsn = lsn
-        if self._stalls_at == inf:
+        if self._stalls_at == inf:  # No standby was behind until now.
             self._progress_at = now
         if self._outbox.is_shared:
             return
@@ -225,7 +232,7 @@ class StandbyTracker:
         for node_id, standby in receivers:
             for part in parts:
                 self._outbox.send(node_id, part)
-            if len(commit.version_vector) > 1:
+            if len(commit.version_vector) > 1:  # The commit also brings merged commits of other terms.
                 standby.unconfirmed.append(_UnconfirmedCommits(lsn, commit.version_vector))
             if standby.behind_since is None:
                 standby.behind_since = now
@@ -251,7 +258,7 @@ class StandbyTracker:
             standby.stage = StandbyStage.IN_SYNC
             standby.since = now
             self._log("info", "standby in sync", node=standby.info.name, lsn=message.lsn)
-            self._remember(standby, now)
+            self._store_row_of(standby, now)
             if is_new:
                 self._outbox.at_once(AnnounceNode("standby.in_sync", sender, standby.info.name))
             self._check_copies(now)
@@ -271,6 +278,8 @@ class StandbyTracker:
         self._awaiting.append((call, self.last_lsn))
 
     def answer_waiting_calls(self, *, is_closing: bool = False) -> None:
+        """Reply to the calls of `await_copies` whose commits have reached the standbys; to all if the term is
+        ending."""
         while self._awaiting:
             call, lsn = self._awaiting[0]
             if not is_closing and lsn > self.lsn_everywhere:
@@ -286,7 +295,7 @@ class StandbyTracker:
         if self._outbox.is_shared:
             return
         if self.in_sync:
-            self._alone_at = None
+            self._stop_waiting_at = None
             if not self._is_replicated:
                 self._outbox.needs_copy = self._is_replicated = True
                 self._progress_at = now
@@ -294,13 +303,14 @@ class StandbyTracker:
         elif self._outbox.needs_copy:
             waited_s = now - self._progress_at if self._outbox.lag else 0.0
             grace_s = max(0.0, self._context.settings.copy_wait_s - waited_s)
-            self._alone_at = now + min(grace_s, wait_max_s)
+            self._stop_waiting_at = now + min(grace_s, wait_max_s)
 
     def tick(self, now: float) -> None:
+        """Mark standbys that are too slow as stalled, and fall back to local durability if the wait for one is over."""
         if now >= self._stalls_at:
             self._give_up_stalled(now)
-        if self._alone_at is not None and now >= self._alone_at:
-            self._alone_at = None
+        if self._stop_waiting_at is not None and now >= self._stop_waiting_at:
+            self._stop_waiting_at = None
             self._is_replicated = False
             text = "no standby keeps a copy any more: new tasks are stored only on this machine's disk"
             self._log("warning", "durability is local", reason=text)
@@ -308,8 +318,9 @@ class StandbyTracker:
             self._outbox.at_once(*self._outbox.do_without_copies())
 
     def _give_up_stalled(self, now: float) -> None:
+        """Stop counting as in sync each standby that has been behind for too long."""
         for standby in self._standbys.values():
-            if now >= self._stall_of(standby):
+            if now >= self._stall_deadline(standby):
                 standby.stage = StandbyStage.STALLED
                 standby.since = now
                 self._log("warning", "standby is falling behind", node=standby.info.name)
@@ -319,9 +330,11 @@ class StandbyTracker:
     @property
     def _stalls_at(self) -> float:
         """The earliest time at which a standby that is in sync, but behind, counts as stalled."""
-        return min(map(self._stall_of, self._standbys.values()), default=inf)
+        return min(map(self._stall_deadline, self._standbys.values()), default=inf)
 
-    def _stall_of(self, standby: _Attached) -> float:
+    def _stall_deadline(self, standby: _Attached) -> float:
+        """When this standby counts as stalled unless it acknowledges a commit; never if it is up to date or not in
+        sync."""
         if standby.stage is not StandbyStage.IN_SYNC or standby.behind_since is None:
             return inf
         return standby.behind_since + 2 * self._context.settings.copy_wait_s
@@ -330,7 +343,7 @@ class StandbyTracker:
         """When tick has something to do, or hand_over_to may change."""
         lower = [self._hand_over_at(node_id) for node_id in self._standbys if node_id < self._term.node_id]
         due = [time for time in lower if now < time < inf]
-        return earliest(self._alone_at, None if self._stalls_at == inf else self._stalls_at, *due)
+        return earliest(self._stop_waiting_at, None if self._stalls_at == inf else self._stalls_at, *due)
 
     # -- Hand-over -----------------------------------------------------------------------------------------------------
 
@@ -342,6 +355,7 @@ class StandbyTracker:
         return None
 
     def _hand_over_at(self, node_id: int) -> float:
+        """From when this standby may take over. It must have been in sync for a while, longer if it was often lost."""
         standby = self._standbys[node_id]
         if standby.stage is not StandbyStage.IN_SYNC:
             return inf
