@@ -44,7 +44,7 @@ def decode(decoder: msgspec.json.Decoder[_Answer], body: bytes | msgspec.Raw) ->
             json.loads(body, object_pairs_hook=refuse_duplicates, parse_int=str)  # int() refuses very long numbers.
         return decoded
     except msgspec.ValidationError as error:
-        raise _invalid(str(error)) from None
+        raise _invalid_request(str(error)) from None
     except msgspec.DecodeError as error:
         raise InvalidRequest(f"the body is not JSON: {error}" if body else "the request needs a body") from None
     except UnicodeDecodeError as error:
@@ -74,6 +74,7 @@ class _Counted(Struct, gc=False):
     left: ClassVar[int] = 0  # how many more objects the list may have
 
     def __post_init__(self) -> None:
+        """Count one decoded object, and abort the decoder at the first object above the limit."""
         _Counted.left -= 1
         if _Counted.left < 0:
             raise ValueError
@@ -84,13 +85,16 @@ _counted = msgspec.json.Decoder(list[_Counted])
 
 
 def has_at_most(count: int, body: bytes) -> bool:
-    """Whether a list has no more objects than allowed. To be checked before decoding: 16 MiB can contain millions of
-    objects, each of which would take 90 bytes. Raises InvalidRequest, also if the list contains anything else."""
+    """Whether the JSON list in `body` has at most `count` objects.
+
+    Call this before decoding the list: 16 MiB can contain millions of objects, each of which would take 90 bytes.
+    Raises InvalidRequest if the body is not a list of objects.
+    """
     _Counted.left = count
     try:
         decode(_counted, body)
     except InvalidRequest:
-        if _Counted.left >= 0:
+        if _Counted.left >= 0:  # The body is invalid. Below 0, the error only means that counting has stopped.
             raise
     return _Counted.left >= 0
 
@@ -104,6 +108,7 @@ def split_list(body: bytes) -> list[msgspec.Raw]:
     """The tasks in a body, still as JSON. Raises InvalidRequest, TooLarge."""
     if not has_list(body):
         return [msgspec.Raw(body)]
+    # Counting commas is quick, and a list with fewer commas cannot be too long.
     if body.count(b",") >= TASKS_MAX and not has_at_most(TASKS_MAX, body):
         raise TooLarge(f"one request takes at most {TASKS_MAX} tasks")
     parts = decode(_list, body)
@@ -117,7 +122,8 @@ def locate(error: TaskdError, place: int) -> None:
     error.field = f"[{place}].{error.field}" if error.field else f"[{place}]"
 
 
-def _invalid(text: str) -> InvalidRequest:
+def _invalid_request(text: str) -> InvalidRequest:
+    """Turn the text of a msgspec validation error into an InvalidRequest in plain words that names the field."""
     if len(text) > 2 * ERROR_END_CHARS:
         text = f"{text[:ERROR_END_CHARS]}…{text[-ERROR_END_CHARS:]}"
     found = _PLACE.fullmatch(text)

@@ -12,7 +12,10 @@ FAILED = "failed:"
 
 
 def read_condition(text: str) -> tuple[str, Condition]:
-    """The text that names the upstream task, and the condition, whose `id` is still empty."""
+    """Split a text such as `any:train` into the name of the upstream task and the condition.
+
+    The `id` of the condition is empty. The caller fills it in after looking up the name.
+    """
     if text.startswith(ANY):
         return text.removeprefix(ANY), Condition(b"", allows_failure=True)
     if text.startswith(FAILED):
@@ -32,7 +35,7 @@ def condition_texts(condition: Condition) -> list[str]:
 
 
 def conditions(wanted: Iterable[Condition]) -> tuple[Condition, ...]:
-    """One condition for each upstream task, which allows the ends that all wanted conditions allow."""
+    """Merge conditions that name the same upstream task. An outcome is allowed only if all of them allow it."""
     after: dict[bytes, Condition] = {}
     for new in wanted:
         old = after.get(new.id, new)

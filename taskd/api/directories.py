@@ -46,11 +46,15 @@ class AttemptPlace(NamedTuple):
 
     @property
     def left(self) -> LeftFiles | None:
+        """A summary of the files that the command left in its directory without returning them."""
         return decode_report(self.attempt.report).left
 
     @property
     def shared_directory(self) -> str:
-        """Where the command has started, unless that was its private directory."""
+        """The path where the command started: the submitter's directory or an absolute `cwd`.
+
+        Empty if it started in its private directory.
+        """
         spec = self.spec
         if spec.submit_dir is not None and not decode_report(self.attempt.report).missed_submit_dir:
             return spec.submit_dir.path
@@ -65,20 +69,27 @@ def why_forbidden(row: TaskRow, request: ApiRequest) -> str:
 
 
 def why_origin_forbidden(row: TaskRow, request: ApiRequest) -> str:
-    """A machine with only the worker key may lie about its users. Empty if that does not matter for this task."""
+    """Why the machine that sent the request may not use the files of this task; empty if it may.
+
+    A machine with only the worker key may lie about its users. So it is trusted only with tasks that were also
+    submitted on such a machine.
+    """
     if request.origin == "worker" and decode_spec(row.spec).origin != "worker":
         return "the task was submitted on a machine with a scheduler: use it from such a machine"
     return ""
 
 
 def why_output_forbidden(row: TaskRow, request: ApiRequest) -> str:
-    """What `taskd exec` prints is as private as the directory that it shows."""
+    """Why the caller may not read the output of this task; empty if they may.
+
+    Only tasks started by `taskd exec` are restricted, because their output can reveal a private directory.
+    """
     why = why_forbidden(row, request)
     return why if why and decode_spec(row.spec).exec_of is not None else ""
 
 
 def without_private_output(row: TaskRow, request: ApiRequest) -> TaskRow:
-    """The row without the reports of its attempts, if `why_output_forbidden` has a reason."""
+    """The row as this caller may see it. If its output is private, the reports that contain it are removed."""
     if not why_output_forbidden(row, request):
         return row
     record = decode_record(row.record)
@@ -86,7 +97,10 @@ def without_private_output(row: TaskRow, request: ApiRequest) -> TaskRow:
 
 
 async def find_own_command(request: ApiRequest, service: Service) -> TaskRow:
-    """Like `find_row`. Also raises Forbidden, and Conflict unless the task is a single command."""
+    """The task in the path of the request, which must be a single command that belongs to the caller.
+
+    Raises Forbidden, Conflict, and the errors of `find_row`.
+    """
     row = await find_row(request, service)
     if why := why_forbidden(row, request):
         raise Forbidden(why)
@@ -98,13 +112,17 @@ async def find_own_command(request: ApiRequest, service: Service) -> TaskRow:
 
 
 def places_of(row: TaskRow) -> list[AttemptPlace]:
-    """The attempts of a command that may have started. The one that counts is the last."""
+    """Each attempt of a command that may have started, with its directory, oldest first. Empty for other tasks.
+
+    A directory is identified by the fencing token of its attempt. A task started by `taskd exec` borrows the directory
+    of an earlier task.
+    """
     if row.type != "command":
         return []
     spec = decode_spec(row.spec)
-    borrowed = spec.exec_of.fence if spec.exec_of is not None else ""
+    borrowed_fence = spec.exec_of.fence if spec.exec_of is not None else ""
     return [
-        AttemptPlace(spec, attempt, DirectoryId(spec.owner, spec.origin, borrowed or attempt.key(row.id).fence))
+        AttemptPlace(spec, attempt, DirectoryId(spec.owner, spec.origin, borrowed_fence or attempt.key(row.id).fence))
         for attempt in decode_record(row.record).attempts
         if attempt.may_have_begun
     ]
@@ -117,6 +135,7 @@ def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
     if left is not None and left.is_lost:
         return DirectoryGone(f"{worker} had no room to keep the directory of the task")
     if place.attempt.origin is not None and place.attempt.outcome not in (None, Outcome.OK):
+        # Only attempts with `resume` have an origin.
         return DirectoryGone(f"{worker} has removed the directory of this attempt, or passed it on to a later attempt")
     if left is not None:
         return DirectoryGone(
@@ -139,13 +158,18 @@ def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
 async def states_of(
     directories: Mapping[DirectoryId, int], service: Service, *, removes: bool = False
 ) -> dict[DirectoryId, KnownState]:
-    """Ask all workers at once. `directories` maps to their node ids. See StateQuery for `removes`."""
+    """Ask the workers, in parallel, whether they still have these directories.
+
+    `directories` maps each directory to the node id of its worker. With `removes`, the workers also delete the
+    directories that they report as "kept".
+    """
     states: dict[DirectoryId, KnownState] = dict.fromkeys(directories, "unreachable")
     by_worker = defaultdict[int, list[DirectoryId]](list)
     for directory, worker in directories.items():
         by_worker[worker].append(directory)
 
     async def ask(worker: int, wanted: list[DirectoryId]) -> None:
+        """Fill `states` with the answers of one worker. After a failure, its other directories stay "unreachable"."""
         for start in range(0, len(wanted), STATES_AT_ONCE):
             part = wanted[start : start + STATES_AT_ONCE]
             try:
@@ -159,7 +183,10 @@ async def states_of(
 
 
 async def ask_worker(worker: int, query: DirectoryQuery, kind: type[Kind], service: Service) -> Kind:
-    """The answer of a worker. Raises NotFound if it lacks the directory of a FileQuery, and WorkerUnreachable."""
+    """Send a query about directories to a worker, and decode its answer as `kind`.
+
+    Raises WorkerUnreachable, and NotFound if the worker lacks the directory of a FileQuery.
+    """
     try:
         return msgspec.msgpack.decode(await service.tasks.ask_directories(worker, query), type=kind)
     except (Unavailable, ValueError, RecursionError) as error:

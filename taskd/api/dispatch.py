@@ -40,26 +40,28 @@ async def dispatch(request: ApiRequest, service: Service, *, is_relayed: bool = 
         request = replace(request, argument=argument) if argument else request
     except TaskdError as error:
         return error_response(error)
-    response = await _by_route(route, request, service, is_relayed=is_relayed)
+    response = await _answer_or_relay(route, request, service, is_relayed=is_relayed)
     if route.changes or route.gives_all:
         service.node.audit(request, response)
     return response
 
 
-async def _by_route(route: Route, request: ApiRequest, service: Service, *, is_relayed: bool) -> ApiResponse:
+async def _answer_or_relay(route: Route, request: ApiRequest, service: Service, *, is_relayed: bool) -> ApiResponse:
+    """Check a request, and answer it here or through the leader. Any error becomes an error response."""
     try:
-        _check(route, request, is_relayed=is_relayed)
+        _check_request(route, request, is_relayed=is_relayed)
         if route.by_leader and not is_relayed:
-            return await _of_the_leader(route, request, service)
+            return await _answer_leader_route(route, request, service)
         if route.by_leader and not service.node.leads:
             raise NoLeader("leadership has just changed", advice="try again")
-        return await _answer(route, request, service)
+        return await _answer_locally(route, request, service)
     except Stopping as error:
+        # NoLeader makes the relaying node ask the next leader.
         return error_response(NoLeader(error.problem, advice=error.advice) if is_relayed else error)
     except TaskdError as error:
         return error_response(error)
     except Exception:
-        failure = _unexpected(request)
+        failure = _log_unexpected(request)
         service.failures.failed(_kind(route), failure)
         return error_response(failure)
 
@@ -74,18 +76,19 @@ def says_no_leader(response: ApiResponse) -> bool:
         return False
 
 
-async def _of_the_leader(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
-    """Answer a local client's request for the leader: on this node if possible, otherwise by relaying it."""
+async def _answer_leader_route(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
+    """Answer a local client on a route that the leader serves: here if possible, otherwise by relaying it."""
     if route.makes_tasks:
+        # The ids are fixed now, so that relaying the request again does not create the tasks twice.
         request = replace(request, first_id=service.node.new_task_id())
     if route.resumes == "events":
         return await service.node.relay(request)  # We may lead now, but the stream must survive a change of leaders.
     try:
-        if service.node.leads or await _is_known_here(route, request, service):
-            return await _answer(route, request, service)
+        if service.node.leads or await _can_answer_locally(route, request, service):
+            return await _answer_locally(route, request, service)
     except (NoLeader, Stopping):
         pass  # This node has just stopped leading, or is about to.
-    except NotFound:
+    except NotFound:  # The leader may know a task that this node lacks.
         if service.node.leads:
             raise
     size = len(request.path) + len(urlencode(request.query)) + 1
@@ -94,8 +97,12 @@ async def _of_the_leader(route: Route, request: ApiRequest, service: Service) ->
     return await service.node.relay(request)
 
 
-async def _is_known_here(route: Route, request: ApiRequest, service: Service) -> bool:
-    """Whether a node that does not lead can answer this request as well as the leader."""
+async def _can_answer_locally(route: Route, request: ApiRequest, service: Service) -> bool:
+    """Whether a node that does not lead can answer this request as well as the leader.
+
+    A standby that is in sync can answer if the request only reads a few named tasks whose results are final. While
+    there is no leader, it answers all reads of tasks.
+    """
     if route.reads is None:
         return False
     allowed = await service.node.own_reads()
@@ -110,10 +117,10 @@ async def _is_known_here(route: Route, request: ApiRequest, service: Service) ->
     return len(settled) == len(ids)
 
 
-async def _answer(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
-    """Answer on this node, and count its failures. Those of a relayed request count on the node that answers."""
+async def _answer_locally(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
+    """Answer on this node, and record the outcome so that repeated failures are reported as a problem."""
     try:
-        response = await _begin_answer(route, request, service)
+        response = await _call_handler(route, request, service)
     except TaskdError as error:
         service.failures.failed(_kind(route), error)
         raise
@@ -123,15 +130,20 @@ async def _answer(route: Route, request: ApiRequest, service: Service) -> ApiRes
 
 
 def _kind(route: Route) -> str:
+    """The key under which the failures of this route are counted."""
     return f"{route.method} {route.path}"
 
 
-async def _begin_answer(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
+async def _call_handler(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
+    """Call the handler of the route, with a service that shows only what the caller may see.
+
+    For a stream, wait for its first part, so that an early error still gets a proper error response.
+    """
     response = await route.handler(request, seen_by(request.caller, service))
     if response.stream is None:
         return response
     asked = replace(request, body=b"")  # A stream may last for days, and the body may take 16 MiB.
-    stream = await begin(response.stream, lambda: _unexpected(asked))
+    stream = await begin(response.stream, lambda: _log_unexpected(asked))
     return ApiResponse(response.status, response.content_type, stream=stream, did=response.did)
 
 
@@ -140,7 +152,8 @@ def error_response(error: TaskdError) -> ApiResponse:
     return ApiResponse(error.status, body=error_body(error))
 
 
-def _check(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
+def _check_request(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
+    """Raise Forbidden if the caller may not use this route, or InvalidRequest for an unexpected body or query field."""
     if is_relayed and not request.caller.user:  # Rows and processes without an owner belong to the cluster itself.
         raise Forbidden("a request must name its user")
     if is_relayed and not (route.by_leader or route.by_node_for_nodes):
@@ -164,7 +177,7 @@ def _check(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
             raise InvalidRequest(f"{route.path} takes {known or 'no fields'} in its query, not {name}", field=name)
 
 
-def _unexpected(request: ApiRequest) -> TaskdError:
+def _log_unexpected(request: ApiRequest) -> TaskdError:
     """Log the current exception with a random reference. Returns an error for the client with the same reference."""
     reference = secrets.token_hex(4)
     _log.exception("request failed: reference=%s method=%s path=%s", reference, request.method, request.path)

@@ -45,7 +45,7 @@ def in_words(message: str) -> str:
         wanted = found["wanted"]
         got = found["got"]
         is_fraction = got == "float" and "int" in wanted
-        return f"must be {_names(wanted)}, not {'a fraction' if is_fraction else _names(got)}"
+        return f"must be {_type_names(wanted)}, not {'a fraction' if is_fraction else _type_names(got)}"
     if found := _LENGTH.fullmatch(message):
         bound = found["bound"]
         unit = _UNITS.get(found["type"], "items")
@@ -53,7 +53,7 @@ def in_words(message: str) -> str:
             return "must not be empty"
         return f"must have {_BOUNDS[found['sign']]} {int(bound):,} {unit}"
     if found := _RANGE.fullmatch(message):
-        return f"must be {_names(found['type'])} of {_BOUNDS[found['sign']]} {_number(found['bound'])}"
+        return f"must be {_type_names(found['type'])} of {_BOUNDS[found['sign']]} {_number(found['bound'])}"
     if found := _MATCHING.fullmatch(message):
         return f"must {_PATTERNS.get(found['pattern'], 'match ' + found['pattern'])}"
     if found := _ENUM.fullmatch(message):
@@ -65,7 +65,11 @@ def in_words(message: str) -> str:
     return message
 
 
-def _names(types: str) -> str:
+def _type_names(types: str) -> str:
+    """A union of Python types in plain words: "str
+
+    null" becomes "text or null".
+    """
     return " or ".join(_TYPES.get(name.strip(), name.strip()) for name in types.split("|"))
 
 

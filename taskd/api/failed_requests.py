@@ -38,6 +38,7 @@ class FailedRequests:
         self._last: dict[str, _Failure] = {}
 
     def succeeded(self, kind: str) -> None:
+        """Reset the count of consecutive failures for this kind of request."""
         self._counts.pop(kind, None)
 
     def failed(self, kind: str, error: TaskdError) -> None:
@@ -47,7 +48,10 @@ class FailedRequests:
             self._last[kind] = _Failure(error.message, monotonic())
 
     def problems(self) -> list[Problem]:
-        """One problem for all kinds that fail. The reason may name a user's task or file, so it is private."""
+        """A single problem that lists the kinds of requests that keep failing, or an empty list.
+
+        The last error may name a user's task or file, so it goes into the private `detail`.
+        """
         since = monotonic() - LISTED_S
         repeated = [kind for kind, count in self._counts.items() if count >= IN_A_ROW]
         kinds = sorted(kind for kind in repeated if self._last[kind].at > since)
@@ -62,8 +66,11 @@ class FailedRequests:
 
 
 def is_own_fault(error: TaskdError) -> bool:
-    """Whether the process that raises this error is its cause. That is so unless the error says otherwise: by its
-    status for a wrong request, or by the details `owner` for a full share and `node` for a fault of another node."""
+    """Whether an error shows a fault of this process: a server error or an overload.
+
+    A missing leader and a shutdown do not count. Nor do errors whose details blame an `owner`, who has used up their
+    share, or another `node`.
+    """
     if isinstance(error, NoLeader | Stopping) or "owner" in error.details or "node" in error.details:
         return False
     return error.status >= 500 or isinstance(error, Overloaded)

@@ -51,13 +51,14 @@ class JobViews:
         return self._view(row, decode_spec(row.spec), decode_record(row.record))
 
     def of_unwritten_entries(self, array: TaskRow, written: Iterable[int]) -> list[JobView]:
-        """One view for the entries of an array that have no row, or no view if all have a row.
+        """One view that stands for all entries of an array that have no row yet. An empty list if there are none.
 
-        `written` has at least the numbers of the entries that are unfinished or cancelled.
+        The leader writes the rows of a large array gradually. `written` has numbers of entries that do have a row,
+        including all that are unfinished or cancelled.
         """
         spec = decode_spec(array.spec)
         assert spec.array is not None
-        indexes = _without(spec.array.numbers, written)
+        indexes = _ranges_without(spec.array.numbers, written)
         if array.state == OPEN:
             count = self._service.tasks.progress(array.id)
             indexes = _highest(indexes, count["to_come"] if count is not None else 0)  # The lowest are written first.
@@ -118,6 +119,10 @@ class JobViews:
         )
 
     def _wait_reason(self, state: TaskState, spec: TaskSpec) -> str:
+        """The word that says why a job has not started, such as "Dependency". Empty if it is not waiting.
+
+        For a queued job, the scheduler is asked. In other states, the reason follows from the state.
+        """
         if state is not QUEUED or not spec.type:  # A task without a type is hidden from the caller.
             return _WAIT_REASONS.get(state, "")
         key = class_key(spec)
@@ -131,8 +136,8 @@ def _slurm_variables(env: dict[str, str]) -> dict[str, str]:
     return {name: value[:TEXT_CHARS_MAX] for name, value in first if name.startswith("SLURM_")}
 
 
-def _without(ranges: Iterable[tuple[int, int]], numbers: Iterable[int]) -> list[tuple[int, int]]:
-    """These ascending ranges without some of their numbers."""
+def _ranges_without(ranges: Iterable[tuple[int, int]], numbers: Iterable[int]) -> list[tuple[int, int]]:
+    """Remove `numbers` from these ascending, inclusive ranges: [(1, 5)] without 3 is [(1, 2), (4, 5)]."""
     holes = sorted(numbers, reverse=True)
     left = []
     for first, last in ranges:

@@ -85,11 +85,13 @@ def describe(routes: Iterable[Route]) -> bytes:
 
 
 def _types(route: Route) -> list[Any]:
+    """All Python types in the answers and the body of a route, each of which needs a schema."""
     kinds = [kind for alternatives in route.answers.values() for kind in alternatives] + list(route.otherwise.values())
     return kinds if route.body is None else [*kinds, route.body]
 
 
 def _schema(kinds: tuple[object, ...], schema_of: dict[int, dict[str, Any]]) -> dict[str, Any]:
+    """The schema of an answer with any of these types. An answer without types is plain bytes."""
     if not kinds:
         return {"type": "string"}
     schemas = [schema_of[id(kind)] for kind in kinds]
@@ -97,6 +99,7 @@ def _schema(kinds: tuple[object, ...], schema_of: dict[int, dict[str, Any]]) -> 
 
 
 def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, Any]:
+    """The OpenAPI operation object of a route. `schema_of` maps the `id()` of each type to its schema."""
     group = route.path.split("/")[2] if route.path.startswith("/v1/") else "node"
     operation: dict[str, Any] = {
         "operationId": route.handler.__name__,
@@ -156,7 +159,10 @@ def _errors(route: Route) -> list[int]:
 
 
 def _drop_refused_defaults(components: dict[str, Any]) -> None:
-    """A field that may be left out, but not be empty, has no default. Generated clients would send the default."""
+    """Remove the empty default from each field that may be omitted, but must not be empty.
+
+    Generated clients would send that default, and the API would reject it.
+    """
     for component in components.values():
         for field in component.get("properties", {}).values():
             has_minimum = any(map(field.get, ("minItems", "minLength", "minProperties")))

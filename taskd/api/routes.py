@@ -329,6 +329,7 @@ def allowed_methods(path: str) -> tuple[str, ...]:
 
 
 def _find_methods(path: str) -> tuple[dict[str, Route], str]:
+    """The routes of a path by HTTP method, and the value of `{id}` in it. Without a match, there are no routes."""
     methods = _FIXED.get(path)
     if methods is not None:
         return methods, ""

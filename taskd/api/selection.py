@@ -1,5 +1,9 @@
 """Finds the tasks that a request refers to: one task by its id, the end of its id or its job number; or several tasks
-by ids or properties."""
+by ids or properties.
+
+A text can also choose entries, the tasks of a sweep: by number (`grid.1-20`) or by parameter (`grid lr=0.1`). The
+*current* entry of a number is its newest retry. `field` is always the request field that an error names.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,7 @@ def unnamed(request: ApiRequest) -> list[bytes] | None:
 
 
 async def find_row(request: ApiRequest, service: Service, text: str = "", field: str = "id") -> TaskRow:
-    """The task in the path, or with this id. Raises NotFound, Ambiguous, InvalidRequest."""
+    """The one task that `text` names, by default the task in the URL. Raises NotFound, Ambiguous, InvalidRequest."""
     text = text or request.argument
     ids = await _find_each(text, request, service, field)
     if len(ids) > 1:
@@ -107,22 +111,24 @@ async def _find_each(text: str, request: ApiRequest, service: Service, field: st
 async def find_entries(
     text: str, request: ApiRequest, service: Service, field: str
 ) -> tuple[Sweep, Iterator[int]] | None:
-    """The sweep and the numbers for `ID.17`, `ID.1-20,25` or `ID lr=0.1 seed=1-3`. None for a whole task.
+    """Resolve `ID.17`, `ID.1-20,25` or `ID lr=0.1 seed=1-3` to a sweep and the numbers of the chosen entries.
 
-    Raises the same as find_row, also if the sweep has no such entry.
+    Returns None if the text names a whole task. Raises the same as find_row, also if the sweep has no such entry.
     """
-    ends = [found.start() for found in islice(NEXT_CHOICE.finditer(text), NAMES_MAX)]
-    ends += [found.start() for found in NUMBER_CHOICE.finditer(text)]
-    if not ends:
+    # The positions at which the name may end and the choice of entries may begin.
+    name_ends = [found.start() for found in islice(NEXT_CHOICE.finditer(text), NAMES_MAX)]
+    name_ends += [found.start() for found in NUMBER_CHOICE.finditer(text)]
+    if not name_ends:
         return None
-    name = text[: ends[0]]
+    name = text[: name_ends[0]]
     if name != "last" and not _is_surely_id(name):
         # A name can look like a choice, as "release-1.2" and "train lr=0.1" do. The longest name that exists counts.
-        names = tuple(filter(str.isprintable, (text, *(text[:end] for end in ends[1:]))))
+        names = tuple(filter(str.isprintable, (text, *(text[:end] for end in name_ends[1:]))))
         rows = await service.tasks.list(Query(owners=(request.caller.user,), names=names, limit=10)) if names else []
         name = max((row.name for row in rows if row.name == text or is_array(row.id)), key=len, default=name)
     if name == text:
         return None
+    # An empty name becomes a space, which is reported as not found. `find_array` would accept an empty text.
     sweep = await Sweeps(service).of(await find_array(name or " ", request, service, field))
     choice = text[len(name) + 1 :]
     if len(choice) > CHOICES_CHARS_MAX:
@@ -148,13 +154,17 @@ def _numbers_in(text: str, sweep: Sweep, field: str) -> Iterator[int]:
 async def _numbers_with(
     choices: Mapping[str, list[ListedValue]], sweep: Sweep, service: Service, field: str
 ) -> list[int]:
-    """The numbers of the entries with these values. Raises NotFound if any value is that of no entry."""
+    """The numbers of the entries whose parameters match all `choices`, such as lr=0.1,0.2 and seed=3.
+
+    Raises NotFound if nothing matches, or if any listed value occurs in no entry. The error shows values that do occur.
+    """
     parameters_of = parameters_by_number(sweep)
     unmatched = {(name, value): None for name, values in choices.items() for value in values}
     examples: dict[str, dict[str, None]] = {name: {} for name in choices}
     found = []
 
     def matches(name: str, text: str) -> bool:
+        """Whether `text` is a chosen value of this parameter. Also updates `examples` and `unmatched`."""
         if len(examples[name]) < CHOICES_SHOWN:
             examples[name][text[:EXAMPLE_CHARS_MAX]] = None
         matching = [value for value in choices[name] if value.matches(text)]
@@ -163,6 +173,7 @@ async def _numbers_with(
         return bool(matching)
 
     def compare(number: int) -> None:
+        """Add this entry to `found` if each chosen parameter matches."""
         if sum(matches(name, text) for name, text in parameters_of(number).items() if name in choices) == len(choices):
             found.append(number)
 
@@ -195,7 +206,8 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
         found = await _find_by_digits(text, request, service, field)
     except NotFound as error:
         missing = error
-    # Any user can choose the end of an id, so that of another user's task must not hide a name such as "2026-12".
+    # A name such as "2026-12" can also be the end of an id. Users can choose their ids, so the caller's name wins
+    # over the id of another user's task.
     if found is not None and (_is_surely_id(text) or await _is_own(found, request, service)):
         return found
     found = await _find_by_name(text, request, service, only_arrays=only_arrays) or found
@@ -207,8 +219,10 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
 
 
 def _is_surely_id(text: str) -> bool:
-    """Whether a text has the form of the ids that lists show, and not that of a word or a number. The search for a name
-    may read all tasks, so it is not made for such a text."""
+    """Whether a text is a full id, or a short id as lists show it: eight or more hex digits, with letters and digits.
+
+    Such a text is not looked up as a name, because that search may read all tasks.
+    """
     return _SHOWN_ID.fullmatch(text.lower()) is not None or parse_id(text.lower()) is not None
 
 
@@ -291,7 +305,7 @@ def skips_retried(words: Collection[str]) -> bool:
 
 
 def find_cursor(text: str) -> bytes:
-    """The start of a page. Raises InvalidRequest."""
+    """The id below which the next page starts; empty for the first page. Raises InvalidRequest."""
     before = parse_id(text) if text else b""
     if before is None:
         raise InvalidRequest("this is not a cursor from an earlier answer", field="cursor")
@@ -321,7 +335,7 @@ async def selected(
     wanted &= {int(state) for state in states}
     if selection.ids:
         selection = replace(selection, owners=find_owners(selection.owners, request))
-        async for rows in _by_ids(selection, wanted, request, service):
+        async for rows in _selected_by_ids(selection, wanted, request, service):
             yield rows
         return
     if not any(
@@ -369,9 +383,10 @@ async def _check_own_array(array: bytes, request: ApiRequest, service: Service) 
             raise InvalidRequest(f"the sweep belongs to {row.owner}: add --owner {row.owner}", field="in")
 
 
-async def _by_ids(
+async def _selected_by_ids(
     selection: Selection, states: set[int], request: ApiRequest, service: Service
 ) -> AsyncGenerator[list[TaskRow], None]:
+    """Yield the tasks in `selection.ids` that also match `states` and the other filters, newest first, in batches."""
     before = find_cursor(selection.cursor)
     ids = await find_ids(selection.ids, request, service)
     ids.sort(reverse=True)
@@ -379,15 +394,16 @@ async def _by_ids(
         ids = [task_id for task_id in ids if task_id < before]
     batches = [ids[start : start + ROWS_AT_ONCE] for start in range(0, len(ids), ROWS_AT_ONCE)]
     for batch in batches:  # Check all tasks before the first task is changed.
-        _check_all(batch, await rows_of(batch, service), request)
+        _check_found_and_owned(batch, await rows_of(batch, service), request)
         await asyncio.sleep(0)
     for batch in batches:
         sweeps = Sweeps(service)
         rows = [await sweeps.whole(row) for row in await rows_of(batch, service)]
-        yield [row for row in rows if row.state in states and _fits(row, selection)]
+        yield [row for row in rows if row.state in states and _matches_filters(row, selection)]
 
 
-def _check_all(ids: list[bytes], rows: list[TaskRow], request: ApiRequest) -> None:
+def _check_found_and_owned(ids: list[bytes], rows: list[TaskRow], request: ApiRequest) -> None:
+    """Raise NotFound if an id has no row, and Forbidden if the caller may not change one of the tasks."""
     if len(rows) < len(ids):
         found = {row.id for row in rows}
         missing = next(task_id for task_id in ids if task_id not in found)
@@ -396,7 +412,7 @@ def _check_all(ids: list[bytes], rows: list[TaskRow], request: ApiRequest) -> No
         check_owner(row, request)
 
 
-def _fits(row: TaskRow, selection: Selection) -> bool:
+def _matches_filters(row: TaskRow, selection: Selection) -> bool:
     pairs = (
         (selection.queues, row.queue),
         (selection.types, row.type),

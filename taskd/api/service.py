@@ -90,7 +90,10 @@ class ApiRequest(Struct, frozen=True):
 
     @property
     def may_use_reserve(self) -> bool:
-        """Whether the caller is a verified administrator. A node with a worker key could claim this for any user."""
+        """Whether this request may use the capacity that is reserved for administrators.
+
+        A request from a node with only the worker key may not, because that node could call any user an administrator.
+        """
         return self.caller.is_admin and self.origin == "scheduler"
 
 
@@ -195,7 +198,10 @@ class NodeService(Protocol):
         one."""
 
     def has_ended(self, access: Access, /) -> Awaitable[bool]:
-        """Whether the node of this access rejects its user or token now. False if that node does not answer."""
+        """Ask the node through which a schedule was added whether it now rejects that user or token.
+
+        False if the node does not answer.
+        """
 
     def status(self) -> ClusterView:
         """The cluster as this node knows it."""
@@ -238,7 +244,10 @@ class NodeService(Protocol):
         """Those of these archives that no scheduler that answers has. Raises Unavailable, DiskFull."""
 
     def keeping_archives(self, names: set[str], /) -> AbstractAsyncContextManager[AbsentArchives]:
-        """Like `absent_archives`. The others stay for the tasks that are submitted inside the block."""
+        """Protect these archives from deletion while the block submits tasks that need them.
+
+        The context manager yields the archives that are already absent, like `absent_archives`.
+        """
 
     async def file_store(self) -> FileStore:
         """What each owner has in the file store of this scheduler. Raises Unavailable."""
@@ -329,13 +338,16 @@ class TaskService(Protocol):
         """The msgpack with which a worker answers a query. Raises NotFound, Unavailable."""
 
     async def stored_series(self, worker: int, query: SeriesQuery, /) -> bytes:
-        """The msgpack of the StreamSeries of output that a worker has. Raises NotFound, Unavailable."""
+        """Ask a worker for the metrics in an attempt's output, as StreamSeries in msgpack.
+
+        Raises NotFound, Unavailable.
+        """
 
     async def recorded_series(self, stream: RecordedStream, points_max: int, /) -> bytes:
-        """The msgpack of the StreamSeries of output that a report has. Raises Unavailable."""
+        """Read the metrics from the output in an attempt's report, as StreamSeries in msgpack. Raises Unavailable."""
 
     def newest_metrics(self, id: bytes, /) -> dict[str, float]:
-        """What a running command has printed last."""
+        """The last value of each metric, such as `loss`, that a running command has printed."""
 
     async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
         """Ask workers to send a signal to these attempts. Returns the ids of the tasks whose worker was asked."""
@@ -350,17 +362,19 @@ class TaskService(Protocol):
         """The states of those tasks that exist; any number of ids."""
 
     def progress(self, array: bytes) -> dict[str, int] | None:
-        """How many entries an open array has, as in TaskView.count; None if it is not open."""
+        """How many entries of an array are in each state. None if the array still waits, or has ended."""
 
     def held_up(self) -> dict[bytes, bytes]:
-        """The ids of the tasks whose progress has a `copy_problem`, and then of those whose setup takes long. Each
-        comes with the id of its array, if it has one."""
+        """The running tasks that cannot store their files, followed by those whose setup takes long.
+
+        Each task id maps to the id of its array, or to b"" if it has none.
+        """
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
         """The progress that a running task has reported, if the task belongs to `user` (empty: to any user)."""
 
     async def count(self, array: TaskRow) -> dict[str, int]:
-        """Like `progress`, for an array that may have ended."""
+        """How many entries of an array are in each state. Unlike `progress`, this also works after its end."""
 
     async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
         """Ids that end with these hexadecimal digits."""
@@ -396,7 +410,10 @@ class TaskService(Protocol):
         """End the processes that workers keep for an Executor, each as soon as it is idle."""
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        """The sums of the next tasks by id, above `after`. All callers take turns, one slice at a time."""
+        """Add up the resource usage of the next slice of tasks, whose ids are above `after`.
+
+        Concurrent callers take turns, one slice at a time.
+        """
 
     def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
         """Changes from now on, some events at a time, until closed. If the reader is too slow, the last event is a
@@ -422,7 +439,7 @@ class MetadataRows(Protocol):
         """One row, or None."""
 
     def watermark(self, owner: str, name: str) -> float:
-        """The value of a watermark; 0 if it does not exist."""
+        """The value of a watermark, such as the time of a schedule's last run; 0 if it does not exist."""
 
 
 class Watch(Protocol):

@@ -1,4 +1,7 @@
-"""Which files of finished tasks the file store still has: for `taskd show`, and for new tasks that need them."""
+"""Which files of finished tasks the file store still has: for `taskd show`, and for new tasks that need them.
+
+There are three kinds: the files *sent* with a task, those it *returned*, and the saved *state* of a task with `resume`.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ FilesKind = Literal["sent", "returned", "state"]
 
 
 async def stored_files(row: TaskRow, service: Service) -> list[StoredFiles]:
-    """What has become of the files of a finished command, or of a sweep. Raises Unavailable."""
+    """Whether the files of a finished command or sweep are still stored, or else why and when they were deleted.
+
+    The answer counts the tasks for each kind of files and each status. Raises Unavailable.
+    """
     spec = decode_spec(row.spec)
     if spec.type != "command" or spec.files is None:
         return []
@@ -61,7 +67,7 @@ def deletion_among(names: set[str], absent: AbsentArchives) -> Deletion | None:
 
 
 async def _finished_tasks_of(row: TaskRow, service: Service) -> AsyncIterator[TaskRow]:
-    """A task itself, or the current entries of an array's sweep."""
+    """Yield the task itself if it has finished. For an array, yield the finished entries of its sweep."""
     if is_array(row.id):
         async for entry in scan_rows(Query(states=tuple(FINAL), array=row.id), Sweeps(service)):
             yield entry
@@ -70,7 +76,10 @@ async def _finished_tasks_of(row: TaskRow, service: Service) -> AsyncIterator[Ta
 
 
 def _returned_archives(row: TaskRow) -> set[str] | None:
-    """None if the task has returned no files. A few small files are in its row, and need no archive."""
+    """The name of the archive with the files that a task has returned, as a set. None if it has returned none.
+
+    The set is empty if the files are small enough to be stored in the task's row.
+    """
     attempts = decode_record(row.record).attempts
     files = newest_files(attempts if decode_spec(row.spec).resumes else attempts[-1:])
     if files is None:
@@ -79,6 +88,7 @@ def _returned_archives(row: TaskRow) -> set[str] | None:
 
 
 def _state_archives(row: TaskRow) -> set[str]:
+    """The archives of the newest saved state, from which a retry of this task would resume."""
     state = state_for_retry(row)
     if state is None or state.newest is None:
         return set()
@@ -91,24 +101,28 @@ def _state_archives(row: TaskRow) -> set[str]:
 async def submit_with_inputs(
     tasks: list[NewTask], service: Service, run: ScheduledRun | None = None, *, may_use_reserve: bool = False
 ) -> Receipt:
-    """Like `TaskService.submit`. The files of earlier tasks that these need are safe from now on.
+    """Submit tasks, and protect the files that they need from earlier tasks against deletion.
 
-    Raises:
-        FilesDeleted: A task would fail, because it cannot get such files.
+    Raises FilesDeleted if such files are already gone, because the new task would fail.
     """
     specs = [task.spec for task in tasks if task.spec.files is not None]
     if not specs:
         return await service.tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
     required = await _required_archives(specs, service)
-    # A refusal must keep nothing, so the first check comes before the archives are made safe.
+    # Check first, so that a refused request protects nothing. Check again for deletions in between.
     _refuse_deleted(required, await service.node.absent_archives(set(required)), service)
-    async with service.node.keeping_archives(required.keys() | await _kept_by_retries(specs, service)) as absent:
+    async with service.node.keeping_archives(
+        required.keys() | await _archives_kept_by_retries(specs, service)
+    ) as absent:
         _refuse_deleted(required, absent, service)
         return await service.tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
 
 
 def final_deletions(absent: AbsentArchives, service: Service) -> dict[str, Deletion]:
-    """The archives that no scheduler will bring back. An eviction does not hold for a scheduler that is away."""
+    """The deletions among these absent archives that are permanent, by the name of the archive.
+
+    An eviction is not permanent while another scheduler is offline, because that scheduler may still have a copy.
+    """
     deletions = {name: deletion for name, deletion in absent.items() if deletion is not None}
     if deletions and service.cluster.is_scheduler_away():
         return {name: deletion for name, deletion in deletions.items() if deletion.reason != "evicted"}
@@ -116,6 +130,7 @@ def final_deletions(absent: AbsentArchives, service: Service) -> dict[str, Delet
 
 
 def _refuse_deleted(required: dict[str, bytes], absent: AbsentArchives, service: Service) -> None:
+    """Raise FilesDeleted if a required archive is gone for good. `required` maps each to the task that made it."""
     for name, deletion in final_deletions(absent, service).items():
         if name in required:
             source = id_text(required[name])
@@ -141,8 +156,12 @@ async def _required_archives(specs: list[TaskSpec], service: Service) -> dict[st
     return required
 
 
-async def _kept_by_retries(specs: list[TaskSpec], service: Service) -> set[str]:
-    """The states that these tasks inherit, and the files of the old sweeps that they make unfinished again."""
+async def _archives_kept_by_retries(specs: list[TaskSpec], service: Service) -> set[str]:
+    """The archives that must be kept because some of these tasks are retries.
+
+    A retry needs the saved state that it resumes from. Retrying a sweep older than `finished_age_max` also makes that
+    sweep unfinished again, so the files of its finished entries must stay.
+    """
     names = {name for spec in specs for state in inherited_states(spec) for name in state.archives}
     retried = [spec.retry_of for spec in specs if spec.array is not None and spec.retry_of]
     if not retried:

@@ -25,12 +25,13 @@ async def begin(source: AsyncIterator[bytes], unexpected: Callable[[], TaskdErro
     """The same stream, once its first part has arrived, so that earlier errors can still be answered properly.
     Generators yield an empty part when everything is checked and the rest may take long; empty parts are skipped here.
     If the stream breaks, the error is always a TaskdError: `unexpected` converts any other."""
-    begun = _begun(source, unexpected)
+    begun = _prefetched(source, unexpected)
     await anext(begun)
     return begun
 
 
-async def _begun(source: AsyncIterator[bytes], unexpected: Callable[[], TaskdError]) -> AsyncIterator[bytes]:
+async def _prefetched(source: AsyncIterator[bytes], unexpected: Callable[[], TaskdError]) -> AsyncIterator[bytes]:
+    """The generator behind `begin`: yield b"" once the source has its first part, then all non-empty parts."""
     try:
         first = await anext(source, b"")
         yield b""  # `begin` reads this part. Closing a generator that was never read would leave the source open.
@@ -66,4 +67,5 @@ async def server_sent(source: AsyncIterator[_Part], text: Callable[[_Part], byte
 
 
 async def _next(source: AsyncIterator[_Part]) -> _Part | None:
+    """The next part, or None at the end. A coroutine, because `create_task` does not accept `anext` itself."""
     return await anext(source, None)

@@ -19,12 +19,18 @@ async def watch_all(ids: list[bytes], service: Service) -> Watch:
 
 
 class _SweepWatch:
+    """A Watch that reports an array only when its whole sweep has ended, including all retries."""
+
     def __init__(self, watch: Watch, ids: list[bytes], service: Service) -> None:
         self._watch = watch
         self._service = service
-        self._wanted = {task_id: [task_id] for task_id in ids}  # by the id that is watched in their place
+        self._wanted = {task_id: [task_id] for task_id in ids}  # watched id -> the caller's ids that wait for it
 
     async def next(self, timeout_s: float) -> list[Change]:
+        """The tasks and sweeps that have ended since the last call; empty when the time is up.
+
+        If an array ends while another array of its sweep is unfinished, that other array is watched in its place.
+        """
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         ended: list[Change] = []
@@ -46,7 +52,10 @@ class _SweepWatch:
         return ended
 
     async def _ended_sweeps(self, arrays: list[bytes], sweeps: Sweeps, postponed: dict[bytes, bytes]) -> list[Change]:
-        """The ends of the sweeps of these arrays. Each other array gets an unfinished array in `postponed`."""
+        """A final Change for each of these arrays whose whole sweep has ended.
+
+        The other arrays are added to `postponed`, each with an unfinished array of its sweep to wait for.
+        """
         ended = []
         for array_id in arrays:
             sweep = await sweeps.of(array_id)

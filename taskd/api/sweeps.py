@@ -1,6 +1,9 @@
 """Sweeps as users see them: one state, one count, and one row in a list.
 
-Every request that meets an array asks here. core/tasks/sweeps.py says what a sweep is.
+A sweep consists of arrays, its *parts*: the first run, and the retries. The tasks of an array are its *entries*. The
+*current* entry of a number is the one in the newest array with that number. An array is *open* from the end of its wait
+until its entries have ended. The leader writes their rows gradually; entries without a row are *to come*. See
+core/tasks/sweeps.py.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ class Sweeps:
         self._counts: dict[SweepPart, Counter[str]] = {}
 
     async def of(self, array_id: bytes) -> Sweep:
-        """The sweep of an array."""
+        """The sweep that an array belongs to. Loads all its arrays, by following the links between retries."""
         if array_id not in self._known:
             rows: dict[bytes, TaskRow] = {}
             wanted = [array_id]
@@ -54,6 +57,7 @@ class Sweeps:
             self._known[array_id] = sweep
             self._known |= {part.id: sweep for part in sweep.parts[sweep.parts.index(sweep.root) :]}
             if len(sweep.parts) > 1 and sweep.range_count > MANY_RANGES:
+                # Fill this cached property in a thread, so that it does not block the event loop later.
                 await asyncio.to_thread(lambda: sweep.current)
         return self._known[array_id]
 
@@ -90,7 +94,10 @@ class Sweeps:
         return {"total": count.total()} | {word: count[word] for word in COUNTED}
 
     async def whole(self, row: TaskRow) -> TaskRow:
-        """The row of an array, with the state, the end and the reason of its sweep. Other rows stay as they are."""
+        """The row of an array, with the state, the end and the reason of its sweep. Other rows stay as they are.
+
+        For a retried sweep that has ended, the reason is usually a summary such as "98 succeeded, 2 failed".
+        """
         if not is_array(row.id):
             return row
         sweep = await self.of(row.id)
@@ -99,8 +106,8 @@ class Sweeps:
         if len(sweep.parts) == 1:
             return replace(deciding.row, state=state)
         record = decode_record(deciding.row.record)
-        is_telling = record.reason_code == "administrator" or (record.reason_code and deciding is sweep.newest)
-        if deciding.has_ended and not is_telling:
+        keeps_own_reason = record.reason_code == "administrator" or (record.reason_code and deciding is sweep.newest)
+        if deciding.has_ended and not keeps_own_reason:
             count = await self.count(sweep)
             record.reason = ", ".join(f"{count[word]} {word}" for word in ENDED if count[word])
             record.reason_code = ""
@@ -116,6 +123,7 @@ class Sweeps:
         """
         next_array_before = None  # where the scan continues when it has read one array of the sweep
         if query.array:
+            # Entries are scanned one array at a time, from the highest id down. Find the array at the cursor.
             arrays = sorted(part.id for part in (await self.of(query.array)).current)
             if query.before:
                 arrays = [array for array in arrays if entry_id(array, 0) < query.before]
@@ -125,9 +133,10 @@ class Sweeps:
             if arrays:
                 next_array_before = entry_id(query.array, 0)
         elif len(self._known) > query.limit:
+            # Keep the cache small during a long scan. Sweeps without retries are cheap to load again.
             self._known = {array: sweep for array, sweep in self._known.items() if len(sweep.parts) > 1}
         wanted = query.states
-        if QUEUED in wanted and not query.array:
+        if QUEUED in wanted and not query.array:  # An open array may be shown as queued.
             query = replace(query, states=tuple(sorted({*wanted, int(OPEN)})))
         rows, before = await self._service.tasks.scan(query)
         rows = [row for row in rows if await self._is_listed(row)]
@@ -137,7 +146,7 @@ class Sweeps:
         return rows, before or next_array_before
 
     async def _shown_state(self, array: TaskRow) -> int:
-        """An open array counts as queued while no task of its sweep runs, has succeeded or has failed."""
+        """The state that users see for an array. An open array is "queued" until its sweep has started a task."""
         if array.state != OPEN or decode_record(array.record).cancel_wanted:
             return array.state
         sweep = await self.of(array.id)
@@ -147,6 +156,7 @@ class Sweeps:
         return array.state if has_started else int(QUEUED)
 
     async def _is_listed(self, row: TaskRow) -> bool:
+        """Whether a list shows this row. It leaves out retried entries, and all arrays of a sweep except one."""
         if is_entry(row.id):
             return await self.current(row) == row.id
         if not is_array(row.id):
@@ -158,17 +168,27 @@ class Sweeps:
             return False
 
     async def _deciding_part(self, sweep: Sweep) -> SweepPart:
+        """The array whose state stands for the whole sweep.
+
+        That is an unfinished array if there is one, else the last to end with an unsuccessful current entry, else the
+        newest.
+        """
         if sweep.unfinished or len(sweep.parts) == 1:
             return sweep.deciding_part(())
-        await self.count(sweep)
+        await self.count(sweep)  # fills `_counts`
         return sweep.deciding_part([part for part in sweep.current if self._counts[part].keys() != {"succeeded"}])
 
     async def _count_current(self, sweep: Sweep, part: SweepPart) -> Counter[str]:
-        """The store counts a whole array quickly. So either its current entries are looked up, or the others."""
+        """Count the current entries of one array by state.
+
+        The store counts a whole array quickly, but looking up single entries is slow. So if few entries are current,
+        those are looked up. Otherwise the retried entries are looked up, and subtracted from the count of the array.
+        """
         total = count_of(part.array)
         current = sum(map(len, sweep.current[part]))
 
-        async def of_ended(which: str, count: Callable[[], Coroutine[None, None, Counter[str]]]) -> Counter[str]:
+        async def shared_if_large(which: str, count: Callable[[], Coroutine[None, None, Counter[str]]]) -> Counter[str]:
+            """Run a count of ended entries. For a large array, requests share the result, under the key `which`."""
             if total <= LARGE_ENTRIES:
                 return await count()
             return await self._service.time_slicer.shared((part.id, current, which), LARGE_COUNT_S, count)
@@ -176,12 +196,13 @@ class Sweeps:
         if part.row.state == SUCCEEDED:
             return Counter(succeeded=current)
         if part.has_ended and 2 * current <= total:
-            return await of_ended("current", lambda: self._count_ended(sweep.current_entries(part)))
-        retried = await of_ended("retried", lambda: self._count_ended(sweep.retried_entries(part)))
-        whole = of_ended("all", lambda: self._count_array(part)) if part.has_ended else self._count_array(part)
+            return await shared_if_large("current", lambda: self._count_ended(sweep.current_entries(part)))
+        retried = await shared_if_large("retried", lambda: self._count_ended(sweep.retried_entries(part)))
+        whole = shared_if_large("all", lambda: self._count_array(part)) if part.has_ended else self._count_array(part)
         return await whole - retried
 
     async def _count_array(self, part: SweepPart) -> Counter[str]:
+        """Count all entries of an array by state. After its end, those that never got a row count as cancelled."""
         counts = await self._service.tasks.count(part.row)
         count = Counter({word: counts[word] for word in COUNTED})
         if part.has_ended:
@@ -189,6 +210,7 @@ class Sweeps:
         return count
 
     async def _count_ended(self, entries: Iterator[bytes]) -> Counter[str]:
+        """Count these ended entries by state. An entry without a row was cancelled before its turn."""
         count = Counter[str]()
         while page := list(islice(entries, STATES_AT_ONCE)):
             states = await self._service.tasks.states(page)
@@ -196,7 +218,11 @@ class Sweeps:
         return count
 
     async def _is_being_purged(self, sweep: Sweep) -> bool:
-        """A purge takes several steps. For users, the sweep is gone after the first."""
+        """Whether the deletion of this old sweep has begun.
+
+        A purge takes several steps, and users must not see half a sweep. It has begun if an array is missing, or the
+        first entry of an array, which is deleted first.
+        """
         age_max_s = self._service.cluster.finished_age_max_s()
         if not age_max_s or any(part.row.notability for part in sweep.parts):
             return False
@@ -229,6 +255,7 @@ def _incomplete(array_id: bytes) -> NotFound:
 
 
 def _counted_as(state: TaskState) -> str:
+    """The word in COUNTED under which this state is counted. For example, `timed_out` counts as "failed"."""
     if state.word in COUNTED:
         return state.word
     if state.is_final:

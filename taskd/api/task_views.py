@@ -87,13 +87,14 @@ def task_view(row: TaskRow, service: Service) -> TaskView:
     """A task for a list."""
     spec = decode_spec(row.spec)
     record = decode_record(row.record)
-    return TaskView(**_common(row, spec, record, service))
+    return TaskView(**_common_fields(row, spec, record, service))
 
 
-def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, Any]:
+def _common_fields(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, Any]:
+    """The fields that TaskView and TaskDetail share, as keyword arguments."""
     last = deciding_attempt(record)
     reason, report = reason_and_report(row.state, record, last)
-    kept = resume_state(row.id, spec, record).newest if spec.resumes else None
+    newest_copy = resume_state(row.id, spec, record).newest if spec.resumes else None
     return {
         "id": id_text(row.id),
         "type": row.type,
@@ -123,14 +124,17 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "job_number": spec.job_number or None,
         "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
         "cancelled_by": record.cancelled_by or None,
-        "copied": kept.copy.taken_utc if kept is not None else None,
+        "copied": newest_copy.copy.taken_utc if newest_copy is not None else None,
         "earlier_seconds": earlier_run_s(spec, record.attempts),
         "attempts_begun": sum(attempt.has_begun for attempt in record.attempts),
     }
 
 
 def finished_s(row: TaskRow, last: Attempt | None) -> float | None:
-    """When a task ended. If its attempt `last` ended it, the leader may have heard of that much later."""
+    """When a task ended, in UTC; None if it has not.
+
+    If the attempt `last` ended the task, its time is preferred, because the leader may have heard of it much later.
+    """
     ended_utc = last.ended_utc if last is not None and row.state in _DECIDED_BY_ATTEMPT else 0.0
     if ended_utc and row.submitted_s <= ended_utc <= row.finished_s:  # The worker's clock may be wrong.
         return ended_utc
@@ -199,19 +203,19 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
     spec = decode_spec(row.spec)
     record = decode_record(row.record)
     if spec.owner != caller.user and not caller.is_admin:
-        files = _without_names(spec.files) if spec.files is not None else None
+        files = _hide_archive_names(spec.files) if spec.files is not None else None
         params = encode(HIDDEN) if spec.type == "python" else spec.params
         spec = replace(spec, env=dict.fromkeys(spec.env, HIDDEN), files=files, params=params)
     deciding = deciding_attempt(record)
     report = decode_report(deciding.report) if deciding is not None else NO_REPORT
     is_waiting = row.state in _WAITING_FOR_A_TIME
     return TaskDetail(
-        **_common(row, spec, record, service),
+        **_common_fields(row, spec, record, service),
         **_spec_fields(spec),
         due=record.due_utc if is_waiting and record.due_utc else None,
         signal=report.signal,
-        error=_error(report.error),
-        result=_json(report.result),
+        error=_error_view(report.error),
+        result=_embedded_json(report.result),
         attempts=attempt_views(row.id, record, service),
         metrics=_metrics(row, spec, record, service),
     )
@@ -227,7 +231,8 @@ def _metrics(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> 
     return {name: json_number(value) for name, value in found.items()}
 
 
-def _without_names(files: FilesSpec) -> FilesSpec:
+def _hide_archive_names(files: FilesSpec) -> FilesSpec:
+    """Replace each archive name with a placeholder, because anybody who knows a name can read the archive."""
     project = files.project
     if project is not None and project.environment:
         project = replace(project, environment=HIDDEN)
@@ -264,7 +269,7 @@ def planned(task: NewTask, service: Service) -> TaskDetail:
         spec=b"",
         record=b"",
     )
-    common = _common(row, spec, Record([], due_utc=spec.not_before_utc), service)
+    common = _common_fields(row, spec, Record([], due_utc=spec.not_before_utc), service)
     common["id"] = ""
     return TaskDetail(**common, **_spec_fields(spec), due=spec.not_before_utc or None)
 
@@ -275,14 +280,15 @@ def _project_view(project: ProjectSpec) -> ProjectRequest:
 
 
 def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
+    """The fields of TaskDetail that repeat what was submitted, as keyword arguments."""
     backoff = spec.backoff
     http = spec.http
     files = spec.files or FilesSpec()
     return {
         "argv": list(spec.argv),
         "shell": spec.shell,
-        "http": None if http is None else _target(http),
-        "params": _json(spec.params),
+        "http": None if http is None else _http_view(http),
+        "params": _embedded_json(spec.params),
         "env": spec.env,
         "secrets": spec.secrets,
         "cwd": spec.cwd,
@@ -325,7 +331,7 @@ def _array_spec(array: ArraySpec) -> dict[str, str | int | None]:
     return {"numbers": numbers, "at_once": array.at_once, "max_failures": array.max_failures, **names}
 
 
-def _target(http: HttpCall) -> HttpTarget:
+def _http_view(http: HttpCall) -> HttpTarget:
     return HttpTarget(without_password(http.url), cast(Any, http.method), http.headers, http.expect_status)
 
 
@@ -347,7 +353,7 @@ def _attempt_view(task_id: bytes, attempt: Attempt, service: Service) -> Attempt
         fence=attempt.key(task_id).fence,
         exit_code=report.exit_code,
         signal=report.signal,
-        error=_error(report.error),
+        error=_error_view(report.error),
         reason=attempt.reason,
         stdout_tail=report.stdout_tail.decode(errors="replace"),
         stderr_tail=report.stderr_tail.decode(errors="replace"),
@@ -357,7 +363,7 @@ def _attempt_view(task_id: bytes, attempt: Attempt, service: Service) -> Attempt
         cpu_s=report.cpu_s,
         missed_submit_dir=report.missed_submit_dir,
         warnings=report.warnings,
-        left=_left(report.left),
+        left=_left_files_view(report.left),
         origin=attempt.origin.text if attempt.origin is not None else "",
     )
 
@@ -392,7 +398,11 @@ def result_of_row(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
 
 
 def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
-    """Like `result_of_row`, with what a table shows of a task that has no result."""
+    """The result of a task, for a table of results.
+
+    If the task has returned no value, its newest printed metrics are added. A running task also gets its run time so
+    far, its worker, and a note on what holds it up.
+    """
     result = result_of_row(row, service, caller)
     if result.result is not None or (row.finished_s and _METRICS not in row.record):
         return result
@@ -417,6 +427,7 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
     is_provisional = cache(service.tasks.is_provisional)  # Hundreds of tasks end in one commit.
 
     def result_of(change: Change) -> TaskResult:
+        """The result for one change. If a large report was left out of the change, it is taken from the row."""
         row = rows.get(change.id)
         if change.omitted_bytes:
             if row is None:
@@ -434,6 +445,7 @@ def _ids_that_need_rows(changes: list[Change]) -> list[bytes]:
         if is_entry(change.id) or change.omitted_bytes:
             ids.append(change.id)
             continue
+        # Searching the encoded report for field names avoids decoding it.
         has_files = _FILES in change.report or _COPIES in change.report
         may_have_earlier_files = change.state != SUCCEEDED and change.attempt  # of an earlier attempt, with `resume`
         if has_files or may_have_earlier_files:
@@ -458,7 +470,7 @@ def _result(
         record = decode_record(row.record)
         entry = spec.entry
         parameters = parameters_of(spec)
-        seconds = _seconds(spec, record)
+        seconds = _run_time_s(spec, record)
         if files is None and change.state != SUCCEEDED and spec.resumes:
             files = newest_files(record.attempts)  # An attempt that has not started does not hide them.
         if spec.resumes:
@@ -475,10 +487,10 @@ def _result(
         id_text(change.id),
         _WORDS[change.state],
         # No line breaks, because the result may become part of one line in a stream.
-        _json(report.result.replace(b"\n", b" ").replace(b"\r", b" ")),
+        _embedded_json(report.result.replace(b"\n", b" ").replace(b"\r", b" ")),
         report.exit_code,
         report.signal,
-        _error(report.error),
+        _error_view(report.error),
         reason,
         change.attempt,
         change.state >= SUCCEEDED and is_provisional(change.commit_id),
@@ -492,13 +504,17 @@ def _result(
         seconds,
         report.memory_peak_bytes or None,
         change.reason_code,
-        _left(report.left),
+        _left_files_view(report.left),
         origins=origins,
         copy=copy,
     )
 
 
 def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> CopiedFilesView | None:
+    """The newest saved copy of the directory of a task with `resume`, from which clients can fetch files.
+
+    None if the task has succeeded, or has no copy. Other users learn at most when the copy was taken.
+    """
     assert spec.files is not None
     if row.state == SUCCEEDED or (kept := resume_state(row.id, spec, record).newest) is None:
         return None
@@ -514,7 +530,10 @@ def files_view(files: ReturnedFiles | None) -> FilesView | None:
 
 
 def parameters_of(spec: TaskSpec) -> dict[str, str]:
-    """What tells an entry from the others of its array, for `TaskResult.parameters`."""
+    """The values that distinguish a task of a sweep from the others; empty for any other task.
+
+    For a command, these are its input line or its named parameters. For a handler, they are its params, if small.
+    """
     entry = spec.entry
     params = spec.params
     if entry is None:
@@ -547,11 +566,13 @@ def parameters_by_number(sweep: Sweep) -> Callable[[int], dict[str, str]]:
 
 
 def _as_text(value: msgspec.Raw) -> str:
+    """A JSON value for a table cell: a string without its quotes, and anything else as JSON."""
     text = bytes(value).decode()
     return msgspec.json.decode(text, type=str) if text.startswith('"') else text
 
 
-def _seconds(spec: TaskSpec, record: Record) -> float | None:
+def _run_time_s(spec: TaskSpec, record: Record) -> float | None:
+    """How long the last attempt ran, plus the earlier attempts that it resumed. None unless it has run and ended."""
     attempt = deciding_attempt(record)
     if attempt is None or not (attempt.started_utc and attempt.ended_utc):
         return None
@@ -574,22 +595,23 @@ def cause_of(result: TaskResult) -> str:
     return result.reason
 
 
-def _left(left: LeftFiles | None) -> LeftFilesView | None:
+def _left_files_view(left: LeftFiles | None) -> LeftFilesView | None:
     if left is None:
         return None
     return LeftFilesView(left.count, left.bytes, left.largest_bytes, left.is_notable, left.is_lost)
 
 
-def _error(error: ErrorInfo | None) -> ErrorView | None:
+def _error_view(error: ErrorInfo | None) -> ErrorView | None:
     return None if error is None else ErrorView(error.type, error.message, error.traceback)
 
 
-def _json(text: bytes) -> msgspec.Raw | None:
+def _embedded_json(text: bytes) -> msgspec.Raw | None:
+    """Wrap the JSON of a task's params or result, so that an answer includes it unchanged. None if it is empty."""
     if not text:
         return None
     try:
         if not text.isascii():
-            text.decode()
+            text.decode()  # only to check the UTF-8
         return _read_json(text)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         # Invalid JSON from a task must not break the whole answer, so it is sent as a string.

@@ -20,7 +20,7 @@ OVERDUE_FACTOR = 1.5  # A task that has run so much longer than any success show
 
 
 async def time_left_s(sweep: Sweep, sweeps: Sweeps, service: Service) -> float | None:
-    """See `estimate_s`."""
+    """Estimate the seconds until a sweep ends, from a sample of its tasks. None if too few have succeeded."""
     count = await sweeps.count(sweep)
     if not count["running"] or count["succeeded"] < max(SUCCESSES_MIN, count["running"]):
         return None
@@ -50,6 +50,9 @@ def estimate_s(
     """The seconds until a sweep with this `count` ends; None if that cannot be known.
 
     `successes` has the start and the end of its latest successes, and `starts` the starts of running tasks, all in UTC.
+
+    For short tasks, the recent throughput is extrapolated. Otherwise each task is assumed to take the mean duration,
+    and the estimate is when the last waiting task would end.
     """
     durations = [end_utc - start_utc for start_utc, end_utc in successes]
     if len(durations) < SUCCESSES_MIN or not starts:
@@ -62,8 +65,8 @@ def estimate_s(
     if mean_s < SHORT_S:
         span_s = max(end_utc for _, end_utc in successes) - min(start_utc for start_utc, _ in successes)
         return round((waiting + count["running"]) * span_s / len(successes)) or None
-    rests = sorted(max(0.0, start_utc + mean_s - now_utc) for start_utc in starts)
+    remaining_s = sorted(max(0.0, start_utc + mean_s - now_utc) for start_utc in starts)
     if not waiting:
-        return round(rests[-1]) or None
+        return round(remaining_s[-1]) or None
     rounds, place = divmod(waiting - 1, count["running"])  # The slots take the waiting tasks in turn.
-    return round(rests[place * len(rests) // count["running"]] + (rounds + 1) * mean_s)
+    return round(remaining_s[place * len(remaining_s) // count["running"]] + (rounds + 1) * mean_s)

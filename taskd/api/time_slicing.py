@@ -31,11 +31,14 @@ class TimeSlicer:
         # Memory for submitted lists until they are durable.
         self.lists = FairShare(LISTS_BYTES_MAX, USER_LISTS_BYTES_MAX)
         self._turn = asyncio.Lock()  # Fair: the longest waiter is next.
-        self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}
+        self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}  # by key: the expiry time and the work
         self._sharers: Counter[asyncio.Task[object]] = Counter()  # the requests that wait for each shared result
 
     async def each(self, do: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
-        """What `do` returns for each item, in order. If it raises, the remaining items are skipped."""
+        """Apply `do` to each item and return the results, yielding to the event loop between short steps.
+
+        If `do` raises, the remaining items are skipped.
+        """
         if len(items) <= 1:
             return [do(item) for item in items]
         results: list[Result] = []
@@ -59,6 +62,7 @@ class TimeSlicer:
         The work is cancelled when the last of them has left, so that the limit on requests also limits the work.
         """
         now = perf_counter()
+        # Drop the results that have expired.
         self._shared = {key: kept for key, kept in self._shared.items() if kept[0] > now}
         if key not in self._shared:
             self._shared[key] = (now + age_s, asyncio.create_task(make()))
@@ -70,6 +74,7 @@ class TimeSlicer:
             self._sharers[work] -= 1
             if not self._sharers[work]:
                 del self._sharers[work]
+                # Only a successful result stays for later requests.
                 if work.cancel() or work.cancelled() or work.exception() is not None:
                     self._shared = {key: kept for key, kept in self._shared.items() if kept[1] is not work}
 
@@ -108,14 +113,14 @@ class FairShare:
         """Wait for this amount. It has to be released afterwards."""
         waiter = asyncio.get_running_loop().create_future()
         self._waiting[waiter] = user, amount
-        self._admit()
+        self._grant_waiting()
         try:
             await waiter
         except asyncio.CancelledError:
             if self._waiting.pop(waiter, None) is None:
                 self.give_back(user, amount)
             else:
-                self._admit()  # Others may have waited behind this request.
+                self._grant_waiting()  # Others may have waited behind this request.
             raise
 
     def give_back(self, user: str, amount: int) -> None:
@@ -123,20 +128,21 @@ class FairShare:
         self._held[user] -= amount
         if not self._held[user]:
             del self._held[user]
-        self._admit()
+        self._grant_waiting()
 
     def is_beyond_share(self, user: str, amount: int) -> bool:
-        """Whether this amount has to wait for what the same user holds."""
+        """Whether this amount would put the user above their share. Never true for a user who holds nothing."""
         held = self._held.get(user, 0)
         return held > 0 and held + amount > self._share
 
-    def _admit(self) -> None:
+    def _grant_waiting(self) -> None:
+        """Grant waiting requests in order until one does not fit. Users who are at their own limit are skipped."""
         total = self._held.total()
         # Users whose next request does not fit: later ones of the same user must not overtake it.
-        late: set[str] = set()
+        blocked_users: set[str] = set()
         for waiter, (user, amount) in list(self._waiting.items()):
-            if user in late or self.is_beyond_share(user, amount):
-                late.add(user)
+            if user in blocked_users or self.is_beyond_share(user, amount):
+                blocked_users.add(user)
             elif total and total + amount > self._size:
                 break
             else:

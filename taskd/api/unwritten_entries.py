@@ -1,4 +1,7 @@
-"""Entries of arrays that the leader has not written yet: how users see them, and waiting for them."""
+"""Entries of arrays that the leader has not written yet: how users see them, and waiting for them.
+
+The leader writes the rows of an array's tasks (its entries) gradually. An entry that has no row yet is *to come*.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
         sweeps = Sweeps(service)
         for array, spec, absent in await _arrays_of(missing, service):
             with suppress(NotFound):  # These entries were purged.
-                await sweeps.of(array.id)
+                await sweeps.of(array.id)  # only to raise NotFound for a sweep that is being purged
                 entries = Entries(array.id, spec)
                 part = SweepPart(array)
                 rows += [_row_to_come(task_id, part, entries.spec(number_of(task_id))) for task_id in absent]
@@ -46,6 +49,10 @@ async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
 
 
 def _row_to_come(entry: bytes, part: SweepPart, spec: TaskSpec) -> TaskRow:
+    """A stand-in row for an unwritten entry, made from the row of its array.
+
+    The entry waits while its array waits, is queued while the array runs, and is cancelled once the array has ended.
+    """
     array = part.row
     state = state_without_row(part) if part.has_ended or array.state == OPEN else array.state
     record = encode(Record([], reason=TOO_LATE if part.has_ended else ""))
@@ -59,6 +66,7 @@ async def _arrays_of(ids: list[bytes], service: Service) -> list[tuple[TaskRow, 
         by_prefix[array_prefix(task_id)].append(task_id)
     arrays = []
     for prefix, entries in by_prefix.items():
+        # The id of an entry reveals only a prefix of its array's id. Look for the last row with that prefix.
         for row in await service.tasks.list(Query(before=prefix + b"\xff\xff\xff\xff", limit=1)):
             spec = decode_spec(row.spec)
             if row.id.startswith(prefix) and (array := spec.array) is not None:
@@ -90,7 +98,7 @@ async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:
         text = f"{ahead:,} tasks of its sweep are ahead of it"
         if spec.array.at_once:
             text += f"; at most {spec.array.at_once:,} run at the same time"
-        return Explanation(id_text(entry), "queued", "Entries", text, ahead, None, [])
+        return Explanation(id_text(entry), "queued", "Entries", text, position=ahead, until=None, nodes=[])
     return None
 
 
@@ -101,7 +109,7 @@ async def watch_entries(ids: list[bytes], service: Service) -> Watch:
     if not absent:
         return await service.tasks.watch(ids)
     arrays = {array.id: to_come for array, _, to_come in await _arrays_of(list(absent), service)}
-    wanted = set(ids) - absent.difference(*arrays.values())
+    wanted = set(ids) - absent.difference(*arrays.values())  # without the ids that no array has
     return _EntriesWatch(await service.tasks.watch(list(wanted | arrays.keys())), wanted, arrays)
 
 
@@ -115,6 +123,7 @@ class _EntriesWatch:
         self.close = watch.close
 
     async def next(self, timeout_s: float) -> list[Change]:
+        """The wanted tasks that have ended. When an array ends, its unwritten entries are reported as cancelled."""
         ended = {change.id: change for change in await self._watch.next(timeout_s)}
         for array in self._arrays.keys() & ended.keys():
             late = replace(ended[array], state=CANCELLED, reason=TOO_LATE, name="")

@@ -112,27 +112,29 @@ class _OwnTasks:
         return [visible(row, self._user) for row in await self._service.rows(ids)]
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
+        """The progress of one of the user's own tasks; None for other tasks. The argument `user` is ignored."""
         return self._service.reported(id, self._user)
 
     def held_up(self) -> dict[bytes, bytes]:
+        """The user's own tasks among those that are held up by their files or their setup."""
         found = self._service.held_up()
         return {task: array for task, array in found.items() if self.reported(task) is not None}
 
     async def explain(self, id: bytes) -> Explanation | None:
-        """See TaskService. Raises Forbidden."""
-        await self._check(id)
+        """Why a task is waiting. Raises Forbidden for another user's task."""
+        await self._check_visible(id)
         return await self._service.explain(id)
 
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
-        """See TaskService. Raises Forbidden."""
-        await self._check(id)
+        """The chunks of a task's output, with their offsets. Raises Forbidden for another user's task."""
+        await self._check_visible(id)
         async with aclosing(cast(Any, self._service.output(id, attempt, worker, stream, offset, follow))) as parts:
             async for part in parts:
                 yield part
 
-    async def _check(self, id: bytes) -> None:
+    async def _check_visible(self, id: bytes) -> None:
         for row in await self.rows([id]):
             check_visible(row)
 
@@ -147,7 +149,7 @@ class _OwnTasks:
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
         return await self._service.usage(replace(query, owner=self._user), after)
 
-    def _possible(self, query: Query) -> Query | None:
+    def _restricted(self, query: Query) -> Query | None:
         """Restrict a search by hidden fields to the user's own tasks. None if nothing can match."""
         if query.names or query.labels or query.types:
             if query.owners and self._user not in query.owners:
@@ -156,19 +158,21 @@ class _OwnTasks:
         return query
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        possible = self._possible(query)
-        rows, before = await self._service.scan(possible) if possible is not None else ([], None)
+        restricted = self._restricted(query)
+        rows, before = await self._service.scan(restricted) if restricted is not None else ([], None)
         return [visible(row, self._user) for row in rows], before
 
     # `list` must be the last method, because it hides the built-in type `list`.
 
     async def list(self, query: Query) -> list[TaskRow]:
-        possible = self._possible(query)
-        rows = await self._service.list(possible) if possible is not None else []
+        restricted = self._restricted(query)
+        rows = await self._service.list(restricted) if restricted is not None else []
         return [visible(row, self._user) for row in rows]
 
 
 class _OwnWatch:
+    """A Watch that reports the ends of other users' tasks without their names, results and reasons."""
+
     def __init__(self, watch: Watch, user: str) -> None:
         self._watch = watch
         self._user = user

@@ -42,8 +42,11 @@ def _copy_view(kept: KeptCopy) -> CopyView:
 
 
 async def find_repairs(owners: Iterable[str], since_utc: float, service: Service) -> dict[str, int]:
-    """The directories that `taskd exec` may have changed since this time: the node ids of their workers, by fencing
-    token. The database knows this even if a worker is gone."""
+    """Find the directories that these users may have changed ("repaired") with `taskd exec` since this time.
+
+    A retry must resume from such a directory, because no copy has the changes. Returns the node id of each directory's
+    worker, by its fencing token. Only the database is read, so this works even if a worker is gone.
+    """
     repaired = {}
     async for row in scan_rows(
         Query(types=("command",), owners=tuple(owners), ended_after_utc=since_utc), service.tasks
@@ -60,22 +63,23 @@ async def find_repairs(owners: Iterable[str], since_utc: float, service: Service
 async def without_deleted_copies(
     states: dict[bytes, ResumeState], rows: list[TaskRow], service: Service
 ) -> dict[bytes, ResumeState]:
-    """What is left of the states of finished tasks, by their ids. `rows` are those of the tasks that have one.
+    """The resume states of finished tasks, corrected for copies that the file store has deleted.
 
-    If the newest copy was deleted, the retry continues in the directory on its worker. If that is gone too, the state
-    is left out, unless a scheduler that is away may still have the copy. A copy that is only missing stays too.
+    `states` is by task id, and `rows` has the rows of these tasks as far as they exist. If a task's newest copy was
+    deleted, its retry continues in the directory on its worker. If that is gone too, the state is dropped, unless an
+    offline scheduler may still have the copy. A copy that is missing without a recorded deletion changes nothing.
     """
     newest = {task: set(state.newest.copy.archives) for task, state in states.items() if state.newest is not None}
     absent = await service.node.absent_archives(set[str]().union(*newest.values()))
     deleted = {task for task, names in newest.items() if deletion_among(names, absent) is not None}
     final = final_deletions(absent, service)
     lost = {task for task in deleted if any(name in final for name in newest[task])}
-    left = {task: state for task, state in states.items() if task not in lost}
+    usable = {task: state for task, state in states.items() if task not in lost}
     places = {row.id: it for row in rows if row.id in deleted for it in places_of(row) if it.attempt.origin is not None}
     directories = await states_of({place.directory: place.attempt.worker for place in places.values()}, service)
     for task, place in places.items():
         if directories[place.directory] != "gone":
-            left[task] = replace(
+            usable[task] = replace(
                 states[task], newest=None, while_running=(), fallback=None, only_on=place.attempt.worker
             )
-    return left
+    return usable

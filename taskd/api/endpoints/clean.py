@@ -39,7 +39,10 @@ _selection = msgspec.json.Decoder(Selection)
 
 
 async def clean(request: ApiRequest, service: Service) -> ApiResponse:
-    """Clean the selected tasks. A sweep stands for all its entries and retries."""
+    """Delete the directories and archives of the selected tasks, and report what was deleted and what stays.
+
+    Files that other tasks need are kept. A sweep stands for all its entries and retries.
+    """
     selection = decode(_selection, request.body)
     files = _FilesOfTasks()
     async for row in _finished_tasks(selection, request, service):
@@ -47,17 +50,19 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     order = files.order
     order.idle_owners.update(await _idle_owners(selection, request, service))
     order.owners.update(order.idle_owners)
-    entered = await _entered_directories(order.owners, service)
-    unneeded = {directory: worker for directory, worker in files.directories.items() if directory.fence not in entered}
+    needed = await _needed_directories(order.owners, service)
+    unneeded = {directory: worker for directory, worker in files.directories.items() if directory.fence not in needed}
     states = dict.fromkeys(files.directories, "in_use") | await states_of(unneeded, service, removes=True)
     archives = await service.node.clean_archives(order)
     counts = Counter(states.values())
-    silent = {files.directories[directory] for directory, state in states.items() if state == "unreachable"}
+    unreachable_workers = {
+        files.directories[directory] for directory, state in states.items() if state == "unreachable"
+    }
     cleaned = Cleaned(
         directories=counts["kept"],
         stored_bytes=archives.deleted_bytes,
         in_use=counts["in_use"] + len((archives.staying & order.archives.keys()) - files.sent),
-        unreachable=sorted(map(service.cluster.node_name, silent), key=natural_key),
+        unreachable=sorted(map(service.cluster.node_name, unreachable_workers), key=natural_key),
         shared_inputs=len(archives.staying & files.sent),
         inline_files=files.inline_count,
         cached_on=sorted(map(service.cluster.node_name, files.caching_workers), key=natural_key),
@@ -77,6 +82,7 @@ class _FilesOfTasks:
         self.caching_workers: set[int] = set()
 
     def add(self, row: TaskRow) -> None:
+        """Note the archives and directories of a task for deletion, and count the files that cannot be deleted."""
         self.order.owners.add(row.owner)
         for name in names_in(row.spec, row.record):
             self.order.tasks.add(row.id)
@@ -86,6 +92,7 @@ class _FilesOfTasks:
             self.caching_workers.update(attempt.worker for attempt in decode_record(row.record).attempts)
         for place in places_of(row):
             report = decode_report(place.attempt.report)
+            # A task of `taskd exec` only borrows its directory. A success that left no files keeps no directory.
             is_own = place.directory.fence == place.attempt.key(row.id).fence
             if is_own and (report.left is not None or place.attempt.outcome is not Outcome.OK):
                 self.directories[place.directory] = place.attempt.worker
@@ -94,9 +101,10 @@ class _FilesOfTasks:
 
 
 async def _finished_tasks(selection: Selection, request: ApiRequest, service: Service) -> AsyncIterator[TaskRow]:
-    """The tasks to clean, with the ended arrays of a sweep unless a state chooses among its entries.
+    """Yield the finished tasks of a selection.
 
-    Raises Forbidden, and Conflict for a task that is named and has not ended.
+    A sweep is expanded to the entries of all its arrays. The ended arrays themselves are included too, unless the
+    selection filters by state. Raises Forbidden, and Conflict for a task that is named and has not ended.
     """
     sweeps = Sweeps(service)
     arrays: dict[bytes, None] = {}
@@ -125,21 +133,25 @@ async def _finished_tasks(selection: Selection, request: ApiRequest, service: Se
 
 
 async def _idle_owners(selection: Selection, request: ApiRequest, service: Service) -> list[str]:
-    """The owners whose tasks are all selected and finished. An unfinished task may have stored its result already."""
+    """The owners for whom even the archives that no task names can be deleted.
+
+    The request must select all their tasks, and none may be unfinished: an unfinished task may have stored a result
+    that its row does not name yet.
+    """
     if selection != Selection(owners=selection.owners) or request.origin == "worker":
         return []
     owners = find_owners(selection.owners, request)
     return [owner for owner in owners if not await service.tasks.list(replace(UNFINISHED, owners=(owner,), limit=1))]
 
 
-async def _entered_directories(owners: set[str], service: Service) -> set[str]:
+async def _needed_directories(owners: set[str], service: Service) -> set[str]:
     """The fencing tokens of the directories in which unfinished tasks will start, by `taskd exec` or `resume`."""
-    entered: set[str] = set()
+    needed: set[str] = set()
     if not owners:
-        return entered
+        return needed
     async for row in scan_rows(replace(UNFINISHED, owners=tuple(owners), types=("command",)), service.tasks):
         spec = decode_spec(row.spec)
         if spec.exec_of is not None:
-            entered.add(spec.exec_of.fence)
-        entered.update(directory.fence for state in inherited_states(spec) for directory in state.directories)
-    return entered
+            needed.add(spec.exec_of.fence)
+        needed.update(directory.fence for state in inherited_states(spec) for directory in state.directories)
+    return needed

@@ -54,7 +54,7 @@ _INDEX = ApiIndex("taskd", VERSION, "/openapi.json", "/v1/cluster", "/v1/tasks")
 
 async def nodes(request: ApiRequest, service: Service) -> ApiResponse:
     """All nodes, including those that are away."""
-    return answer(Nodes(_nodes(service)))
+    return answer(Nodes(_nodes_with_tasks(service)))
 
 
 async def node(request: ApiRequest, service: Service) -> ApiResponse:
@@ -80,7 +80,8 @@ async def resume(request: ApiRequest, service: Service) -> ApiResponse:
 async def forget(request: ApiRequest, service: Service) -> ApiResponse:
     """Forget the node with an id, or all nodes of a name that are away. The answer describes the first of them."""
     views = _find_nodes(request.argument, service, lambda view: not _is_connected(view))
-    views.sort(key=lambda view: "worker" not in view.roles)  # Only a worker can be refused, for its tasks.
+    # Workers first: forgetting one fails if it still has tasks, and then the scheduler of that name should stay too.
+    views.sort(key=lambda view: "worker" not in view.roles)
     for view in views:
         await service.cluster.forget(view.node_id)
     return answer(views[0], did=f"forgot {views[0].name}: {_ids_text(views)}")
@@ -95,26 +96,30 @@ def _is_connected(view: NodeView) -> bool:
 
 
 def _find_worker(request: ApiRequest, service: Service) -> NodeView:
+    """The node that the URL names. If several have that name, a connected worker is preferred."""
     return _find_node(request.argument, service, lambda view: "worker" in view.roles, _is_connected)
 
 
-def _find_nodes(text: str, service: Service, *likely: Callable[[NodeView], bool]) -> list[NodeView]:
-    """The node with this id, else those with this name. A machine with two services has two nodes with one name, and
-    old nodes may be remembered too. Among several, the `likely` ones win. Raises NotFound."""
-    views = _nodes(service)
+def _find_nodes(text: str, service: Service, *preferences: Callable[[NodeView], bool]) -> list[NodeView]:
+    """The node with this id, or else the nodes with this name. Raises NotFound.
+
+    Names are not unique: a machine with two services has two nodes, and old nodes may be remembered. Each of the
+    `preferences` narrows the choice, unless it would leave nothing. By default, connected nodes are preferred.
+    """
+    views = _nodes_with_tasks(service)
     found = [view for view in views if str(view.node_id) == text]
     if not found:
         found = [view for view in views if view.name == text]
     if not found:
         raise NotFound(f"there is no node {text}", field="id")
-    for is_likely in likely or (_is_connected,):
-        found = [view for view in found if is_likely(view)] or found
+    for is_preferred in preferences or (_is_connected,):
+        found = [view for view in found if is_preferred(view)] or found
     return found
 
 
-def _find_node(text: str, service: Service, *likely: Callable[[NodeView], bool]) -> NodeView:
+def _find_node(text: str, service: Service, *preferences: Callable[[NodeView], bool]) -> NodeView:
     """As `_find_nodes`, for one node. Raises NotFound, Ambiguous."""
-    found = _find_nodes(text, service, *likely)
+    found = _find_nodes(text, service, *preferences)
     if len(found) > 1:
         raise Ambiguous(f"several nodes are called {text}; give one of their ids: {_ids_text(found)}", field="id")
     return found[0]
@@ -125,12 +130,16 @@ def _find_node(text: str, service: Service, *likely: Callable[[NodeView], bool])
 
 async def cluster(request: ApiRequest, service: Service) -> ApiResponse:
     """The cluster as the leader sees it, or as this node sees it if the leader cannot be reached."""
-    view = await _find_view(request, service)
+    view = await _cluster_view(request, service)
     problems = visible_problems(view.problems, request.caller.user, is_admin=request.caller.is_admin)
     return answer(replace(view, problems=problems))
 
 
-async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
+async def _cluster_view(request: ApiRequest, service: Service) -> ClusterView:
+    """The leader's view of the cluster, with the fields that describe this node filled in.
+
+    Falls back to this node's own view. If the leader does not answer, that is added as a problem.
+    """
     own = service.node.status()
     if OWN.read(request.query) or own.leader is None or own.by_leader:
         return own
@@ -138,18 +147,18 @@ async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
     try:
         async with asyncio.timeout(LEADER_TIMEOUT_S):
             response = await service.node.relay(ask)
-        seen = _read_view(response.body)
-        if seen.by_leader:
+        leader_view = _read_view(response.body)
+        if leader_view.by_leader:
             return replace(
-                seen,
+                leader_view,
                 node_id=own.node_id,
                 name=own.name,
                 roles=own.roles,
                 version=own.version,
                 state_dir=own.state_dir,
                 supervisor=own.supervisor,
-                read=tuple(dict.fromkeys(seen.read + own.read)),
-                moved_ports=seen.moved_ports + own.moved_ports,
+                read=tuple(dict.fromkeys(leader_view.read + own.read)),
+                moved_ports=leader_view.moved_ports + own.moved_ports,
             )
     except (TaskdError, TimeoutError, msgspec.DecodeError):
         pass  # Fall back to this node's own view: the status is needed most when something is wrong.
@@ -176,7 +185,9 @@ async def events(request: ApiRequest, service: Service) -> ApiResponse:
                 f"{kind!r} is not an event kind or a prefix of one: {', '.join(EVENT_KINDS)}", field=KIND.name
             )
     tasks = frozenset(await find_ids(TASK.read(request.query), request, service))
-    stream = server_sent(service.tasks.events(EventFilter(kinds, tasks)), lambda events: b"".join(map(_block, events)))
+    stream = server_sent(
+        service.tasks.events(EventFilter(kinds, tasks)), lambda events: b"".join(map(_server_sent_event, events))
+    )
     return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
 
 
@@ -185,10 +196,10 @@ def leader_changed(request: ApiRequest, leader: int, epoch: int, at_utc: float) 
     kinds = KIND.read(request.query)
     if TASK.read(request.query) or (kinds and not LEADER_CHANGED.startswith(kinds)):
         return b""
-    return _block(EventView(LEADER_CHANGED, at_utc, node_id=leader, detail=f"term {epoch}"))
+    return _server_sent_event(EventView(LEADER_CHANGED, at_utc, node_id=leader, detail=f"term {epoch}"))
 
 
-def _block(event: EventView) -> bytes:
+def _server_sent_event(event: EventView) -> bytes:
     return b"event: %b\ndata: %b\n\n" % (event.kind.encode(), encode(event))
 
 
@@ -204,7 +215,7 @@ async def ready(request: ApiRequest, service: Service) -> ApiResponse:
     """Whether this node can serve requests now: 200, or 503 with the reason."""
     own = service.node.ready()
     if own.ready:
-        view = await _find_view(request, service)
+        view = await _cluster_view(request, service)
         why = view.why if view.health == "down" else view.refuses
         own = Ready(not why, why)
     return answer(own, 200 if own.ready else 503)
@@ -270,5 +281,5 @@ async def root(request: ApiRequest, service: Service) -> ApiResponse:
     return answer(_INDEX)
 
 
-def _nodes(service: Service) -> list[NodeView]:
+def _nodes_with_tasks(service: Service) -> list[NodeView]:
     return [replace(node, tasks=service.tasks.running_on(node.node_id)) for node in service.cluster.nodes()]

@@ -60,7 +60,7 @@ class _ReadStream(NamedTuple):
 
 
 class _CurveReader:
-    """Answers one request."""
+    """Reads the curves for one request, from the reports of attempts and from the output on workers."""
 
     def __init__(self, service: Service, points_max: int) -> None:
         self._service = service
@@ -69,6 +69,7 @@ class _CurveReader:
         self._joining = asyncio.Lock()  # Each further thread would take the global lock from the event loop.
 
     async def lines(self, pages: AsyncIterator[list[bytes]]) -> AsyncIterator[bytes]:
+        """Yield a JSON line with the curves of each task in these pages of ids, in order. Several are read at once."""
         async for page in pages:
             for start in range(0, len(page), TASKS_AT_ONCE):
                 rows = await self._service.tasks.rows(page[start : start + TASKS_AT_ONCE])
@@ -84,7 +85,10 @@ class _CurveReader:
                     await asyncio.gather(*reads, return_exceptions=True)
 
     async def read_task(self, row: TaskRow) -> TaskCurves:
-        """Raises Forbidden, Unavailable."""
+        """The curves of one task, joined from the stdout and stderr of its attempts.
+
+        Attempts whose output is missing are listed as gaps. Raises Forbidden, Unavailable.
+        """
         check_visible(row)
         spec = decode_spec(row.spec)
         attempts = await self._attempts(row, resumes=spec.resumes) if spec.type == "command" else []
@@ -121,11 +125,14 @@ class _CurveReader:
         return attempts
 
     async def _read_stream(self, attempt: Attempt, query: SeriesQuery) -> _ReadStream:
-        """From the attempt's report if that has the whole stream, or else from its worker. If the worker has nothing,
-        from the last copy or from the report, whichever reaches further."""
+        """The metrics in one stream of an attempt, and the reason if a part of the stream is missing.
+
+        They come from the attempt's report if that has the whole stream, or else from its worker. If the worker has
+        nothing, they come from the last copy of the directory or from the tail in the report, whichever is newer.
+        """
         tail, tail_offset = recorded_tail(attempt, query.stream)
         gap = ""
-        if tail is None or tail_offset:
+        if tail is None or tail_offset:  # The report does not have the whole stream.
             found = await self._ask_worker(attempt.worker, query)
             if found is None or not found.is_found:
                 copied = await copied_stream(query.task_id, attempt, query.stream, self._service)
@@ -136,10 +143,16 @@ class _CurveReader:
             gap = "unreachable" if found is None else "deleted"
         if not tail:
             return _ReadStream(StreamSeries(), gap)
-        answer = await self._service.tasks.recorded_series(RecordedStream(tail, not tail_offset), query.points_max)
+        answer = await self._service.tasks.recorded_series(
+            RecordedStream(tail, is_whole=not tail_offset), query.points_max
+        )
         return _ReadStream(_decode_series(answer), gap)
 
     async def _ask_worker(self, worker: int, query: SeriesQuery) -> StreamSeries | None:
+        """The metrics that a worker reads from its stored output. None if it cannot, or sends too many points.
+
+        A worker that fails to answer is not asked again during this request.
+        """
         if worker not in self._unreachable:
             with suppress(Unavailable, NotFound, TimeoutError, ValueError):
                 async with asyncio.timeout(WORKER_S_MAX):

@@ -34,7 +34,7 @@ _directories_request = msgspec.json.Decoder(DirectoriesRequest)
 
 async def list_files(request: ApiRequest, service: Service) -> ApiResponse:
     """The files that a command has left so far."""
-    worker, found = await _find_files(await find_own_command(request, service), request, service)
+    worker, found = await _query_directory(await find_own_command(request, service), request, service)
     files = [ListedFile(name, size_bytes) for name, size_bytes in found.largest]
     return answer(
         DirectoryListing(worker, found.count, found.size_bytes, files, [RecentFile(*it) for it in found.newest])
@@ -49,7 +49,7 @@ async def pack_files(request: ApiRequest, service: Service) -> ApiResponse:
         if pattern.startswith("/"):
             raise InvalidRequest(f"{pattern!r} is not below the directory of the task", field="patterns")
     stream = secrets.token_hex(16)
-    _, found = await _find_files(row, request, service, patterns, stream)
+    _, found = await _query_directory(row, request, service, patterns, stream)
     named_stream = stream if found.is_streamed else None
     return answer(
         PackedFiles(
@@ -87,10 +87,13 @@ async def locate(request: ApiRequest, service: Service) -> ApiResponse:
     return answer(Directories(views))
 
 
-async def _find_files(
+async def _query_directory(
     row: TaskRow, request: ApiRequest, service: Service, patterns: tuple[str, ...] = (), stream: str = ""
 ) -> tuple[str, FoundFiles]:
-    """The name of the task's worker, and its answer. Raises TaskdError."""
+    """Ask the task's worker to list the files in its directory, or to pack those that match `patterns`.
+
+    A large archive is sent to the stream named `stream`. Returns the worker's name and its answer. Raises TaskdError.
+    """
     number = ATTEMPT.read(request.query)
     places = places_of(row)
     if number:
@@ -98,7 +101,7 @@ async def _find_files(
     if not places:
         raise DirectoryGone(f"attempt {number} of the task has not started" if number else "the task has not started")
     place = places[-1]
-    # Reading gives the rights that a task would get.
+    # A user who may no longer run tasks on the worker may not read files there either.
     if service.cluster.would_refuse(place.attempt.worker, place.spec):
         raise Forbidden("the worker of the task no longer acts for this user and origin: ask its administrator")
     files = place.spec.files or FilesSpec()

@@ -29,7 +29,10 @@ _exec_request = msgspec.json.Decoder(ExecRequest)
 
 
 async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
-    """Submit the new task. It is not a retry, so nothing changes for the old task or for those that wait for it."""
+    """Submit a command that runs in the directory of an ended task, on the same worker.
+
+    It is not a retry, so nothing changes for the old task or for the tasks that wait for it.
+    """
     row = await find_own_command(request, service)
     plain = await _as_plain_task(request, service)
     if row.state not in FINAL:
@@ -37,13 +40,13 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
     if not (places := places_of(row)):
         raise Conflict("the task ended before it reached a worker")
     place = places[-1]
-    fence = await _kept_directory(place, service)
+    fence = await _fence_of_kept_directory(place, service)
     worker = next((node for node in service.cluster.nodes() if node.node_id == place.attempt.worker), None)
     if worker is None:
         raise WorkerUnreachable("the worker of the task is not connected")
     check_allows_exec(worker)
     original = place.spec.exec_of.task if place.spec.exec_of is not None else row.id
-    spec = _like(place, plain.spec, ExecTarget(original, fence), worker.labels.get("node", worker.name))
+    spec = _exec_spec(place, plain.spec, ExecTarget(original, fence), worker.labels.get("node", worker.name))
     spec = replace(spec, after=await _conditions_for_inputs(place.spec, service))
     task = NewTask(plain.id, spec, encode(spec))
     check_spec_size(spec, task.spec_bytes)
@@ -55,7 +58,7 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _as_plain_task(request: ApiRequest, service: Service) -> NewTask:
-    """The request, checked like any submission."""
+    """Validate the requested command like an ordinary submission, and return its task. The default is a shell."""
     wanted = bodies.decode(_exec_request, request.body)
     fields = {"argv": ANY_SHELL, "on_lost": "fail"} | {name: value for name, value in asdict(wanted).items() if value}
     ids = RequestIds(request.first_id, service.node.now_utc())
@@ -63,8 +66,11 @@ async def _as_plain_task(request: ApiRequest, service: Service) -> NewTask:
     return task
 
 
-async def _kept_directory(place: AttemptPlace, service: Service) -> str:
-    """The value for `ExecTarget.fence`. Raises DirectoryGone if files have gone with the directory."""
+async def _fence_of_kept_directory(place: AttemptPlace, service: Service) -> str:
+    """The fencing token that identifies the attempt's directory, if its worker still has that directory.
+
+    Empty if the directory is gone but held no files, so that a new one will do. Raises DirectoryGone if files are lost.
+    """
     states = await ask_worker(place.attempt.worker, StateQuery([place.directory]), list[DirectoryState], service)
     if states != ["gone"]:
         return place.directory.fence
@@ -74,13 +80,13 @@ async def _kept_directory(place: AttemptPlace, service: Service) -> str:
     return ""
 
 
-def _like(place: AttemptPlace, plain: TaskSpec, target: ExecTarget, node: str) -> TaskSpec:
+def _exec_spec(place: AttemptPlace, plain: TaskSpec, target: ExecTarget, node: str) -> TaskSpec:
     """The command of `plain`, with the variables, resources, packages and data of the old attempt."""
     old = place.spec
     files = plain.files
     if old.files is not None:
         files = replace(old.files, fetch=(), resume=False, inherited=None, input=(plain.files or FilesSpec()).input)
-        if target.fence:
+        if target.fence:  # The kept directory already has these files.
             files = replace(files, send=(), own=(), after_files=False)
     constraints = (f"node={node}", *plain.constraints, *(constraints_of(files) if files is not None else ()))
     return replace(

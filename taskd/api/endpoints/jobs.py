@@ -48,8 +48,12 @@ async def _lines(views: AsyncIterator[list[JobView]]) -> AsyncIterator[bytes]:
 
 
 async def _views(selection: JobSelection, views: JobViews, service: Service) -> AsyncIterator[list[JobView]]:
+    """Yield the views of the selected jobs in batches.
+
+    An array gives one view for each entry that has a row, and one view for all its other entries together.
+    """
     ended_after_utc = 0.0 if selection.ended_within is None else service.node.now_utc() - selection.ended_within
-    pages = _named(selection, service) if selection.numbers else _searched(selection, service)
+    pages = _jobs_by_number(selection, service) if selection.numbers else _jobs_by_filter(selection, service)
     async for found in pages:
         rows = [row for row in found if _is_wanted(row, ended_after_utc)]
         yield await service.time_slicer.each(views.of_job, [row for row in rows if not is_array(row.id)])
@@ -65,11 +69,14 @@ async def _views(selection: JobSelection, views: JobViews, service: Service) -> 
 
 
 def _is_wanted(row: TaskRow, ended_after_utc: float) -> bool:
-    """Any task can have the label of jobs, but only jobs have a number."""
+    """Whether this is a Slurm job that is unfinished, or ended after this time.
+
+    The job number is checked because the search is by a label, which users can give to any task.
+    """
     return row.job_number > 0 and (not row.finished_s or row.finished_s > ended_after_utc)
 
 
-async def _named(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
+async def _jobs_by_number(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
     """The rows with these job numbers. An entry is left out if its array is named too."""
     ids: list[bytes] = []
     for count, number in enumerate(set(selection.numbers), 1):
@@ -92,7 +99,8 @@ async def _rows_of(ids: list[bytes], service: Service) -> AsyncIterator[list[Tas
         await service.time_slicer.wait()
 
 
-def _searched(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
+def _jobs_by_filter(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
+    """The tasks with the label of Slurm jobs that match the owners and `ended_within`, in pages."""
     query = Query(owners=selection.owners, labels=(JOB_LABEL,), limit=ROWS_AT_ONCE)
     if selection.ended_within == 0:
         query = replace(query, states=find_states(["unfinished"], "ended_within"))
@@ -134,6 +142,7 @@ async def _running_attempts(
     numbers = {_whole_id(text): number for text, number in wanted.attempts.items()}
 
     def attempt_of(row: TaskRow) -> tuple[bool, AttemptKey] | None:
+        """Whether the job may be requeued, and the key of the named attempt. None if that attempt is not running."""
         check_owner(row, request)
         if not row.job_number:
             raise InvalidRequest(f"the task {id_text(row.id)} is not a Slurm job", field="attempts")

@@ -91,19 +91,20 @@ async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
     causes = dict(zip(entries, await asyncio.to_thread(causes_of, list(entries.values())), strict=True))
     for view in views:
         shown = replace(view, reason=causes.get(view.id, view.reason))
-        groups.setdefault(_cause(shown), []).append(shown)
-    found = [_failure(views) for views in groups.values()]
+        groups.setdefault(_group_key(shown), []).append(shown)
+    found = [_group_summary(views) for views in groups.values()]
     found.sort(key=lambda failure: failure.newest, reverse=True)
     return Failures(found, before is not None)
 
 
-def _cause(view: TaskView) -> tuple[str, ...]:
+def _group_key(view: TaskView) -> tuple[str, ...]:
     """The key by which failures are grouped. Numbers in messages are masked, because they differ between tasks."""
     program = view.command.partition(" ")[0] if view.type == "command" else ""
     return view.owner, view.type, program, view.state, str(view.exit_code), _NUMBER.sub("#", view.reason)
 
 
-def _failure(views: list[TaskView]) -> Failure:
+def _group_summary(views: list[TaskView]) -> Failure:
+    """Summarise tasks that failed for the same cause, with the newest as the example."""
     views.sort(key=lambda view: view.finished or 0.0, reverse=True)
     newest = views[0]
     exit = f"exit {newest.exit_code}" if newest.exit_code else ""

@@ -89,11 +89,13 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
     if number is not None and number not in {attempt.number for attempt in record.attempts}:
         had = max((attempt.number for attempt in record.attempts), default=0)
         raise NotFound(f"the task has no attempt {number}; it has had {had}", field="attempt")
-    newest = _find(record, number)
+    newest = _find_attempt(record, number)
     wanted = [_WantedOutput(row.id, name, number, offset) for name in _STREAMS if stream in (name, "both")]
-    sources = [_followed(each, service) if follow else _rest(each, newest, offset, (), service) for each in wanted]
+    sources = [
+        _follow(each, service) if follow else _output_so_far(each, newest, offset, (), service) for each in wanted
+    ]
     if not AS_LINES.read(query) and stream != "both":
-        return ApiResponse(content_type="text/plain; charset=utf-8", stream=_bytes(sources[0]))
+        return ApiResponse(content_type="text/plain; charset=utf-8", stream=_plain_bytes(sources[0]))
     return ApiResponse(content_type=LINES, stream=_lines(_merged(*sources)) if follow else _lines(*sources))
 
 
@@ -101,7 +103,8 @@ _STREAMS: tuple[StreamName, StreamName] = ("stdout", "stderr")
 _Parts = AsyncGenerator[OutputPart, None]
 
 
-async def _bytes(parts: _Parts) -> AsyncIterator[bytes]:
+async def _plain_bytes(parts: _Parts) -> AsyncIterator[bytes]:
+    """Output as plain bytes, with a notice wherever a part is missing."""
     async with aclosing(parts):
         async for part in parts:
             notice = b"[taskd: %d bytes are missing here: the worker has not kept them]\n" % part.missing
@@ -126,19 +129,24 @@ async def _lines(*streams: _Parts) -> AsyncIterator[bytes]:
 # -- Output so far -----------------------------------------------------------------------------------------------------
 
 
-async def _rest(
+async def _output_so_far(
     wanted: _WantedOutput, attempt: Attempt | None, offset: int, may_lack: Container[int], service: Service
 ) -> _Parts:
-    """What an attempt has written from `offset` on: from its report if that has everything, else from its worker. If
-    the worker does not answer or has nothing, this is the recorded end, with the count of missing bytes. It is
-    not an error if nothing is left of an attempt with an outcome in `may_lack`."""
+    """Yield what an attempt has written so far, from `offset` on.
+
+    The attempt's report has the tail of the output. If that covers the request, the worker is not asked. If the worker
+    does not answer or has nothing, the tail is the fallback, with a count of the bytes missing before it.
+
+    The worker's error is raised if its answer breaks off or there is no tail, unless the attempt's outcome is in
+    `may_lack`.
+    """
     if attempt is None:
         return
-    tail, begins = recorded_tail(attempt, wanted.stream)
+    tail, tail_offset = recorded_tail(attempt, wanted.stream)
     if tail is not None:
-        offset = offset if offset >= 0 else max(0, begins + len(tail) + offset)
-        if begins <= offset:
-            yield OutputPart(wanted.stream, tail[offset - begins :], attempt.number)
+        offset = offset if offset >= 0 else max(0, tail_offset + len(tail) + offset)
+        if tail_offset <= offset:
+            yield OutputPart(wanted.stream, tail[offset - tail_offset :], attempt.number)
             return
     reader = _WorkerReader(wanted, attempt, offset, service)
     try:
@@ -147,21 +155,25 @@ async def _rest(
                 yield part
     except (Unavailable, NotFound):
         if tail is None:
-            tail, begins = await _copied_tail(wanted, attempt, service)
+            tail, tail_offset = await _copied_tail(wanted, attempt, service)
         if (reader.offset != offset or tail is None) and attempt.outcome not in may_lack:
             raise
     else:
         if tail is None and not reader.is_known:
-            tail, begins = await _copied_tail(wanted, attempt, service)
+            tail, tail_offset = await _copied_tail(wanted, attempt, service)
+    # Add the part of the tail that the worker has not delivered.
     if tail is not None and reader.offset < 0:
-        reader.offset = max(0, begins + len(tail) + offset)
-    if tail is not None and reader.offset < begins + len(tail):
-        rest = tail[max(0, reader.offset - begins) :]
-        yield OutputPart(wanted.stream, rest, attempt.number, missing=max(0, begins - reader.offset))
+        reader.offset = max(0, tail_offset + len(tail) + offset)
+    if tail is not None and reader.offset < tail_offset + len(tail):
+        rest = tail[max(0, reader.offset - tail_offset) :]
+        yield OutputPart(wanted.stream, rest, attempt.number, missing=max(0, tail_offset - reader.offset))
 
 
 async def _copied_tail(wanted: _WantedOutput, attempt: Attempt, service: Service) -> tuple[bytes | None, int]:
-    """Like `recorded_tail`, from the last copy of an attempt that has ended."""
+    """The tail of a stream and its offset, as saved with the last copy of an ended attempt's directory.
+
+    The tail is None if there is no such copy.
+    """
     copied = await copied_stream(wanted.task_id, attempt, wanted.stream, service) if attempt.outcome else None
     return (None, 0) if copied is None else (copied.tail, copied.tail_offset)
 
@@ -189,7 +201,10 @@ class _WorkerReader:
         self._service = service
 
     async def parts(self, *, follow: bool) -> _Parts:
-        """Raises Unavailable, NotFound."""
+        """Yield the output from `offset` on, and advance `offset`. With `follow`, continue until the attempt ends.
+
+        Each part counts the bytes that the worker has dropped before it. Raises Unavailable, NotFound.
+        """
         wanted = self._wanted
         attempt = self._attempt
         chunks = self._service.tasks.output(
@@ -209,21 +224,25 @@ class _WorkerReader:
 # -- Output to come ----------------------------------------------------------------------------------------------------
 
 
-async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
-    """What attempts write, until the task (or the wanted attempt) has ended. Starts with an empty part."""
+async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
+    """Yield output as it is written, until the task (or the wanted attempt) has ended.
+
+    Each round reads the task's row. If the attempt is over, the rest of its output is sent, and the next attempt
+    follows. Otherwise its output is streamed from the worker. The first part is empty, so that the answer can begin.
+    """
     number = wanted.number
     offset = wanted.offset
     is_whole = False  # everything that the attempt wrote was passed on
     pause_s = POLL_S_MIN
     with closing(await watch_entries([wanted.task_id], service)) as watch:
-        yield OutputPart(wanted.stream, b"", 0)
+        yield OutputPart(wanted.stream, b"", attempt=0)
         while True:
             was_open = watch.open > 0  # Read before the row, so that the row shows every end that the watch has seen.
             state, record = await _read_task(wanted, service)
-            attempt = _find(record, number)
+            attempt = _find_attempt(record, number)
             if attempt is not None and _is_over(attempt, state, record):
                 if not is_whole or attempt.report:  # The report shows whether any output is still missing.
-                    async with aclosing(_rest(wanted, attempt, offset, _MAY_LEAVE_NOTHING, service)) as parts:
+                    async with aclosing(_output_so_far(wanted, attempt, offset, _MAY_LEAVE_NOTHING, service)) as parts:
                         async for part in parts:
                             yield part
                 if wanted.number is not None:
@@ -267,8 +286,8 @@ def _is_over(attempt: Attempt, state: TaskState, record: Record) -> bool:
     return attempt.outcome is not None and not may_be_adopted
 
 
-def _find(record: Record, number: int | None) -> Attempt | None:
-    """The attempt with this number, or the next one; None: the newest."""
+def _find_attempt(record: Record, number: int | None) -> Attempt | None:
+    """The attempt with this number, or else the next later one. Without a number, the newest attempt."""
     if number is None:
         return deciding_attempt(record)
     # A number can be missing, because an attempt that was returned before it started need not be kept.
@@ -283,6 +302,7 @@ async def _merged(*sources: _Parts) -> _Parts:
     queue: asyncio.Queue[OutputPart | Exception | None] = asyncio.Queue(PARTS_WAITING_MAX)
 
     async def pump(source: _Parts) -> None:
+        """Copy the parts of one source to the queue, followed by its error, or by None at a normal end."""
         last: Exception | None = None
         try:
             async with aclosing(source):

@@ -20,7 +20,7 @@ async def queues(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def queue(request: ApiRequest, service: Service) -> ApiResponse:
     """One queue."""
-    return answer(_find(request.argument, service))
+    return answer(_find_queue(request.argument, service))
 
 
 async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
@@ -31,17 +31,17 @@ async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
     row = service.cluster.metadata.get("queue", "", name)
     settings = encode((msgspec.json.decode(row.value) if row is not None else {}) | changes)
     await service.cluster.set_metadata("queue", "", name, settings, may_use_reserve=request.may_use_reserve)
-    return answer(_find(name, service), did=f"set queue {name} {settings.decode()}")
+    return answer(_find_queue(name, service), did=f"set queue {name} {settings.decode()}")
 
 
 async def remove_queue(request: ApiRequest, service: Service) -> ApiResponse:
     """Forget the settings of a queue. The answer is what they were."""
-    found = _find(request.argument, service)
+    found = _find_queue(request.argument, service)
     await service.cluster.set_metadata("queue", "", found.name, b"", may_use_reserve=request.may_use_reserve)
     return answer(found, did=f"removed queue {found.name}")
 
 
-def _find(name: str, service: Service) -> QueueView:
+def _find_queue(name: str, service: Service) -> QueueView:
     for view in service.cluster.queues():
         if view.name == name:
             return view

@@ -51,7 +51,7 @@ async def results(request: ApiRequest, service: Service) -> ApiResponse:
     if selection.array is not None and WITH_ARRAY.read(request.query):
         first = [result_of(await Sweeps(service).whole(selection.array))]
     pages = entry_pages(selection, find_states(PREFER.read(request.query), PREFER.name), service)
-    return ApiResponse(content_type=LINES, stream=_lines(first, selection.sweep, pages, service, result_of))
+    return ApiResponse(content_type=LINES, stream=_result_lines(first, selection.sweep, pages, service, result_of))
 
 
 async def find_selection(request: ApiRequest, service: Service) -> SelectedEntries | TaskRow:
@@ -77,6 +77,7 @@ def _is_within(number: int, ranges: Collection[tuple[int, int]]) -> bool:
 
 
 def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:
+    """The sorted, inclusive ranges in the query field `numbers`; by default, all numbers. Raises InvalidRequest."""
     ranges = sorted(read_range(text, NUMBERS.name) for text in NUMBERS.read(request.query))
     if len(ranges) > SELECTED_RANGES_MAX or any(last >= first for (_, last), (first, _) in pairwise(ranges)):
         raise InvalidRequest(f"give at most {SELECTED_RANGES_MAX} ranges that do not overlap", field=NUMBERS.name)
@@ -86,7 +87,10 @@ def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:
 async def entry_pages(
     selection: SelectedEntries, preferred: Collection[int], service: Service
 ) -> AsyncIterator[list[bytes]]:
-    """The ids of these entries, in pages."""
+    """The ids of the selected entries, in pages.
+
+    Each number gives its newest run in one of the `preferred` states, or else simply its newest run.
+    """
     sweep, numbers, _ = selection
     while page := {number: sweep.current_entry(number) for number in islice(numbers, ROWS_AT_ONCE)}:
         if preferred:
@@ -110,16 +114,18 @@ async def _preferred_runs(
     return {number_of(run): run for run in runs if states.get(run) in preferred}
 
 
-async def _lines(
+async def _result_lines(
     first: list[TaskResult],
     sweep: Sweep,
     pages: AsyncIterator[list[bytes]],
     service: Service,
     result_of: Callable[[TaskRow], TaskResult],
 ) -> AsyncIterator[bytes]:
+    """Yield JSON lines: the results in `first`, then one result for each entry in `pages`."""
     parameters_of = parameters_by_number(sweep)
 
     def without_row(entry: bytes) -> TaskResult:
+        """A stand-in result for an entry that the leader has not written: it is queued, or was cancelled."""
         number = number_of(entry)
         part = sweep.part_with(number)
         state = state_without_row(part).word

@@ -1,4 +1,9 @@
-"""Runs finished tasks again, as new tasks. The old ones do not change."""
+"""Runs finished tasks again, as new tasks. The old ones do not change.
+
+A sweep is retried by adding an array, a new *part* of the sweep, with the numbers of the entries to run again. A task
+with `resume` passes its saved *state* on to its retry. A *repair* is a change that a user has made to that state with
+`taskd exec`. It exists only in the directory on one worker.
+"""
 
 from __future__ import annotations
 
@@ -74,26 +79,28 @@ async def retry(request: ApiRequest, service: Service) -> ApiResponse:
     row = await find_own_row(request, service)
     if row.state not in FINAL and not is_array(row.id):
         raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
-    return await _repeat([row], request, service, RetryRequest(ids=(id_text(row.id),)))
+    return await _submit_retries([row], request, service, RetryRequest(ids=(id_text(row.id),)))
 
 
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
     """Retry the finished tasks of a selection. Each becomes a new task, but entries of a sweep become new arrays."""
     wanted = decode(_retry_request, request.body)
-    rows, cursor = await _find(wanted, request, service)
-    return await _repeat(rows, request, service, wanted, cursor)
+    rows, cursor = await _find_retryable(wanted, request, service)
+    return await _submit_retries(rows, request, service, wanted, cursor)
 
 
 async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
     """The tasks that `retry_selected` would repeat, if they have files that the caller can replace."""
     selection = decode(_selection, request.body)
-    rows, _ = await _find(selection, request, service)
+    rows, _ = await _find_retryable(selection, request, service)
     repeats = _Repeats(request, service, {}, RetryRequest())
     await repeats.collect(rows[::-1], are_named=bool(selection.ids))
     return answer(RetryPlan(repeats.replaceable))
 
 
-async def _find(selection: Selection, request: ApiRequest, service: Service) -> tuple[list[TaskRow], bytes | None]:
+async def _find_retryable(
+    selection: Selection, request: ApiRequest, service: Service
+) -> tuple[list[TaskRow], bytes | None]:
     """The selected tasks that one call retries, newest first, and the cursor for the next call."""
     found: list[TaskRow] = []
     size = 0
@@ -112,7 +119,7 @@ async def _find(selection: Selection, request: ApiRequest, service: Service) -> 
     return found, cursor
 
 
-async def _repeat(
+async def _submit_retries(
     rows: list[TaskRow], request: ApiRequest, service: Service, wanted: RetryRequest, cursor: bytes | None = None
 ) -> ApiResponse:
     """Submit these tasks again, which are given newest first. Raises Conflict if the user has named the tasks by their
@@ -149,10 +156,10 @@ async def _repeat(
 
 
 class _Repeats:
-    """The new tasks of one retry request. `made` maps old ids to new ids.
+    """Builds the new tasks of one retry request, in three steps: `collect`, `inherit` and `link`.
 
-    If the request is answered a second time, more tasks may be selected by then. Tasks that were already made keep
-    their ids, and the others get the next ids.
+    `made` maps old ids to new ids. After a change of leaders, the request may be answered a second time, and more tasks
+    may be selected by then. Tasks that were already made keep their ids, and the others get the next ids.
     """
 
     def __init__(self, request: ApiRequest, service: Service, made: dict[bytes, bytes], wanted: RetryRequest) -> None:
@@ -173,7 +180,11 @@ class _Repeats:
         self._repairs: dict[str, int] = {}  # see `find_repairs`
 
     async def collect(self, rows: list[TaskRow], *, are_named: bool) -> str:
-        """Add the tasks to run again. If an array has nothing left to retry, returns the reason."""
+        """Add a retry for each of these tasks to `new`. Returns a message for the user if one was skipped, else "".
+
+        Entries are grouped into new arrays of their sweeps. `are_named` means that the user gave ids rather than
+        filters, so that even successful entries and notifications run again.
+        """
         # Entry numbers to retry (None: all), by the id of the newest array of their sweep.
         wanted: dict[bytes, set[int] | None] = {}
         upstreams: set[bytes] = set()
@@ -199,7 +210,7 @@ class _Repeats:
                 rows += await self._finished_retry_of(row)
                 why = f"it is being retried as {id_text(row.retried_as)[-8:]}"
             elif row.id not in self._made:
-                self._add(row.id, self._changed(row.id, spec))
+                self._add_retry(row.id, self._with_requested_changes(row.id, spec))
             must_succeed = [after.id for after in spec.after if not after.allows_failure]
             arrays = set(filter(is_array, must_succeed)) - upstreams
             if not arrays:
@@ -217,7 +228,7 @@ class _Repeats:
             # The retry of a task brings a new message, which replaces the old message.
             is_replaced = any(after.id in self._made for after in spec.after)
             if old not in self._made and not is_replaced:
-                self._add(old, spec)
+                self._add_retry(old, spec)
         return why
 
     async def _finished_retry_of(self, row: TaskRow) -> list[TaskRow]:
@@ -245,7 +256,9 @@ class _Repeats:
             elif state != SUCCEEDED or (picked and are_named):
                 part = sweep.part_with(number)
                 if part not in by_part:
-                    by_part[part] = _group_of(self._changed(sweep.newest.id, _own_options(part, sweep)), groups)
+                    by_part[part] = _group_of(
+                        self._with_requested_changes(sweep.newest.id, _retry_template(part, sweep)), groups
+                    )
                 _append_number(by_part[part], number)
         if not groups:
             return why
@@ -253,16 +266,19 @@ class _Repeats:
         self._first_submitted_utc = min(self._first_submitted_utc, sweep.first.spec.submitted_s)
         old = sweep.newest.id
         for spec, ranges in groups:
-            new = self._add(old, _with_entries(spec, ranges, sweep))
+            new = self._add_retry(old, _with_entries(spec, ranges, sweep))
             if old in self.replacements:
                 self.replacements[new] = self.replacements[old]
             old = new
         return ""
 
-    def _changed(self, old: bytes, spec: TaskSpec) -> TaskSpec:
-        """A task with the files and the options of this request. Raises Forbidden, InvalidRequest."""
-        is_lower = self._origin == "worker" and spec.origin != "worker"
-        if is_lower and (old in self.replacements or self._wanted.constraints):
+    def _with_requested_changes(self, old: bytes, spec: TaskSpec) -> TaskSpec:
+        """The spec of the task `old`, with the new files and options that the request asks for.
+
+        Also notes in `replaceable` whether the caller could replace its files. Raises Forbidden, InvalidRequest.
+        """
+        is_less_trusted = self._origin == "worker" and spec.origin != "worker"
+        if is_less_trusted and (old in self.replacements or self._wanted.constraints):
             raise Forbidden(  # The retry's files and results take the place of the task's.
                 "the task was submitted on a machine with a scheduler, so its files and constraints can be changed "
                 "only there. Here: taskd retry --same-files, without --constraint"
@@ -274,7 +290,8 @@ class _Repeats:
             spec = with_replaced_files(spec, self.replacements[old], self._user)
         return with_retry_options(spec, self._wanted)
 
-    def _add(self, old: bytes, spec: TaskSpec) -> bytes:
+    def _add_retry(self, old: bytes, spec: TaskSpec) -> bytes:
+        """Add a retry of the task `old`, and return its id. It has no delay, and its deadline counts from now."""
         task_id = self._ids.id(len(self._made))
         new = task_id if spec.array is None else array_ids(task_id, self._service)[0]
         self._made[old] = new
@@ -297,7 +314,7 @@ class _Repeats:
         resuming = {new: spec for new, spec in self.new.items() if spec.resumes}
         if owners := {spec.owner for spec in resuming.values()}:
             self._repairs = await find_repairs(owners, self._first_submitted_utc, self._service)
-        of_singles = await self._states_of([spec.retry_of for spec in resuming.values() if spec.array is None])
+        of_singles = await self._resume_states_of([spec.retry_of for spec in resuming.values() if spec.array is None])
         for new, spec in resuming.items():
             assert spec.files is not None
             if spec.array is None:
@@ -326,29 +343,38 @@ class _Repeats:
                 )
 
     async def _states_of_entries(self, sweep: Sweep, numbers: list[int]) -> dict[int, ResumeState]:
-        """An entry that has no row has never run, so it passes on what its array has inherited for it."""
+        """The saved state from which each of these entries resumes, by number.
+
+        An entry that has no row has never run, so it passes on what its array has inherited for it.
+        """
         parts = await self._service.time_slicer.each(sweep.part_with, numbers)
         ids = [entry_id(part.id, number) for part, number in zip(parts, numbers, strict=True)]
-        of_rows = await self._states_of(ids)
+        of_rows = await self._resume_states_of(ids)
         passed_on = {}
         for part, number, task_id in zip(parts, numbers, ids, strict=True):
             if task_id not in of_rows and number in part.array.inherited:
                 passed_on[task_id] = part.array.inherited[number]
-        states = of_rows | await self._still_stored(passed_on, [])
+        states = of_rows | await self._drop_deleted_states(passed_on, [])
         return {number_of(task_id): state for task_id, state in states.items() if state is not None}
 
-    async def _still_stored(self, states: dict[bytes, ResumeState], rows: list[TaskRow]) -> dict[bytes, ResumeState]:
+    async def _drop_deleted_states(
+        self, states: dict[bytes, ResumeState], rows: list[TaskRow]
+    ) -> dict[bytes, ResumeState]:
+        """The states that a retry can still resume from. The others are counted in `without_state`."""
         left = await without_deleted_copies(states, rows, self._service)
         self.without_state += len(states) - len(left)
         return left
 
-    async def _states_of(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
-        """What each of these tasks passes on. Tasks without a row are left out."""
+    async def _resume_states_of(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
+        """The saved state that each of these tasks passes on to its retry, or None if there is none.
+
+        Tasks without a row are left out. Raises Forbidden.
+        """
         states: dict[bytes, ResumeState | None] = {}
         for start in range(0, len(ids), ROWS_AT_ONCE):
             rows = await self._service.tasks.rows(ids[start : start + ROWS_AT_ONCE])
             found = {row.id: after_repairs(state, self._repairs) for row in rows if (state := state_for_retry(row))}
-            found = await self._still_stored(found, rows)
+            found = await self._drop_deleted_states(found, rows)
             only_in_directory = (row for row in rows if row.id in found and found[row.id].only_on)
             if self._origin == "worker" and any(decode_spec(row.spec).origin != "worker" for row in only_in_directory):
                 raise Forbidden(
@@ -359,18 +385,21 @@ class _Repeats:
         return states
 
     async def with_coming_message(self) -> set[bytes]:
-        """The new arrays that need no message of their own, because another one will report the end of their sweep."""
+        """The new arrays that need no `notify` task of their own, because another will report the end of their sweep.
+
+        Either the sweep's old `notify` task is still waiting, or this request adds a later array to the same sweep.
+        """
         messages = {new: spec.notify.task for new, spec in self.new.items() if spec.array and spec.notify}
         states = await self._service.tasks.states(list(filter(None, messages.values()))) if messages else {}
         return {new for new, message in messages.items() if new in self._made or states.get(message) == WAITING}
 
     async def link(self) -> list[tuple[bytes, TaskSpec]]:
-        """The new tasks in the order of submission. They wait for new tasks instead of old ones."""
+        """Make the new tasks wait for the newest retries of their upstream tasks, and return them, upstream first."""
         if not any(spec.after for spec in self.new.values()):
             return list(self.new.items())
         await self._drop_fulfilled_conditions()
         named = {after.id for spec in self.new.values() for after in spec.after}
-        newest = {old: await self._newest(old) for old in named}
+        newest = {old: await self._newest_retry(old) for old in named}
         for task_id, spec in self.new.items():
             self.new[task_id] = replace(spec, after=conditions(replace(it, id=newest[it.id]) for it in spec.after))
         upstreams = {task_id: [condition.id for condition in spec.after] for task_id, spec in self.new.items()}
@@ -378,10 +407,10 @@ class _Repeats:
         return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]
 
     async def _drop_fulfilled_conditions(self) -> None:
-        """A notable task can outlive a short one that it has waited for. Its retry does not wait for that again.
+        """Remove conditions on upstream tasks that have been purged, if the old task had already got past them.
 
-        Raises:
-            Conflict: The retry would lack files.
+        Some tasks are kept longer than those they waited for, and a retry cannot wait for a task that no longer exists.
+        Raises Conflict if the retry needs the files of such a task.
         """
         age_max_s = self._service.cluster.finished_age_max_s()
         last_old = last_id_of(self._now_utc - age_max_s) if age_max_s else b""
@@ -397,7 +426,7 @@ class _Repeats:
             self.without_upstream += 1
 
     async def _has_been_released(self, retry: TaskSpec) -> bool:
-        """Whether the conditions of the old task have held."""
+        """Whether the task that `retry` repeats had stopped waiting for its upstream tasks."""
         old_id = retry.retry_of if retry.array is None else retry.array.sweep
         rows = await self._service.tasks.rows([old_id])
         if not rows:
@@ -406,12 +435,13 @@ class _Repeats:
             return SweepPart(rows[0]).has_opened
         return bool(decode_record(rows[0].record).attempts)
 
-    async def _newest(self, old: bytes) -> bytes:
-        """The newest retry of a task, also among those of this request."""
+    async def _newest_retry(self, old: bytes) -> bytes:
+        """The id of the newest retry of a task, including the retries of this request. Its own id if there is none."""
         rows = await rows_of([old], self._service)
         if not rows:
             return old
         current = await self._sweeps.current(rows[0])
+        # Follow the retries of this request. For an entry they are arrays, which count only if they have its number.
         retry = (await self._sweeps.of_row(rows[0])).newest.id if is_entry(old) else current
         while retry := self._made.get(retry, b""):
             if not is_entry(old):
@@ -421,8 +451,11 @@ class _Repeats:
         return current
 
 
-def _own_options(part: SweepPart, sweep: Sweep) -> TaskSpec:
-    """The newest array of a sweep without its entries, and with all that a retry can change taken from `part`."""
+def _retry_template(part: SweepPart, sweep: Sweep) -> TaskSpec:
+    """The spec for retrying entries that last ran in the array `part`, still without their numbers and items.
+
+    The options that a retry can change come from `part`, and all others from the newest array of the sweep.
+    """
     own = part.spec
     return replace(
         sweep.newest.spec,
@@ -436,7 +469,7 @@ def _own_options(part: SweepPart, sweep: Sweep) -> TaskSpec:
 
 
 def _group_of(spec: TaskSpec, groups: list[tuple[TaskSpec, Ranges]]) -> Ranges:
-    """The numbers so far that get this spec. Adds a group if there is none."""
+    """The list that collects the numbers to retry with this spec. Adds an empty group to `groups` if needed."""
     for other, ranges in groups:
         if other == spec:
             return ranges
@@ -455,6 +488,7 @@ def _append_number(ranges: Ranges, number: int) -> None:
 
 
 def _check_size(sweep: Sweep, retries: list[Ranges]) -> None:
+    """Raise TooLarge if new arrays with these ranges would give the sweep too many arrays or ranges."""
     count = sum(map(len, retries))
     if count > RANGES_MAX:
         text = f"the tasks that did not succeed form {count:,} separate ranges, more than {RANGES_MAX:,}"
@@ -465,10 +499,13 @@ def _check_size(sweep: Sweep, retries: list[Ranges]) -> None:
 
 
 def _with_entries(spec: TaskSpec, ranges: Ranges, sweep: Sweep) -> TaskSpec:
-    """A retry stores only the blocks with the items of its own entries."""
+    """The array `spec` with these entry numbers, and with their items from the first array of the sweep.
+
+    Items are stored in blocks of BLOCK_ITEMS. Blocks that the retry does not need are left empty, to save space.
+    """
     assert spec.array is not None
-    wanted = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
-    items = tuple(block if place in wanted else b"" for place, block in enumerate(sweep.first.array.items))
+    needed_blocks = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
+    items = tuple(block if place in needed_blocks else b"" for place, block in enumerate(sweep.first.array.items))
     return replace(spec, array=replace(spec.array, numbers=tuple(ranges), items=items))
 
 
@@ -483,7 +520,10 @@ def _all_succeeded(sweep: Sweep) -> str:
 
 
 async def _already_made(request: ApiRequest, service: Service) -> list[tuple[bytes, TaskSpec]]:
-    """The new tasks that an earlier copy of this request has already made."""
+    """The new tasks that an earlier copy of this request has already made.
+
+    A request is sent again after a change of leaders. Its ids are consecutive, so they are probed until none is found.
+    """
     ids = RequestIds(request.first_id, service.node.now_utc())
     made: list[tuple[bytes, TaskSpec]] = []
     size = 1

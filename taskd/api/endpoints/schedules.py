@@ -1,4 +1,8 @@
-"""Schedules: list, add, change and remove them, and make the tasks of a run."""
+"""Schedules: list, add, change and remove them, and make the tasks of a run.
+
+The *access* of a schedule is the user, token or key that authorised it. The schedule is paused when that is revoked.
+Its *origin* is "worker", which is trusted less, once a machine with only the worker key has changed it.
+"""
 
 from __future__ import annotations
 
@@ -55,17 +59,17 @@ async def list_schedules(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def show_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """One schedule."""
-    return answer(await _view(_find(request, service), service))
+    return answer(await _view(_find_schedule(request, service), service))
 
 
 async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """Add or replace a schedule. The same request again changes nothing."""
     name = request.argument
-    owner = _owner(request)
+    owner = _requested_owner(request)
     if not _NAME.fullmatch(name):
         raise InvalidRequest(f"{name!r}: a name consists of up to 63 letters, digits, dots, hyphens and underscores")
     asked = decode(_request, request.body)
-    schedule = await _schedule(asked, owner, request, service)
+    schedule = await _validated_schedule(asked, owner, request, service)
     row = service.cluster.metadata.get("schedule", owner, name)
     before = decode_schedule(row.value) if row is not None else None
     if owner != request.caller.user:
@@ -79,22 +83,23 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
         schedule = replace(schedule, paused=before.paused)
     schedule = _with_rights(schedule, before, owner, request, service)
     if row is not None and before is not None:
+        # An unchanged schedule is not stored again, unless a wrong clock has left its times in the future.
         is_in_future = before.is_in_future(
             service.cluster.metadata.watermark(owner, watermark_name("dealt", row)), service.node.now_utc()
         )
         if replace(before, since_utc=schedule.since_utc, ran_utc=0.0) == schedule and not is_in_future:
             return answer(await _view(row, service))
-        schedule = replace(schedule, ran_utc=0.0 if is_in_future else _last_utc(row, before, service))
+        schedule = replace(schedule, ran_utc=0.0 if is_in_future else _last_run_utc(row, before, service))
     value = encode(schedule)
     if len(value) > METADATA_BYTES_MAX:
         raise TooLarge(f"a schedule is limited to {METADATA_BYTES_MAX >> 10} KiB: put the rest into a file")
     await service.cluster.set_metadata("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
-    return answer(await _view(_find(request, service), service), did=f"set the schedule {name} of {owner}")
+    return answer(await _view(_find_schedule(request, service), service), did=f"set the schedule {name} of {owner}")
 
 
 async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """Remove a schedule. Its tasks continue."""
-    row = _find(request, service)
+    row = _find_schedule(request, service)
     view = await _view(row, service)
     await service.cluster.set_metadata("schedule", row.owner, row.name, b"")
     return answer(view, did=f"removed the schedule {row.name} of {row.owner}")
@@ -103,7 +108,7 @@ async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:
 async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """Start a run now. The run gets the time of the request, so a request that is relayed again makes the same
     tasks."""
-    row = _find(request, service)
+    row = _find_schedule(request, service)
     RequestIds(request.first_id, service.node.now_utc())  # Rejects an id from a clock that is far ahead.
     schedule = decode_schedule(row.value)
     if reason := schedule.paused_because or await _why_access_ended(schedule.access, service):
@@ -120,7 +125,8 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     return answer(accepted, did=f"ran the schedule {row.name} of {row.owner}: {accepted.ids[0]}")
 
 
-def _owner(request: ApiRequest) -> str:
+def _requested_owner(request: ApiRequest) -> str:
+    """The user whose schedule is meant; by default the caller. Raises Forbidden."""
     caller = request.caller
     owner = OWNER.read(request.query) or caller.user
     if owner != caller.user and not caller.is_admin:
@@ -128,10 +134,10 @@ def _owner(request: ApiRequest) -> str:
     return owner
 
 
-def _find(request: ApiRequest, service: Service) -> MetadataRow:
+def _find_schedule(request: ApiRequest, service: Service) -> MetadataRow:
     """The schedule in the path, of this user or of the owner that an administrator has named."""
     name = request.argument
-    owner = _owner(request)
+    owner = _requested_owner(request)
     row = service.cluster.metadata.get("schedule", owner, name)
     if row is not None:
         return row
@@ -145,8 +151,12 @@ def _find(request: ApiRequest, service: Service) -> MetadataRow:
     raise NotFound(f"{who} no schedule {name}; {hint}")
 
 
-async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, service: Service) -> Schedule:
-    """Check everything that can be checked before the first run. Raises InvalidRequest, TooLarge, FilesMissing."""
+async def _validated_schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, service: Service) -> Schedule:
+    """Build the Schedule for a request, checking all that can be checked before the first run.
+
+    Its tasks are validated with dummy ids, and their files are kept from now on. Raises InvalidRequest, TooLarge,
+    FilesMissing.
+    """
     every_s = round(parsed(duration_s, asked.every, "every") if isinstance(asked.every, str) else asked.every)
     if bool(asked.cron) == bool(every_s):
         raise InvalidRequest("give either `cron`, such as '30 2 * * *', or `every`, at least one second", field="cron")
@@ -157,7 +167,7 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
     body = bytes(asked.tasks)
     if len(split_list(body)) > WHOLE_TASKS:
         raise TooLarge(f"a schedule has at most {WHOLE_TASKS} tasks, because each run is accepted as a whole")
-    submission = _submission(body, owner, request.origin)
+    submission = _submit_request(body, owner, request.origin)
     await service.tasks.need_files(await new_tasks(submission, service, lambda place: place.to_bytes(16)))
     for task in map(_decode_submission, split_list(body)):
         if task.id or task.at:
@@ -184,8 +194,12 @@ def _access_of(request: ApiRequest, service: Service) -> Access:
 def _with_rights(
     schedule: Schedule, before: Schedule | None, owner: str, request: ApiRequest, service: Service
 ) -> Schedule:
-    """The schedule with the origin and the access that it has after this request."""
-    origin = _lowest(request.origin, before.origin) if before is not None else request.origin
+    """The schedule with the origin and the access that it has after this request.
+
+    The caller's access replaces the old one if the caller adds the schedule, changes its tasks, or resumes it after a
+    revocation. After any other change the old access stays, except that the owner's token replaces a local login.
+    """
+    origin = _least_trusted(request.origin, before.origin) if before is not None else request.origin
     schedule = replace(schedule, origin=origin)
     # While two keys are accepted, the request may have come with the older one.
     access = replace(_access_of(request, service), key=service.node.key_ids()[-1] if origin == "worker" else "")
@@ -204,22 +218,27 @@ def _with_rights(
 
 
 def _are_same_tasks(one: msgspec.Raw, other: msgspec.Raw) -> bool:
-    """Compares values, because a client that pauses a schedule sends its tasks back with other spaces and escapes."""
+    """Whether two JSON texts describe the same tasks.
+
+    Values are compared, because a client that pauses a schedule sends its tasks back with other spaces and escapes.
+    """
     try:
         return bool(json.loads(bytes(one)) == json.loads(bytes(other)))
     except (ValueError, RecursionError):
         return True  # The safe answer: it renews no access, and an administrator's tasks are not stored.
 
 
-def _lowest(origin: Role, other: Role) -> Role:
+def _least_trusted(origin: Role, other: Role) -> Role:
+    """The less trusted of two origins: "worker" is trusted less than "scheduler"."""
     return other if origin == "scheduler" else origin
 
 
 async def _view(row: MetadataRow, service: Service) -> ScheduleView:
+    """A schedule as users see it, with its next run, the state of its last run, and any run skipped since then."""
     schedule = decode_schedule(row.value)
     dealt_utc = max(service.cluster.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_utc)
-    last_utc = _last_utc(row, schedule, service)
-    states = await _states(row, schedule, last_utc, service) if last_utc else {}
+    last_utc = _last_run_utc(row, schedule, service)
+    states = await _states_of_run(row, schedule, last_utc, service) if last_utc else {}
     if open_arrays := [task_id for task_id, state in states.items() if state == TaskState.OPEN]:
         sweeps = Sweeps(service)
         states |= {array.id: (await sweeps.whole(array)).state for array in await service.tasks.rows(open_arrays)}
@@ -268,7 +287,7 @@ async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
             await _pause(row, reason, service)
             return None
         if schedule.overlap == "skip" and run.last_utc:
-            states = await _states(row, schedule, run.last_utc, service)
+            states = await _states_of_run(row, schedule, run.last_utc, service)
             if any(state < SUCCEEDED for state in states.values()):
                 return RunLeftOut(run, "skipped", OVERLAPS)
         await _submit(run, row, service, schedule.origin)
@@ -301,7 +320,7 @@ async def _pause(row: MetadataRow, reason: str, service: Service) -> None:
     if service.cluster.metadata.get("schedule", row.owner, row.name) != row:
         return
     schedule = decode_schedule(row.value)
-    paused = replace(schedule, paused=True, paused_because=reason, ran_utc=_last_utc(row, schedule, service))
+    paused = replace(schedule, paused=True, paused_because=reason, ran_utc=_last_run_utc(row, schedule, service))
     await service.cluster.set_metadata("schedule", row.owner, row.name, encode(paused), may_use_reserve=True)
     _log.warning("a schedule was paused", extra={"fields": {"name": row.name, "owner": row.owner, "reason": reason}})
 
@@ -309,38 +328,42 @@ async def _pause(row: MetadataRow, reason: str, service: Service) -> None:
 async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin: Role) -> Accepted:
     """Submit the tasks of a run. `origin` is the origin of the request that starts the run. Raises TaskdError."""
     schedule = decode_schedule(row.value)
-    request = _submission(bytes(schedule.tasks), run.owner, _lowest(origin, schedule.origin))
-    plain_tasks = await new_tasks(request, service, _ids(row, run.at_utc, service)[0])
-    tasks = await service.time_slicer.each(_as_run, plain_tasks)
+    request = _submit_request(bytes(schedule.tasks), run.owner, _least_trusted(origin, schedule.origin))
+    plain_tasks = await new_tasks(request, service, _id_makers(row, run.at_utc, service)[0])
+    tasks = await service.time_slicer.each(_marked_as_scheduled, plain_tasks)
     notifications = notifications_for(tasks, only_failures=True)
     receipt = await submit_with_inputs(tasks + notifications, service, run)
     existing = sum(task.id in receipt.known for task in tasks)
     return Accepted([id_text(task.id) for task in tasks], receipt.durability, existing)
 
 
-def _as_run(task: NewTask) -> NewTask:
+def _marked_as_scheduled(task: NewTask) -> NewTask:
     spec = replace(task.spec, is_from_schedule=True)
     return NewTask(task.id, spec, msgspec.msgpack.encode(spec))
 
 
-def _submission(body: bytes, owner: str, origin: Role) -> ApiRequest:
-    return ApiRequest("POST", "/v1/tasks", {}, Caller(owner, False), body, origin=origin)
+def _submit_request(body: bytes, owner: str, origin: Role) -> ApiRequest:
+    """The request that the owner would send to submit these tasks, so that they get the usual validation."""
+    return ApiRequest("POST", "/v1/tasks", {}, Caller(owner, is_admin=False), body, origin=origin)
 
 
-def _ids(row: MetadataRow, at_utc: float, service: Service) -> list[Callable[[int], bytes]]:
+def _id_makers(row: MetadataRow, at_utc: float, service: Service) -> list[Callable[[int], bytes]]:
     """The functions that make the task ids of a run: one for the current cluster key, then one for the previous key."""
     return [run_ids(digest, at_utc).id for digest in service.node.digests(f"{row.owner}\0{row.name}\0{at_utc:.3f}")]
 
 
-def _last_utc(row: MetadataRow, schedule: Schedule, service: Service) -> float:
+def _last_run_utc(row: MetadataRow, schedule: Schedule, service: Service) -> float:
     """When the last run was; 0: never."""
     return service.cluster.metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_utc
 
 
-async def _states(row: MetadataRow, schedule: Schedule, at_utc: float, service: Service) -> dict[bytes, int]:
-    """The states of the tasks of a run, by id. An array's id is derived from the id that a plain task would get."""
+async def _states_of_run(row: MetadataRow, schedule: Schedule, at_utc: float, service: Service) -> dict[bytes, int]:
+    """The states of the tasks of the run at `at_utc`, by id.
+
+    The ids of a run are not stored, so all its possible ids are computed again, including those of arrays.
+    """
     wanted = []
-    for id_of in _ids(row, at_utc, service):
+    for id_of in _id_makers(row, at_utc, service):
         for place, part in enumerate(split_list(bytes(schedule.tasks))):
             wanted += [id_of(place), *(array_ids(id_of(place), service) if b'"array"' in bytes(part) else ())]
     return await service.tasks.states(wanted)

@@ -36,6 +36,6 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def check_allows_exec(worker: NodeView) -> None:
-    """Raises Forbidden."""
+    """Raise Forbidden if the settings of this worker do not let users enter its tasks."""
     if worker.labels.get(EXEC_LABEL) == EXEC_OFF:
         raise Forbidden(f"{worker.name} does not let anybody enter its tasks: see [worker] allow_exec")

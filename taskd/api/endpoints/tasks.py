@@ -101,7 +101,11 @@ _selection = msgspec.json.Decoder(Selection)
 
 
 async def submit(request: ApiRequest, service: Service) -> ApiResponse:
-    """Accept one task or thousands, durably."""
+    """Accept one task or thousands, durably.
+
+    Tasks that already exist, by an Idempotency-Key or by the client's own ids, are not created again. With `wait` or
+    `stream`, the answer also has the results.
+    """
     wait_s = WAIT.read(request.query)
     is_stream = STREAM.read(request.query)
     caller = request.caller
@@ -110,12 +114,12 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
     async with (
         time_slicer.lists.hold(caller.user, size) if size > SHORT_BYTES and has_list(request.body) else nullcontext()
     ):
-        made = RequestIds(request.first_id, service.node.now_utc())
+        request_ids = RequestIds(request.first_id, service.node.now_utc())
         key = KEY.read(request.query)
         if key:
             id_of, may_be_known = await ids_of_key(caller.user, key, request.body, service)
         else:
-            id_of = made.id
+            id_of = request_ids.id
             may_be_known = b'"id"' in request.body
         tasks = await new_tasks(request, service, id_of)
         count = len(tasks)
@@ -127,20 +131,21 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
         known = receipt.known
         del tasks[count:]  # The answer has only the tasks of the request.
 
-        def is_older(place: int) -> bool:
+        def existed_before(place: int) -> bool:
+            """Whether the task at this index existed before the client sent this request."""
             # A leader may have accepted these tasks and failed before it answered. Then their ids are known now, but
             # for the client the tasks are new.
             task_id = tasks[place].id
-            own_id = made.id(place)
+            own_id = request_ids.id(place)
             if task_id not in known:
                 return False
             if is_array(task_id):
                 return task_id not in array_ids(own_id, service)
             return task_id != own_id
 
-        existing = sum(await time_slicer.each(is_older, range(len(tasks)))) if known else 0
+        existing = sum(await time_slicer.each(existed_before, range(len(tasks)))) if known else 0
         if existing > compared:  # A single task, or another request with the same ids was faster.
-            await count_known(tasks, service)
+            await count_known(tasks, service)  # Raises Conflict if an existing task has other content.
         tasks.reverse()  # The next line frees the tasks one by one: freeing a long list at once takes 40 ms.
         ids = await time_slicer.each(lambda _: tasks.pop().id, range(len(tasks)))
         accepted = Accepted(await time_slicer.each(id_text, ids), receipt.durability, existing)
@@ -185,6 +190,7 @@ def _first_commands(task: NewTask) -> list[str]:
 
 
 def _example(task: NewTask) -> PlannedExample:
+    """For a dry run: how many tasks this task or array stands for, and what the first of them runs."""
     spec = task.spec
     if spec.array is not None:
         spec = Entries(task.id, spec).spec(spec.array.numbers[0][0])
@@ -193,7 +199,7 @@ def _example(task: NewTask) -> PlannedExample:
 
 
 def _shell_line(entry: TaskSpec, array: TaskSpec) -> str:
-    """The command of an entry, after the variables that differ between entries."""
+    """The command of an entry as a line for a shell, preceded by the variables that differ between entries."""
     variables = [f"{name}={shlex.quote(value)}" for name, value in entry.env.items() if value != array.env[name]]
     return " ".join([*variables, shlex.join(entry.argv or ("sh", "-c", entry.shell))])
 
@@ -227,6 +233,10 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _page(query: Query, limit: int, search_s: float | None, service: Service) -> ApiResponse:
+    """Answer with up to `limit` matching tasks, and a cursor if more may follow.
+
+    After `search_s` seconds, the page is returned even if it is not full.
+    """
     began_at = perf_counter()
     sweeps = Sweeps(service)
     views = list[TaskView]()
@@ -236,7 +246,7 @@ async def _page(query: Query, limit: int, search_s: float | None, service: Servi
         for row in rows:
             if len(views) == limit:
                 return answer(TaskPage(views, cursor))
-            views.append(await _listed(row, sweeps, service))
+            views.append(await _list_view(row, sweeps, service))
             cursor = id_text(row.id)
         if before is None:
             return answer(TaskPage(views, None))
@@ -245,7 +255,8 @@ async def _page(query: Query, limit: int, search_s: float | None, service: Servi
         query = replace(query, before=before)
 
 
-async def _listed(row: TaskRow, sweeps: Sweeps, service: Service) -> TaskView:
+async def _list_view(row: TaskRow, sweeps: Sweeps, service: Service) -> TaskView:
+    """A row as a list shows it. A retried sweep appears under its first id, with its overall state and counts."""
     if not (is_array(row.id) or is_entry(row.id)):
         return task_view(row, service)
     sweep = await sweeps.of_row(row)
@@ -280,7 +291,10 @@ async def show(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _with_retention(detail: TaskDetail, rows: list[TaskRow], service: Service) -> TaskDetail:
-    """`rows` decide how long the task stays: its own, or the arrays of its sweep."""
+    """Add how long the task is kept: at least until `safe_until`, and much longer if it is `notable`.
+
+    `rows` are the rows that decide this: the task's own, or the arrays of its sweep.
+    """
     age_max_s = service.cluster.finished_age_max_s()
     ends = [row.finished_s for row in rows]
     safe_until = max(ends) + age_max_s if age_max_s and all(ends) else None
@@ -288,10 +302,14 @@ def _with_retention(detail: TaskDetail, rows: list[TaskRow], service: Service) -
 
 
 async def _with_sweep(detail: TaskDetail, row: TaskRow, sweeps: Sweeps, service: Service) -> TaskDetail:
+    """Add the details that depend on the whole sweep.
+
+    An array gets the counts and the time left. An entry gets the ids of its next and its previous run.
+    """
     sweep = await sweeps.of_row(row)
     detail = _with_retention(replace(detail, sweep=id_text(sweep.id)), [part.row for part in sweep.parts], service)
     if sum(1 + count_of(part.array) for part in sweep.parts if not part.was_cancelled) > HISTORY_ROWS_MAX:
-        detail = replace(detail, notable=False)
+        detail = replace(detail, notable=False)  # The sweep is too large to be kept longer.
     if is_array(row.id):
         unfinished = [id_text(part.id) for part in reversed(sweep.unfinished)]
         time_left = await time_left_s(sweep, sweeps, service)
@@ -324,7 +342,7 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
         result = result_of_row(row, service, request.caller)
         cause = cause_of(result)
         text = f"it has ended: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
-        why = Explanation(id_text(row.id), result.state, "Ended", text, None, None, [])
+        why = Explanation(id_text(row.id), result.state, "Ended", text, position=None, until=None, nodes=[])
     elif why.state != TaskState.RUNNING.word or is_array(row.id):
         caller = request.caller
         why = replace(
@@ -340,11 +358,12 @@ async def _read_again(row: TaskRow, service: Service) -> TaskRow:
 
 
 async def _explain_sweep(array_id: bytes, sweeps: Sweeps, service: Service) -> Explanation | None:
+    """Why a sweep has not ended, from the explanations of its unfinished arrays. None if it has ended."""
     sweep = await sweeps.of(array_id)
     found = [why for part in sweep.unfinished if (why := await service.tasks.explain(part.id))]
     if not found:
         return None
-    why = min(found, key=lambda why: why.reason == "Entries")  # A reason to wait says more than a count.
+    why = min(found, key=lambda why: why.reason == "Entries")  # "Entries" is only a count, so it comes last.
     if len(found) > 1 and why.reason == "Entries":
         count = await sweeps.count(sweep)
         why = replace(why, text=running_text(count["running"], count["queued"] + count["to_come"]))
@@ -373,7 +392,8 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
     seen = 0
     cursor = None
     selection = decode(_selection, request.body)
-    # Otherwise `--state waiting` would cancel the message about a running task.
+    # `notify` tasks are cancelled only if they are selected explicitly. Otherwise `--state waiting` would cancel the
+    # notification about a running task.
     is_notify_meant = bool(selection.ids or selection.types or selection.queues)
     is_by_id = selection == Selection(ids=selection.ids, cursor=selection.cursor)
     if selection.within and TaskState.QUEUED in find_states(selection.states or ["unfinished"], "states"):
@@ -400,7 +420,11 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _with_unwritten(selection: Selection, request: ApiRequest, service: Service) -> Selection:
-    """A search in a sweep finds only entries with a row. Raises Conflict if the others would run unexpectedly."""
+    """Make a selection within a sweep also cancel the entries that have no row yet, which no search finds.
+
+    If it selects all unfinished entries, the whole sweep is selected instead. A narrower selection raises Conflict,
+    because the entries without a row would still run.
+    """
     sweeps = Sweeps(service)
     sweep = await sweeps.of(await find_array(selection.within, request, service))
     to_come = (await sweeps.count(sweep))["to_come"]

@@ -72,6 +72,7 @@ class _UsageTotals:
             self._first_end_utc = min(part.first_end_utc, self._first_end_utc or part.first_end_utc)
 
     async def report(self, query: UsageQuery, now_utc: float) -> UsageReport:
+        """The final report, with the most reserved CPU hours first, and with warnings about what the sums may lack."""
         groups = self._groups
         rows = await self._service.time_slicer.each(
             lambda name: _row(name, groups[name]), sorted(groups, key=natural_key)
@@ -112,6 +113,7 @@ class _UsageTotals:
 
 
 def _row(name: str, sums: UsageSums) -> UsageRow:
+    """One row of the report, in hours. The used CPU time or memory is None if no attempt was measured."""
     is_cpu_unknown = 0 < sums.attempts == sums.cpu_unknown_attempts
     is_memory_unknown = 0 < sums.attempts == sums.memory_unknown_attempts
     return UsageRow(

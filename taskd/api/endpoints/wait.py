@@ -58,9 +58,10 @@ async def result(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _later_result(task_id: bytes, wait_s: float, service: Service, caller: Caller) -> AsyncIterator[bytes]:
+    """Yield an empty part to begin the answer, then the task's result, or its current state after `wait_s`."""
     with closing(await watch_all([task_id], service)) as watch:
         yield b""
-        async for changes in _ended(watch, wait_s):
+        async for changes in _ended_batches(watch, wait_s):
             yield encode((await results_of(changes[-1:], service, caller))[0])
             return
     rows = await rows_of([task_id], service)
@@ -98,7 +99,7 @@ def awaited_ids(request: ApiRequest) -> list[bytes] | None:
 
 
 def shortened(request: ApiRequest, elapsed_s: float) -> ApiRequest:
-    """The same request again, for the remaining time."""
+    """The request with `elapsed_s` taken off its waiting time, for relaying it again to a new leader."""
     text = request.query.get(WAIT.name)
     if text is not None:
         left_s = max(0.0, (WAIT.read(request.query) or 0.0) - elapsed_s)
@@ -110,7 +111,11 @@ def shortened(request: ApiRequest, elapsed_s: float) -> ApiRequest:
 
 
 async def now_or_later(parts: AsyncIterator[bytes], wait_s: float) -> ApiResponse:
-    """An answer that takes up to `wait_s`, complete or as a stream."""
+    """Make a response from parts that take up to `wait_s` to arrive.
+
+    After a short wait they are sent as one body. A long wait is streamed, so that the headers go out at once and no
+    proxy takes the connection for dead.
+    """
     if wait_s > SILENCE_S_MAX:
         return ApiResponse(stream=parts)
     return ApiResponse(body=b"".join([part async for part in parts]))
@@ -127,9 +132,9 @@ async def waited(
     changes: dict[bytes, Change] = {}
     size = 0
     with closing(await watch_all(ids, service)) as watch:
-        first = await _first(watch, ids, service)
+        first = await _already_ended(watch, ids, service)
         yield b""
-        async for batch in _ended(watch, wait_s, first):
+        async for batch in _ended_batches(watch, wait_s, first):
             for change in batch:
                 changes[change.id] = change
                 size += change.report_bytes
@@ -154,40 +159,48 @@ async def waited(
 async def lines(
     ids: list[bytes], wait_s: float | None, service: Service, caller: Caller, head: bytes
 ) -> AsyncIterator[bytes]:
-    """Yield `head`, then one line for each task as it ends. Tasks that have not ended in time get no line. If the
-    daemon stops, the last line reports that."""
+    """Yield `head`, then a JSON line with the result of each task as it ends.
+
+    In between, lines report changes in progress, and tasks that are held up by their files or their setup. Tasks that
+    have not ended in time get no result. If the daemon stops, the last line reports that.
+    """
     missing = len(ids)
     clock = asyncio.get_running_loop().time
     next_count_at = 0.0
     next_search_at = 0.0
-    watched = _with_progress_lines(ids)
-    sent: dict[bytes, dict[str, int] | ProgressView | None] = {}
+    with_progress = _with_progress_lines(ids)
+    sent_progress: dict[bytes, dict[str, int] | ProgressView | None] = {}
     were_held: dict[bytes, ProgressView | None] = {}
     with closing(await watch_all(ids, service)) as watch:
-        first = await _first(watch, ids, service)
+        first = await _already_ended(watch, ids, service)
         yield head
-        async for changes in _ended(watch, wait_s, first, COUNT_S if watched else HELD_UP_S):
+        async for changes in _ended_batches(watch, wait_s, first, COUNT_S if with_progress else HELD_UP_S):
             missing -= len(changes)
-            if watched:
+            if with_progress:
                 ended = {change.id for change in changes}
-                watched = [task_id for task_id in watched if task_id not in ended]
+                with_progress = [task_id for task_id in with_progress if task_id not in ended]
             for part in batches(changes, attrgetter("report_bytes"), PART_BYTES_MAX, RESULTS_AT_ONCE):
                 yield encode_lines(await results_of(list(part), service, caller))
                 await asyncio.sleep(0)
-            if watched and clock() >= next_count_at:
+            if with_progress and clock() >= next_count_at:
                 sweeps = Sweeps(service)
-                known = {task_id: await _progress(task_id, sweeps, service) for task_id in watched}
-                changed = [task_id for task_id, progress in known.items() if progress not in (None, sent.get(task_id))]
+                known = {task_id: await _progress(task_id, sweeps, service) for task_id in with_progress}
+                changed = [
+                    task_id for task_id, progress in known.items() if progress not in (None, sent_progress.get(task_id))
+                ]
                 for task_id in changed:
                     field = "count" if is_array(task_id) else "progress"
                     yield encode_lines([{"id": id_text(task_id), field: known[task_id]}])
-                sent = known
+                sent_progress = known
                 next_count_at = clock() + COUNT_S
             if missing and clock() >= next_search_at:
-                held = {task_id: service.tasks.reported(task_id) for task_id in await _held_up(ids, watched, service)}
+                held = {
+                    task_id: service.tasks.reported(task_id) for task_id in await _held_up(ids, with_progress, service)
+                }
                 for task_id in held | were_held:
                     if held.get(task_id) != were_held.get(task_id):
-                        progress = held.get(task_id) or sent.get(task_id) or ProgressView(None, "")
+                        # A task that is no longer held up gets its normal progress again, or an empty one.
+                        progress = held.get(task_id) or sent_progress.get(task_id) or ProgressView(None, "")
                         yield encode_lines([{"id": id_text(task_id), "progress": progress}])
                 were_held = held
                 next_search_at = clock() + (COUNT_S if held else HELD_UP_S)
@@ -203,6 +216,7 @@ def _with_progress_lines(ids: list[bytes]) -> list[bytes]:
 
 
 async def _progress(task_id: bytes, sweeps: Sweeps, service: Service) -> dict[str, int] | ProgressView | None:
+    """What a single task has reported about its progress, or the counts by state of a sweep."""
     if not is_array(task_id):
         return service.tasks.reported(task_id)
     return await sweeps.count(await sweeps.of(task_id))
@@ -223,7 +237,7 @@ async def _held_up(ids: list[bytes], watched: list[bytes], service: Service) -> 
     return held_up[:COUNTED_MAX]
 
 
-async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:
+async def _already_ended(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:
     """The results of tasks that have already ended. Raises NotFound if one of `ids` is unknown."""
     ended = await watch.next(0)
     if watch.open + len(ended) < len(ids):
@@ -237,7 +251,7 @@ async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Chang
     return ended
 
 
-async def _ended(
+async def _ended_batches(
     watch: Watch, wait_s: float | None, first: list[Change] | None = None, pause_s: float = WAIT_S_MAX
 ) -> AsyncIterator[list[Change]]:
     """Yield `first`, then batches of tasks as they end. An empty batch follows each `pause_s` without an end.

@@ -133,14 +133,18 @@ class ApiServer:
     # -- One request ---------------------------------------------------------------------------------------------------
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer one HTTP request, with a whole body or a stream.
+
+        The timeout has no deadline at first. `close` sets one, to end the request when the daemon stops.
+        """
         scope = asyncio.timeout(None)
         self._requests.add(scope)
         held = AsyncExitStack()  # holds the memory that is reserved for the request body
         try:
             async with scope:
-                response = await self._answer(request, held)
+                response = await self._read_and_dispatch(request, held)
                 if response.stream is None:
-                    return _whole(response, request)
+                    return _buffered_response(response, request)
                 if self._service.node.leads:
                     # Release the memory of the body. A relayed request keeps it, because it may have to be sent again.
                     await held.aclose()
@@ -159,8 +163,12 @@ class ApiServer:
             self._streams.discard(scope)
             await held.aclose()
 
-    async def _answer(self, request: web.BaseRequest, held: AsyncExitStack) -> ApiResponse:
-        """Raises TaskdError if the request is refused before it is read."""
+    async def _read_and_dispatch(self, request: web.BaseRequest, held: AsyncExitStack) -> ApiResponse:
+        """Authenticate the caller, apply the rate limit, read the body, and dispatch the request.
+
+        Memory for a large body stays reserved until `held` is closed. Raises TaskdError if the request is refused
+        before it is dispatched.
+        """
         connection = request.protocol
         assert isinstance(connection, _Connection)
         await connection.identified.wait()
@@ -201,14 +209,18 @@ async def _authorized_parts(
 
 
 def _authorization(request: web.BaseRequest) -> str | None:
-    """The credentials of a request. If there are several, none is valid, because a third party may have added one."""
+    """The Authorization header, or None.
+
+    Several headers are joined into one invalid value, because a third party may have added one.
+    """
     return ", ".join(request.headers.getall("Authorization", ())) or None
 
 
 # -- Answers -----------------------------------------------------------------------------------------------------------
 
 
-def _whole(response: ApiResponse, request: web.BaseRequest) -> web.Response:
+def _buffered_response(response: ApiResponse, request: web.BaseRequest) -> web.Response:
+    """The aiohttp response for an answer that is not a stream."""
     headers = {**_HEADERS_OF_ALL, "Content-Type": response.content_type, **_HEADERS.get(response.status, {})}
     if response.status == HTTPStatus.METHOD_NOT_ALLOWED:
         headers["Allow"] = ", ".join(allowed_methods(request.raw_path.partition("?")[0]))
@@ -220,7 +232,7 @@ def _whole(response: ApiResponse, request: web.BaseRequest) -> web.Response:
 
 def _closing_error(error: TaskdError, request: web.BaseRequest) -> web.Response:
     """An error after which the connection is closed."""
-    response = _whole(error_response(error), request)
+    response = _buffered_response(error_response(error), request)
     response.force_close()
     return response
 
@@ -313,31 +325,33 @@ class _Connection(HttpConnection):
             return
         address = transport.get_extra_info("peername")
         self.source = plain_host(address[0]) if address else "unknown"
-        if self._fits(self.source, is_admin=False):
+        if self._count_or_refuse(self.source, is_admin=False):
             if http.anonymous.is_full:
                 http.anonymous.evict().abort()
             http.anonymous.add(self, self.source)
         self.identified.set()  # Each request has its own token.
 
     async def _identify(self, entrance: UnixAuthenticator, peer: socket.socket) -> None:
+        """Look up the user at the other end of the Unix socket, set `caller` or `refusal`, and apply the limits."""
         try:
             self.source = source_of(peer)
             uid = self.source.partition("uid")[2]
-            self._count_for(uid)  # Connections that wait for the directory of users must not lock out other users.
+            # Count by uid until the name is known, so that one user's slow lookups cannot lock out other users.
+            self._count_for(uid)
             if self._http.by_user[uid] > USER_CONNECTIONS_MAX:
                 self._refuse()
                 return
             self.caller = await entrance.admit(peer)
-            self._fits(self.caller.user, is_admin=self.caller.is_admin)
+            self._count_or_refuse(self.caller.user, is_admin=self.caller.is_admin)
         except (TaskdError, OSError) as error:
             self.refusal = (
                 error if isinstance(error, TaskdError) else Unavailable(f"your user cannot be looked up: {error}")
             )
-            self._fits(self._user, is_admin=False)
+            self._count_or_refuse(self._user, is_admin=False)
         finally:
             self.identified.set()
 
-    def _fits(self, user: str, *, is_admin: bool) -> bool:
+    def _count_or_refuse(self, user: str, *, is_admin: bool) -> bool:
         """Count this connection for a user. Above a limit, refuse the connection and return False."""
         http = self._http
         self._count_for(user)
@@ -361,9 +375,10 @@ class _Connection(HttpConnection):
         self._user = user
 
     def _refuse(self) -> None:
+        """Answer that too many connections are open, without waiting for a request, and close the connection."""
         self.refusal = RateLimited()  # Never sent. A request that has already arrived must not be carried out.
         if self.transport is not None:
-            self.transport.write(_refusal(_TOO_MANY))
+            self.transport.write(_raw_error_response(_TOO_MANY))
             self.force_close()
 
     def abort(self) -> None:
@@ -381,10 +396,11 @@ class _Connection(HttpConnection):
 
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:
         """The answer for an error, with the headers of the API."""
-        return _whole(error_response(error), request)
+        return _buffered_response(error_response(error), request)
 
 
-def _refusal(error: TaskdError) -> bytes:
+def _raw_error_response(error: TaskdError) -> bytes:
+    """A complete HTTP response as bytes, for a connection that is refused before any request is handled."""
     body = error_response(error).body
     head = f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\nContent-Type: application/json\r\n"
     return f"{head}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n".encode() + body

@@ -58,6 +58,7 @@ class TlsListener:
         self._listener.close()
 
     async def _accept(self) -> None:
+        """Accept connections until cancelled, and start a handshake for each. At the limit, drop a pending one."""
         loop = asyncio.get_running_loop()
         while True:
             if self._handshakes.is_full:
@@ -65,11 +66,11 @@ class TlsListener:
                 if self._handshakes.is_full:
                     self._handshakes.evict().cancel()
             try:
-                end, address = await loop.sock_accept(self._listener)
+                connection, address = await loop.sock_accept(self._listener)
             except OSError:
                 await asyncio.sleep(TROUBLE_PAUSE_S)
                 continue
-            task = loop.create_task(self._open(end))
+            task = loop.create_task(self._shake_hands(connection))
             self._handshakes.add(task, plain_host(address[0]))
             self._tasks.add(task)
             task.add_done_callback(self._forget)
@@ -78,20 +79,20 @@ class TlsListener:
         self._handshakes.remove(task)
         self._tasks.discard(task)
 
-    async def _open(self, end: socket.socket) -> None:
+    async def _shake_hands(self, connection: socket.socket) -> None:
         """Do the handshake. Failures are not logged: scanners and broken clients would fill the log."""
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 self._protocol,
-                end,
+                connection,
                 ssl=self.context,
                 ssl_handshake_timeout=HANDSHAKE_S,
                 ssl_shutdown_timeout=SHUTDOWN_S,
             )
         except (OSError, TimeoutError):  # ssl.SSLError is an OSError.
-            end.close()
+            connection.close()
         except asyncio.CancelledError:
-            end.close()
+            connection.close()
             raise
 
 
@@ -137,7 +138,7 @@ def own_certificate(directory: Path) -> tuple[Path, Path]:
     key = directory / KEY_NAME
     with changing(key):  # Daemons of one machine start at the same time and share both files.
         if read_private(key) is None or not certificate.exists():
-            certificate_pem, key_pem = _made(socket.gethostname())
+            certificate_pem, key_pem = _make_certificate(socket.gethostname())
             # Otherwise a crash between the two writes could leave a certificate with another key.
             certificate.unlink(missing_ok=True)
             save_private(key, key_pem, force=True)
@@ -145,7 +146,7 @@ def own_certificate(directory: Path) -> tuple[Path, Path]:
     return certificate, key
 
 
-def _made(host: str) -> tuple[str, str]:
+def _make_certificate(host: str) -> tuple[str, str]:
     """A self-signed certificate for this machine, and its key. P-256, because browsers do not support Ed25519."""
     from cryptography import x509  # noqa: PLC0415  # most daemons only use their socket
     from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415

@@ -70,8 +70,8 @@ async def read_body(
                     raise _too_large(bytes_max)
                 if size > SMALL_BYTES and not is_large:
                     is_large = True
-                    reading.reschedule(None)
-                    await _enter(held, bodies, user, request.content_length or bytes_max)
+                    reading.reschedule(None)  # Waiting for memory does not count against the client.
+                    await _reserve_memory(held, bodies, user, request.content_length or bytes_max)
                     reading.reschedule(clock() + BODY_TIMEOUT_S)
     except TimeoutError:
         raise TooSlow() from None
@@ -80,7 +80,8 @@ async def read_body(
     return b"".join(parts)
 
 
-async def _enter(held: AsyncExitStack, bodies: FairShare, user: str, size_bytes: int) -> None:
+async def _reserve_memory(held: AsyncExitStack, bodies: FairShare, user: str, size_bytes: int) -> None:
+    """Wait for memory for a large body, and hold it until `held` is closed. Raises Overloaded after a timeout."""
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             await held.enter_async_context(bodies.hold(user, size_bytes))

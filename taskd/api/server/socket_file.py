@@ -61,7 +61,7 @@ class SocketFile:
                     on_new_listener(listener)
 
     def _restore(self) -> socket.socket | None:
-        """Returns the new socket, if one was needed. Raises OSError, ConfigError."""
+        """Listen again if the file is gone, and return the new socket; else None. Raises OSError, ConfigError."""
         if not os.path.isdir(self.path.parent):  # A new directory would have another owner or mode.
             raise ConfigError("its directory is gone")
         if not os.path.lexists(self.path):

@@ -49,7 +49,7 @@ class UnixAuthenticator:
         _, uid, gid = peer_credentials(peer)
         user = await self._users.user_name(uid)
         if uid in (0, self._own_uid):
-            return Caller(user, True)
+            return Caller(user, is_admin=True)
         if user in user_pool.NAMES:
             return _owner_of(user)
         try:
@@ -57,9 +57,9 @@ class UnixAuthenticator:
         except OSError:  # The kernel is too old or uses another option number, or the process has too many groups.
             groups = set(await self._users.groups_of(user, gid))
         if await self._users.group_id(ADMIN_GROUP) in groups:
-            return Caller(user, True)
+            return Caller(user, is_admin=True)
         if self._is_open_to_others or await self._users.group_id(self._group) in groups:
-            return Caller(user, False, may_pause=await self._users.group_id(self._pause_group) in groups)
+            return Caller(user, is_admin=False, may_pause=await self._users.group_id(self._pause_group) in groups)
         remedy = f"; an administrator can type `{command_to_add([user], self._group)}`" if self._group else ""
         raise Forbidden(f"the user {user} may not use this socket{remedy}")
 
@@ -77,12 +77,16 @@ class UnixAuthenticator:
 
 
 def _owner_of(pool_user: str) -> Caller:
-    """The caller for a task that runs as this pool user: the task's owner, but never as an administrator. Raises
-    Forbidden, OSError."""
+    """The caller for a task that connects as `pool_user`, a system account that is lent to the task's owner.
+
+    The task acts as its owner, but never as an administrator. Raises Forbidden, OSError.
+    """
     lease = user_pool.Leases().of(pool_user)
     if lease is None:
         raise Forbidden(f"the user {pool_user} is not lent to any task owner")
-    return Caller(lease.owner, False, origin="scheduler" if lease.origin == "scheduler" else "worker", is_task=True)
+    return Caller(
+        lease.owner, is_admin=False, origin="scheduler" if lease.origin == "scheduler" else "worker", is_task=True
+    )
 
 
 def peer_credentials(peer: socket.socket) -> tuple[int, int, int]:
@@ -97,6 +101,6 @@ def source_of(peer: socket.socket) -> str:
 
 
 def _groups_of_process(peer: socket.socket) -> tuple[int, ...]:
-    """Raises OSError."""
+    """The supplementary group ids of the process at the other end, from the kernel. Raises OSError."""
     packed = peer.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
     return struct.unpack(f"{len(packed) // 4}I", packed)

@@ -67,6 +67,7 @@ class UnixListener:
         self._loop.add_reader(self._listener.fileno(), self._accept)
 
     def _accept(self) -> None:
+        """Accept a batch of waiting connections. After an error, such as too many open files, pause briefly."""
         for _ in range(ACCEPTS_A_TURN):
             try:
                 connection, _ = self._listener.accept()
@@ -125,7 +126,7 @@ class _UnixTransport(asyncio.Transport):
         except BlockingIOError:
             return
         except OSError as error:
-            self._lose(error)
+            self._force_close(error)
             return
         if size:
             self._protocol.data_received(bytes(_buffer[:size]))
@@ -154,6 +155,7 @@ class _UnixTransport(asyncio.Transport):
             self._protocol.pause_writing()
 
     def _write_unsent(self) -> None:
+        """Send buffered data now that the socket is writable, and complete a pending `close` once all is sent."""
         del self._unsent[: self._send(self._unsent)]
         if self._is_lost:
             return
@@ -163,7 +165,7 @@ class _UnixTransport(asyncio.Transport):
             self._is_protocol_paused = False
             self._protocol.resume_writing()
         if self._is_closing and not self._unsent:
-            self._lose(None)
+            self._force_close(None)
 
     def _send(self, data: bytes | bytearray | memoryview) -> int:
         try:
@@ -171,7 +173,7 @@ class _UnixTransport(asyncio.Transport):
         except BlockingIOError:
             return 0
         except OSError as error:
-            self._lose(error)
+            self._force_close(error)
             return 0
 
     # -- Closing -------------------------------------------------------------------------------------------------------
@@ -184,12 +186,13 @@ class _UnixTransport(asyncio.Transport):
         self._is_closing = True
         self.pause_reading()
         if not self._unsent:
-            self._lose(None)
+            self._force_close(None)
 
     def abort(self) -> None:
-        self._lose(None)
+        self._force_close(None)
 
-    def _lose(self, error: Exception | None) -> None:
+    def _force_close(self, error: Exception | None) -> None:
+        """Stop all I/O and drop unsent data. The protocol is notified in the next turn of the event loop."""
         if self._is_lost:
             return
         self._is_lost = True
@@ -197,13 +200,13 @@ class _UnixTransport(asyncio.Transport):
         self.pause_reading()
         self._loop.remove_writer(self._socket.fileno())
         self._unsent = bytearray()
-        self._loop.call_soon(self._finish, error)
+        self._loop.call_soon(self._notify_and_close, error)
 
-    def _finish(self, error: Exception | None) -> None:
+    def _notify_and_close(self, error: Exception | None) -> None:
         try:
             self._protocol.connection_lost(error)
         finally:
-            _close(self._socket)
+            _drain_and_close(self._socket)
 
 
 def close_listener(listener: socket.socket) -> None:
@@ -214,7 +217,7 @@ def close_listener(listener: socket.socket) -> None:
         while True:
             connection, _ = listener.accept()
             _prepare(connection)
-            _close(connection)
+            _drain_and_close(connection)
 
 
 def _prepare(connection: socket.socket) -> None:
@@ -231,8 +234,8 @@ def _receive(connection: socket.socket) -> int:
     return connection.recv_into(_buffer, size) if size else 0
 
 
-def _close(connection: socket.socket) -> None:
-    """Close a connection. What it has not read is read first, because that may have descriptors."""
+def _drain_and_close(connection: socket.socket) -> None:
+    """Discard the unread data of a connection, and close it. If descriptors are attached, a child closes it."""
     connection.shutdown(socket.SHUT_RDWR)
     while True:
         try:
@@ -250,6 +253,7 @@ def _close(connection: socket.socket) -> None:
 
 
 def _report_sender(connection: socket.socket) -> None:
+    """Log who has sent file descriptors, once for each user."""
     pid, uid, _ = peer_credentials(connection)
     if uid not in _reported_uids:
         _reported_uids.add(uid)
@@ -259,7 +263,10 @@ def _report_sender(connection: socket.socket) -> None:
 
 
 def _close_in_child(connection: socket.socket) -> None:
-    """Give a copy of the connection to a child, which exits after we have closed ours."""
+    """Let a child process do the last close of the connection, which may block.
+
+    The child inherits the socket, and exits when its stdin ends, after this process has closed its own copy.
+    """
     try:
         child = subprocess.Popen(
             ["/bin/sh", "-c", "read _"],

@@ -31,6 +31,7 @@ def open_socket(path: Path, mode: int, gid: int | None) -> tuple[socket.socket, 
 
 
 def _set_access(path: Path, mode: int, gid: int | None) -> int:
+    """Set the group and mode of the file, and return the mode. If the group cannot be set, it gets no access."""
     try:
         if gid is None:
             raise PermissionError

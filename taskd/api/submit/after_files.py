@@ -14,7 +14,10 @@ FIELD = "after_files"
 
 
 def check_sources(owner: str, earlier: Mapping[bytes, TaskSpec]) -> None:
-    """Raises InvalidRequest unless these tasks, by id, return files of this owner, each for another directory."""
+    """Raise InvalidRequest unless a task of `owner` can get the files of the `earlier` tasks, given by id.
+
+    All must belong to that owner, at least one must return files, and no two may need the same directory in inputs/.
+    """
     for spec in earlier.values():
         if spec.owner != owner:
             raise InvalidRequest(

@@ -52,7 +52,10 @@ def array_ids(origin: bytes, service: Service) -> list[bytes]:
 
 
 async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | None, service: Service) -> NewTask:
-    """An array of tasks like this one. Raises InvalidRequest and TooLarge with the field that is wrong."""
+    """Turn a validated task into the array that its submission asks for. The task is the template for the entries.
+
+    `check` validates the params of a handler. Raises InvalidRequest and TooLarge with the field that is wrong.
+    """
     spec = task.spec
     asked = submission.array
     assert asked is not None
@@ -73,6 +76,7 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
     if submission.send_each:
         array = entry_files.with_archives(replace(array, send=submission.send_each), submission.entry_archives)
     spec = replace(spec, array=array)
+    # A repeated submission keeps the id that it got before, even if the cluster key has changed since.
     ids = array_ids(task.id, service)
     known = await service.tasks.rows(ids)
     new = NewTask(known[0].id if known else ids[0], spec, encode(spec))
@@ -93,6 +97,7 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
 
 
 def _check_items_are_not_code(spec: TaskSpec, asked: ArrayRequest) -> None:
+    """Raise InvalidRequest for a placeholder such as `{}` in shell code, where an item could inject a command."""
     if asked.numbers:
         return
     for placeholder in item_placeholders("\n".join([spec.shell, *shell_code(spec.argv)])):
@@ -170,6 +175,7 @@ def check_each(task: Submission, check: ParamsCheck | None) -> int:
 
 
 async def _read_numbers(text: str, service: Service) -> ArraySpec:
+    """The array for a text such as "1-400,512". Raises InvalidRequest, TooLarge."""
     if text.count(",") >= RANGES_MAX:
         raise TooLarge(f"at most {RANGES_MAX} ranges are allowed", field="array.numbers")
     ranges: list[tuple[int, int]] = []
@@ -210,7 +216,10 @@ def read_range(text: str, field: str = "array.numbers") -> tuple[int, int]:
 
 
 async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> ArraySpec:
-    """`copies`: how often placeholders repeat an item in one entry."""
+    """Check each item, and return an array that has the items in compressed blocks, numbered from 1.
+
+    `copies` is how often placeholders repeat an item in one entry, which lowers the size limit of an item.
+    """
     is_valid, what = _kind_of_items(asked, spec)
     item_bytes_max = (ENTRY_BYTES_MAX - len(encode(spec))) // (1 + copies)
     field = "array.packed" if asked.packed else "array.items"

@@ -31,10 +31,12 @@ async def complete(
     request: ApiRequest,
     service: Service,
 ) -> None:
-    """Make the arrays and add the conditions. Raises InvalidRequest, TooLarge, NotFound, Ambiguous.
+    """Update `tasks` in place: build the arrays, and resolve the names in `after` to task ids.
 
-    `linked` has the arrays and the tasks with `after`, by their index in the submission. `own_ids` has the indexes of
-    the tasks whose ids the client chose.
+    These steps read the store, so they follow the checks of the single tasks. `linked` has the arrays and the tasks
+    with `after`, by their index in the submission. `own_ids` has the indexes of the tasks whose ids the client chose.
+
+    Raises InvalidRequest, TooLarge, NotFound, Ambiguous.
     """
     names: dict[str, int] = {}  # the index of the last task so far with each name
     found: dict[str, bytes] = {}  # by the text that names a task outside this submission
@@ -57,6 +59,7 @@ async def complete(
         if name.startswith("@"):
             raise InvalidRequest(f"no earlier task of this list has the name {name[1:]!r}", field=field)
         if name not in found:
+            # An empty name becomes a space, because `find_row` takes an empty text for the task in the URL.
             found[name] = await sweeps.current(await find_row(request, service, name or " ", field))
             await asyncio.sleep(0)  # One task can name thousands of others.
         return found[name]

@@ -36,7 +36,10 @@ def with_archives(array: ArraySpec, archives: EntryArchives) -> ArraySpec:
 
 
 def with_newer_archives(array: ArraySpec, newer: EntryArchives) -> ArraySpec:
-    """The array with other archives for some paths. Raises InvalidRequest, TooLarge."""
+    """For a retry: the array with the paths in `newer` moved to their new archives. Other paths stay where they are.
+
+    Raises InvalidRequest, TooLarge.
+    """
     replaced = {path for offsets in newer.values() for path in offsets}
     if unknown := replaced.difference(*array.archives.values()):
         raise InvalidRequest(f"no task of this sweep has the path {min(unknown)!r}", field="files")

@@ -50,7 +50,7 @@ async def put_files(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def get_files(request: ApiRequest, service: Service) -> ApiResponse:
-    """An archive."""
+    """Download an archive from the file store."""
     return await service.node.get_archive(request.caller, request.argument)
 
 
@@ -83,7 +83,10 @@ async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def implied_by(task: Submission) -> tuple[str, ...]:
-    """The constraints that the input and the software of a command imply. Raises InvalidRequest, TooLarge."""
+    """Check the fields `input` and `software`, and return the constraint that a worker must have that software.
+
+    Raises InvalidRequest, TooLarge.
+    """
     if task.type != "command" and (task.input or task.type != "python"):
         raise InvalidRequest("only a command supports this field", field="input" if task.input else "software")
     if len(task.input) > INPUT_BYTES_MAX:
@@ -110,7 +113,7 @@ def directory_of(task: Submission, files: FilesSpec | None) -> str:
 
 
 def files_of(task: Submission) -> FilesSpec:
-    """The files of a command. Raises InvalidRequest."""
+    """Check the fields of a submission that concern files, and return them as a FilesSpec. Raises InvalidRequest."""
     entry_files.check_use(task)
     if task.after_files:
         _check_after_files(task)
@@ -140,7 +143,7 @@ def files_of(task: Submission) -> FilesSpec:
         fetch=tuple(task.fetch),
         input=task.input_file,
         data=task.data,
-        project=_project(task, task.project) if task.project is not None else None,
+        project=_checked_project(task, task.project) if task.project is not None else None,
         resume=task.resume,
         after_files=task.after_files,
     )
@@ -181,7 +184,7 @@ def _start_of(task: Submission) -> str:
     return task.project.directory if task.project is not None else ""
 
 
-def _project(task: Submission, project: ProjectRequest) -> ProjectSpec:
+def _checked_project(task: Submission, project: ProjectRequest) -> ProjectSpec:
     if task.cwd:
         raise InvalidRequest("a task of a project starts in the directory from which it is submitted", field="cwd")
     _check_inner_path(project.directory, "project.directory")

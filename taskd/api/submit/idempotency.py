@@ -38,16 +38,19 @@ _NOT_COMPARED = {
 
 
 async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tuple[Callable[[int], bytes], bool]:
-    """The ids for the tasks of a submission, and whether its key was used before. After a change of the cluster key,
-    the ids of the previous key are looked up too."""
+    """For an Idempotency-Key: a function that gives the id of the task at each index, and whether the key is known.
+
+    The key was used before if one of the ids that its first task could have had exists. Then the same ids are used
+    again. After a change of the cluster key, the ids under the previous cluster key are looked up too.
+    """
     may_be_array = b'"array"' in body  # If the first task is an array, it has another id.
     found = [KeyedIds(digest, service.node.now_utc()) for digest in service.node.digests(f"{user}\0{key}")]
     for ids in found:
-        firsts = {first: first for first in ids.candidates()}
+        first_id_by_row_id = {first: first for first in ids.candidates()}
         if may_be_array:
-            firsts |= {array: first for first in ids.candidates() for array in array_ids(first, service)}
-        if earlier := await service.tasks.rows(list(firsts)):
-            ids.adopt(firsts[earlier[0].id])
+            first_id_by_row_id |= {array: first for first in ids.candidates() for array in array_ids(first, service)}
+        if earlier := await service.tasks.rows(list(first_id_by_row_id)):
+            ids.adopt(first_id_by_row_id[earlier[0].id])
             return ids.id, True
     return found[0].id, False
 
@@ -72,4 +75,5 @@ async def count_known(tasks: list[NewTask], service: Service) -> int:
 
 
 def _content(spec: TaskSpec) -> dict[str, object]:
+    """The fields that must be equal for two submissions to count as the same task."""
     return {name: value for name, value in asdict(spec).items() if name not in _NOT_COMPARED}

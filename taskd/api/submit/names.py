@@ -16,7 +16,7 @@ checked: set[str] = set()  # Names that were checked before: thousands of tasks 
 
 
 def check_name(name: str, field: str) -> None:
-    """Raise InvalidRequest if `name` is not a valid name."""
+    """Raise InvalidRequest if `name` is not valid. A valid name is added to `checked`, so that callers can skip it."""
     if _NAME.fullmatch(name) is None or not name.isprintable() or len(name) > NAME_CHARS_MAX:
         raise InvalidRequest(f"{name!r}: use printable characters, and no commas", field=field)
     if len(checked) >= _NAMES_KEPT:
@@ -46,6 +46,7 @@ def limits_of(texts: tuple[str, ...], owner: str) -> dict[str, int]:
 
 
 def _own_limit(name: str, owner: str, field: str) -> str:
+    """The full name of a limit that is private to one user, such as "own/alice/scan". Raises InvalidRequest."""
     if not name or "/" in name:  # Otherwise the name could contain a part of another owner's name.
         raise InvalidRequest(f"a limit of your own looks like {OWN}scan:2, with only one slash", field=field)
     return f"{OWN}{owner}/{name}"

@@ -25,10 +25,10 @@ TITLE_CHARS_MAX = 80
 def notifications_for(
     tasks: list[NewTask], *, only_failures: bool = False, but: Container[bytes] = ()
 ) -> list[NewTask]:
-    """The `notify` tasks for the tasks of one request: one for each owner and address.
+    """Make the `notify` tasks for the tasks of one request: one for each owner and address.
 
-    Tasks in the list are replaced by tasks that name their `notify` task. `only_failures` is for runs of schedules.
-    The tasks in `but` keep the `notify` task that they name.
+    Also updates `tasks` in place, so that each has the id of its `notify` task. Tasks whose ids are in `but` are
+    skipped. With `only_failures`, as for the runs of schedules, no message is sent after a success.
     """
     groups = defaultdict[tuple[str, str, str, bool], list[int]](list)
     for place, task in enumerate(tasks):
@@ -83,9 +83,9 @@ def _notify_task(tasks: list[NewTask], notification: Notification) -> NewTask:
         notify=notification,
         origin=first.origin,
     )
-    return NewTask(_id_after(tasks[0].id), spec, encode(spec))
+    return NewTask(_notify_id(tasks[0].id), spec, encode(spec))
 
 
-def _id_after(task_id: bytes) -> bytes:
-    """An id with the time of this task. It follows from the task's id, so a repeated request adds no second task."""
+def _notify_id(task_id: bytes) -> bytes:
+    """The id of the `notify` task for this task. It is derived by a hash, so a repeated request adds no second one."""
     return run_ids(blake2s(task_id).digest(), int.from_bytes(task_id[:6]) / 1000).id(0)

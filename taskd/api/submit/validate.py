@@ -65,7 +65,7 @@ _SECRET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _HEADER_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 _HEADER_VALUE = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
 # Headers that belong to the connection, not to the call.
-_HEADERS_OF_OURS = frozenset({"connection", "content-length", "expect", "te", "trailer", "transfer-encoding"})
+_CONNECTION_HEADERS = frozenset({"connection", "content-length", "expect", "te", "trailer", "transfer-encoding"})
 _HEADERS_OF_ATTEMPTS = frozenset({"x-taskd-task-id", "x-taskd-attempt", "x-taskd-fence"})
 _FORM_TYPES = ("application/x-www-form-urlencoded", "multipart/")
 _METHODS_WITHOUT_BODY = frozenset({"GET", "DELETE"})
@@ -90,7 +90,7 @@ _task = msgspec.json.Decoder(Submission)
 
 def check_alone(task: bytes, now_utc: float) -> None:
     """Make the checks of one task that need no cluster. Raises InvalidRequest, TooLarge."""
-    spec = _spec(decode(_task, task), "", "scheduler", now_utc, _NO_DEFAULTS)
+    spec = _checked_spec(decode(_task, task), "", "scheduler", now_utc, _NO_DEFAULTS)
     check_spec_size(spec, encode(spec))
 
 
@@ -155,6 +155,7 @@ class SubmissionValidator:
         return task
 
     def _decode(self, part: msgspec.Raw) -> Submission:
+        """Decode one task. The mistaken field names `command` and `cmd` get advice on what to write instead."""
         try:
             return decode_part(_task, part) if self._is_list else decode(_task, part)
         except InvalidRequest as error:
@@ -164,6 +165,10 @@ class SubmissionValidator:
             raise InvalidRequest(error.problem, field=error.field, advice=advice) from None
 
     def _new_task(self, submission: Submission) -> NewTask:
+        """Check one task, apply the defaults of its handler, and give it an id.
+
+        Arrays and tasks with `after` are also noted in `linked`, to be completed later.
+        """
         service = self._service
         now_utc = self._now_utc
         kind = self._kinds.get(submission.type)
@@ -178,7 +183,7 @@ class SubmissionValidator:
             # A variable such as BASH_ENV would run the submitter's code among the secrets of the handlers.
             problem = "only administrators may change the variables or the directory of a handler: use a parameter"
             raise InvalidRequest(problem, field="env" if submission.env else "cwd")
-        spec = _spec(submission, self._owner, self._origin, now_utc, defaults)
+        spec = _checked_spec(submission, self._owner, self._origin, now_utc, defaults)
         if submission.after or submission.array is not None:
             self.linked[self._place] = submission, check_params
         if submission.many:
@@ -201,7 +206,11 @@ class SubmissionValidator:
         return NewTask(task_id, spec, spec_bytes)
 
 
-def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: HandlerDefaults) -> TaskSpec:
+def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: HandlerDefaults) -> TaskSpec:
+    """Check the fields of a submission, fill in defaults, and return its TaskSpec. Raises InvalidRequest, TooLarge.
+
+    For speed, the helper for a field is called only if that field is set.
+    """
     kind = task.type
     params = b""
     http = None
@@ -215,7 +224,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: 
         if len(params) > PARAMS_BYTES_MAX:
             raise TooLarge(f"the params take {len(params)} bytes; {PARAMS_BYTES_MAX} are allowed", field="params")
         if kind == "http":
-            http = _http(task)
+            http = _checked_http_call(task)
             if http.method in _METHODS_WITHOUT_BODY:
                 params = b""
         elif task.http is not None:
@@ -261,8 +270,8 @@ def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: 
         http=http,
         params=params,
         many=task.many,
-        env=_env(task) if task.env else task.env,
-        secrets=_secrets(task) if task.secrets else task.secrets,
+        env=_checked_env(task) if task.env else task.env,
+        secrets=_checked_secrets(task) if task.secrets else task.secrets,
         cwd=directory_of(task, files) if task.cwd else "",
         submit_dir=submit_dir_of(task, task.submit_dir) if task.submit_dir is not None else None,
         umask=task.umask if kind in ("command", "python") else None,
@@ -282,7 +291,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: 
         retries=defaults.retries if task.retries is _UNSET else task.retries,
         backoff=default_backoff if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
         on_lost=on_lost,
-        labels=_labels(task) if task.labels else task.labels,
+        labels=_checked_labels(task) if task.labels else task.labels,
         parent=_parent(task.parent) if task.parent else b"",
         notify=_notification(task) if task.notify or task.notify_on != "end" else None,
     )
@@ -349,10 +358,11 @@ def _check_strings(strings: tuple[str, ...], field: str, bytes_max: int) -> None
 
 
 def _bytes_of_env(task: Submission) -> int:
+    """The size of the environment as the kernel counts it, with "=" and a NUL for each variable."""
     return sum(len(name.encode()) + len(value.encode()) + 2 for name, value in task.env.items())
 
 
-def _env(task: Submission) -> dict[str, str]:
+def _checked_env(task: Submission) -> dict[str, str]:
     for name, value in task.env.items():
         if not name or "=" in name or "\0" in name:
             raise InvalidRequest(f"{name!r} cannot be the name of an environment variable", field="env")
@@ -367,7 +377,7 @@ def _env(task: Submission) -> dict[str, str]:
     return task.env
 
 
-def _secrets(task: Submission) -> dict[str, str]:
+def _checked_secrets(task: Submission) -> dict[str, str]:
     for variable, name in task.secrets.items():
         if _VARIABLE.fullmatch(variable) is None or variable in task.env or variable.startswith("TASKD_"):
             problem = "is set in `env` too" if variable in task.env else "is not a valid variable name for a secret"
@@ -378,7 +388,7 @@ def _secrets(task: Submission) -> dict[str, str]:
     return task.secrets
 
 
-def _http(task: Submission) -> HttpCall:
+def _checked_http_call(task: Submission) -> HttpCall:
     target = task.http
     if target is None:
         raise InvalidRequest("a task of type `http` must describe its call: give at least the url", field="http")
@@ -392,7 +402,7 @@ def _http(task: Submission) -> HttpCall:
     for name, value in target.headers.items():
         if _HEADER_NAME.fullmatch(name) is None:
             raise InvalidRequest(f"{name!r} cannot be the name of a header", field="http.headers")
-        if name.lower() in _HEADERS_OF_OURS | _HEADERS_OF_ATTEMPTS:
+        if name.lower() in _CONNECTION_HEADERS | _HEADERS_OF_ATTEMPTS:
             raise InvalidRequest("taskd sets this header itself", field=f"http.headers.{name}")
         if (first := spellings.setdefault(name.lower(), name)) != name:
             raise InvalidRequest(f"this repeats the header {first}: join the values", field=f"http.headers.{name}")
@@ -415,9 +425,10 @@ def _http(task: Submission) -> HttpCall:
 
 
 def _resources(task: Submission) -> dict[str, int]:
+    """The resources that a task reserves, by name, in thousandths of their units. Raises InvalidRequest."""
     resources: dict[str, int] = {}
     if task.cpus or task.exclusive:
-        resources["cpus"] = _amount(task.cpus or 1, "cpus")
+        resources["cpus"] = _thousandths(task.cpus or 1, "cpus")
     if task.memory:
         size = task.memory if isinstance(task.memory, int) else parsed(size_bytes, task.memory, "memory")
         if 0 < size < MEMORY_BYTES_MIN:
@@ -427,7 +438,7 @@ def _resources(task: Submission) -> dict[str, int]:
         if size:
             resources["memory"] = size * THOUSANDTHS_PER_UNIT
     if task.gpus:
-        resources["gpus"] = _amount(task.gpus, "gpus")
+        resources["gpus"] = _thousandths(task.gpus, "gpus")
         if task.gpus > 1 and resources["gpus"] % THOUSANDTHS_PER_UNIT:
             raise InvalidRequest("a task can reserve whole GPUs, or a fraction of one", field="gpus")
     for name, amount in task.resources.items():
@@ -436,11 +447,11 @@ def _resources(task: Submission) -> dict[str, int]:
         if not is_label_key(name):
             raise InvalidRequest(f"{name!r} cannot be the name of a resource", field="resources")
         if amount:
-            resources[name] = _amount(amount, f"resources.{name}")
+            resources[name] = _thousandths(amount, f"resources.{name}")
     return resources
 
 
-def _amount(amount: float, field: str) -> int:
+def _thousandths(amount: float, field: str) -> int:
     thousandths = to_thousandths(amount)
     if not thousandths:
         raise InvalidRequest("the smallest amount is 0.001", field=field)
@@ -448,6 +459,7 @@ def _amount(amount: float, field: str) -> int:
 
 
 def _constraints(texts: tuple[str, ...]) -> tuple[str, ...]:
+    """Check constraints, and return them in their normal form. Raises InvalidRequest."""
     return tuple(parsed(parse_new, text, f"constraints[{place}]").text for place, text in enumerate(texts))
 
 
@@ -455,10 +467,12 @@ def _constraints(texts: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _seconds(value: float | str, field: str) -> float:
+    """Seconds from a number, or from a text such as "1h30m". NO_TIME is the zero that the encoder omits."""
     return (parsed(duration_s, value, field) or NO_TIME) if isinstance(value, str) else value
 
 
 def _grace_s(task: Submission) -> float:
+    """How long a task may take to stop before it is killed. The default is longer with `resume`."""
     if task.grace is None:
         return RESUME_GRACE_S if task.resume else _GRACE_S
     grace_s = _seconds(task.grace, "grace")
@@ -468,6 +482,7 @@ def _grace_s(task: Submission) -> float:
 
 
 def _not_before_utc(task: Submission, now_utc: float) -> float:
+    """The earliest start of a task, from its `delay` or `at`; NO_TIME if it may start at once."""
     if not task.at:
         delay_s = _seconds(task.delay, "delay")
         return now_utc + delay_s if delay_s else NO_TIME
@@ -483,12 +498,13 @@ def _not_before_utc(task: Submission, now_utc: float) -> float:
 
 
 def _deadline_utc(task: Submission, now_utc: float, not_before_utc: float) -> float:
-    deadline_utc = _seconds(task.deadline, "deadline")
-    if not deadline_utc:
+    """The time by which a task must have started; NO_TIME if there is no limit."""
+    within_s = _seconds(task.deadline, "deadline")
+    if not within_s:
         return NO_TIME
-    if now_utc + deadline_utc <= not_before_utc:
+    if now_utc + within_s <= not_before_utc:
         raise InvalidRequest("the deadline passes before the task may begin", field="deadline")
-    return now_utc + deadline_utc
+    return now_utc + within_s
 
 
 def _timeout_s(timeout: float | str | msgspec.UnsetType, defaults: HandlerDefaults) -> float:
@@ -508,7 +524,7 @@ def _backoff(backoff: BackoffRequest) -> Backoff:
 # -- Labels ------------------------------------------------------------------------------------------------------------
 
 
-def _labels(task: Submission) -> dict[str, str]:
+def _checked_labels(task: Submission) -> dict[str, str]:
     for name, value in task.labels.items():
         if not is_label_key(name):
             raise InvalidRequest(f"{name!r} cannot be a label: letters, digits and ._/- are allowed", field="labels")
