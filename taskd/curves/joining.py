@@ -1,4 +1,8 @@
-"""Joins the series of the attempts of a task that has resumed, and chooses the x axis of a curve."""
+"""Joins the series of the attempts of a task that has resumed, and chooses the x axis of a curve.
+
+A *series* has the points of one metric. An *axis* is a counter that the program prints with them: the epoch or the
+step.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class AttemptSeries(NamedTuple):
 
 
 def curves_of(attempts: Sequence[AttemptSeries], points_max: int) -> dict[str, Curve]:
-    """The curves of these attempts, which are given oldest first."""
+    """One curve for each metric, joined across these attempts, which are given oldest first."""
     joined: dict[str, Series] = {}
     broken: set[str] = set()  # the names whose next point follows a gap
     for attempt in attempts:
@@ -41,13 +45,19 @@ def curves_of(attempts: Sequence[AttemptSeries], points_max: int) -> dict[str, C
 
 
 def _joined(earlier: Series, later: Series, *, has_gap: bool) -> Series:
-    """The later series replaces the work that it has repeated since the checkpoint."""
+    """Append the series of a later attempt to that of an earlier attempt.
+
+    The later attempt repeats the work since its checkpoint, so earlier points from that position on are dropped. With
+    `has_gap`, a NaN between the two marks that output is missing.
+    """
     axes = [axis for axis in AXES if _has_axis(earlier, axis) and _has_axis(later, axis)]
     first = later.points[0]
     kept = []
     if axes:
         order = AXES if "epoch" in axes else axes  # A step that restarts still orders the points of one epoch.
-        kept = earlier.points[: bisect_left(earlier.points, _place(first, order), key=lambda it: _place(it, order))]
+        kept = earlier.points[
+            : bisect_left(earlier.points, _position(first, order), key=lambda it: _position(it, order))
+        ]
     if not kept:
         # The counters do not show where the program has resumed, or whether it has. So no point is dropped.
         kept = list(earlier.points)
@@ -56,31 +66,36 @@ def _joined(earlier: Series, later: Series, *, has_gap: bool) -> Series:
         kept.append(replace(last, number=last.number + 1, value=math.nan))
     before = kept[-1].number
     kept += [replace(point, number=before + point.number) for point in later.points]
-    still_ordered = {axis for axis in axes if _place(last, [axis]) <= _place(first, [axis])}
+    still_ordered = {axis for axis in axes if _position(last, [axis]) <= _position(first, [axis])}
     unordered = set(AXES) - still_ordered
     return Series(kept, unordered, earlier.has_varied or later.has_varied)
 
 
 def _has_axis(series: Series, axis: Axis) -> bool:
+    """Whether the series has this counter from its first point on, and the counter never goes backwards."""
     return axis not in series.unordered and getattr(series.points[0], axis) is not None
 
 
-def _place(point: Point, axes: Sequence[Axis]) -> list[float]:
+def _position(point: Point, axes: Sequence[Axis]) -> list[float]:
+    """The counters of a point on these axes, as a sort key. A missing counter is 0."""
     return [getattr(point, axis) or 0.0 for axis in axes]
 
 
 def _curve(series: Series, points_max: int) -> Curve:
-    """The best axis is the one that tells the most points apart."""
+    """Thin a series to about `points_max` points, and choose its x axis.
+
+    The axis with the most distinct values wins. If neither epoch nor step varies, the points are simply counted.
+    """
     points = thinned(series.points, points_max)
-    named: dict[str, list[float]] = {}
+    positions_by_axis: dict[str, list[float]] = {}
     for axis in AXES:
         if not _has_axis(series, axis):
             continue
         positions = list(map(attrgetter(axis), points))
         if None not in positions and all(map(math.isfinite, positions)):
-            named[axis] = positions
-    distinct = {axis: len(set(values)) for axis, values in named.items()}
-    best = max((axis for axis in named if distinct[axis] > 1), key=distinct.__getitem__, default="count")
-    named["count"] = [point.number for point in points]
+            positions_by_axis[axis] = positions
+    distinct = {axis: len(set(values)) for axis, values in positions_by_axis.items()}
+    best = max((axis for axis in positions_by_axis if distinct[axis] > 1), key=distinct.__getitem__, default="count")
+    positions_by_axis["count"] = [point.number for point in points]
     values = [point.value if math.isfinite(point.value) else None for point in points]
-    return Curve(best, named.pop(best), values, series.size, named)
+    return Curve(best, positions_by_axis.pop(best), values, series.size, positions_by_axis)

@@ -173,6 +173,7 @@ def read_line(line: str) -> LineNumbers:
 
 
 def _counter(line: str) -> float | None:
+    """The step that a line shows without a name: "[12]" at its start, or "12/400" in a progress bar."""
     found = _COUNTER.search(line)
     if found is None:
         return None
@@ -235,7 +236,10 @@ def _percentage(count: str, rest: str) -> str:
 
 @lru_cache(_CACHED_MAX)
 def _label(before: str) -> _Label:
-    """Read the text between a number and the number before it."""
+    """Find the name of a number in the text before it, which reaches back to the previous number.
+
+    Any words count as a name before "=" or ":". Before a mere space, only known words such as "loss" or "epoch" do.
+    """
     before = _SPACES.sub("  ", before)
     split = _last_split(before)
     nameless = _Label(split=split)
@@ -303,6 +307,7 @@ def _has_word(name: str, words: frozenset[str]) -> bool:
 
 
 def _is_score(word: str) -> bool:
+    """Whether a word contains the name of a well-known metric, as "val_f1" does."""
     return not _SCORES.isdisjoint(_NAME_DELIMITER.split(word.lower()))
 
 

@@ -1,4 +1,7 @@
-"""The newest and the final metrics of a command. Its shim reads them, so a flood of output costs no daemon time."""
+"""The newest and the final metrics of a command. Its shim reads them, so a flood of output costs no daemon time.
+
+A *final number* is printed near the end of the output, and too rarely for a curve: a test accuracy, for example.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ class StreamTail:
         self._unread_bytes = 0
 
     def add(self, data: bytes) -> None:
-        """Take the next bytes, without reading or copying them yet."""
+        """Buffer new output for the next `read`. Old chunks are dropped, because only the last TAIL_BYTES count."""
         unread = self._unread
         unread.append(data)
         self._unread_bytes += len(data)
@@ -33,6 +36,7 @@ class StreamTail:
             self._unread_bytes -= len(unread.popleft())
 
     def read(self, *, has_ended: bool) -> None:
+        """Parse the last TAIL_BYTES of the buffered output. With `has_ended`, parse an unfinished last line too."""
         if self._unread_bytes > TAIL_BYTES:
             self.reader.skip()
             self.reader.last_lines.clear()  # The skipped part may have newer values.
@@ -75,7 +79,10 @@ class OutputTails:
         return self.metrics != before
 
     def _final_numbers(self, curves: dict[str, Series]) -> dict[str, float]:
-        """The last final numbers that fit. A name with another value in the other stream is marked with its stream."""
+        """The final numbers of both streams. If there are too many to keep beside the curves, the last ones are kept.
+
+        If the other stream has a different value under the same name, the name gets a suffix such as " (stderr)".
+        """
         stdout, stderr = (tail.reader.final_numbers() for tail in self.streams)
         found = {}
         for suffix, own, other in ((" (stderr)", stderr, stdout), (" (stdout)", stdout, stderr)):
@@ -83,5 +90,5 @@ class OutputTails:
                 rival = curves[name].points[-1].value if name in curves else other.get(name)
                 is_contested = rival is not None and rival != value
                 found[(name + suffix)[-METRIC_NAME_CHARS_MAX:] if is_contested else name] = value
-        room = max(FINAL_ROOM_MIN, METRICS_MAX - len(curves))
-        return dict(list(found.items())[-room:])
+        count_max = max(FINAL_ROOM_MIN, METRICS_MAX - len(curves))
+        return dict(list(found.items())[-count_max:])

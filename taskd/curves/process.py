@@ -60,8 +60,9 @@ class Readings:
         return bool(self._unfinished)
 
     def answer(self, source: Source, points_max: int) -> StreamSeries:
+        """Read a stream for one turn, and return the series found so far, thinned to about `points_max` points."""
         try:
-            reading = self._read(source, time.monotonic() + WANTED_S)
+            reading = self._read_and_cache(source, time.monotonic() + WANTED_S)
         except FileNotFoundError:
             return StreamSeries(is_found=False)
         except OSError:
@@ -70,12 +71,17 @@ class Readings:
         return StreamSeries(series, reading.unread_bytes, reading.has_dropped)
 
     def work(self) -> None:
-        """Read the stream whose turn it is."""
+        """Continue reading the next unfinished stream for one turn. The streams take turns."""
         source = next(iter(self._unfinished))
         with contextlib.suppress(OSError):  # The next question gets this error.
-            self._read(source, self._unfinished.pop(source))
+            self._read_and_cache(source, self._unfinished.pop(source))
 
-    def _read(self, source: Source, wanted_until: float) -> Reading:
+    def _read_and_cache(self, source: Source, wanted_until: float) -> Reading:
+        """Read more of a stream, and keep the progress in a least-recently-used cache. Raises OSError.
+
+        A stream with unread bytes is queued for `work`, until `wanted_until`. Readings of files are saved to disk when
+        they are evicted from the cache.
+        """
         key = source.cache_path if isinstance(source, StoredStream) else source
         reading, _ = self._readings.pop(key, (None, 0))
         if isinstance(source, RecordedStream):
@@ -101,7 +107,11 @@ def _read_recorded(source: RecordedStream) -> Reading:
 
 
 def _read_stored(source: StoredStream, reading: Reading | None) -> Reading:
-    """Raises OSError."""
+    """Read an output file for up to TURN_S of CPU time, and return how far it has been read. Raises OSError.
+
+    Continues from `reading`, or else from the cache file. Starts over if the file was replaced or truncated, or if
+    another version of taskd has read it.
+    """
     with open(source.path, "rb", buffering=0) as file:
         status = os.fstat(file.fileno())
         reading = reading or _load(source.cache_path)
@@ -135,7 +145,10 @@ def _load(path: str) -> Reading | None:
 
 
 def _save(reading: Reading, path: str) -> None:
-    """A file that is written only in part cannot be decoded, so its stream is read again."""
+    """Write a reading to its cache file, ignoring errors.
+
+    The write need not be atomic: a partial file cannot be decoded, so its stream is simply read again.
+    """
     reading.saved_offset = reading.offset
     with contextlib.suppress(OSError):
         Path(path).parent.mkdir(exist_ok=True)
@@ -143,22 +156,26 @@ def _save(reading: Reading, path: str) -> None:
 
 
 def _for_answer(series: Series, points_max: int) -> Series:
-    """The thinned series. Points from before the first epoch or step, such as a first validation, are placed there."""
+    """Thin a series, and fill in the counters that its first points lack.
+
+    A point printed before any epoch or step, such as a first validation, gets the first epoch or step that follows.
+    """
     points = thinned(series.points, points_max)
     epoch = next((point.epoch for point in points if point.epoch is not None), None)
     step = next((point.step for point in points if point.step is not None), None)
     for place, point in enumerate(points):
         if (point.epoch is None) == (epoch is None) and (point.step is None) == (step is None):
             break
-        points[place] = Point(point.number, _known(point.epoch, epoch), _known(point.step, step), point.value)
+        points[place] = Point(point.number, _or_default(point.epoch, epoch), _or_default(point.step, step), point.value)
     return replace(series, points=points)
 
 
-def _known(value: float | None, default: float | None) -> float | None:
+def _or_default(value: float | None, default: float | None) -> float | None:
     return default if value is None else value
 
 
 def main(arguments: list[str]) -> None:
+    """Answer questions from stdin, and read ahead between them. Return when stdin ends, or after IDLE_S_MAX idle."""
     os.umask(0o077)
     with contextlib.suppress(OSError):
         os.nice(NICE)

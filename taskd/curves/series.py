@@ -50,7 +50,12 @@ class Series(Struct):
         return self.points[-1].number
 
     def add(self, epoch: float | None, step: float | None, value: float, *, is_redrawn: bool) -> None:
-        """A progress bar adds a point when its value changes, and otherwise one for each epoch, or else each step."""
+        """Append a point, and note whether the value has varied or a counter has gone backwards.
+
+        `is_redrawn` means that the value comes from a progress bar, which prints it many times. An unchanged value then
+        adds only one point per epoch, or per step if there are no epochs. Such a point may be left over from the epoch
+        before, so a new value at the same position replaces it.
+        """
         last = self.points[-1]
         is_repeat = value == last.value or (math.isnan(value) and math.isnan(last.value))
         number = last.number + 1
@@ -96,17 +101,17 @@ class MetricReader(Struct):
         self.rest = data[end:]
         # tqdm leaves its line open until it draws again, which may be hours later. Reading a bar twice adds no point.
         is_whole_bar = self.rest.startswith(b"\r") and self.rest.rstrip().endswith(b"]")
-        self._read(data if is_whole_bar else data[:end])
+        self._read_lines(data if is_whole_bar else data[:end])
         if len(self.rest) > LINE_BYTES_MAX:
             self.skip()
 
     def skip(self) -> None:
-        """Some bytes of the stream are left out here."""
+        """Note that bytes are missing here: drop the unfinished line, and ignore all up to the next line break."""
         self.rest = b""
         self.is_skipping = True
 
     def end(self) -> None:
-        """The stream has ended."""
+        """Read the last line, even if the stream has ended without a line break."""
         self.feed(b"\n")
 
     def final_numbers(self) -> dict[str, float]:
@@ -125,7 +130,8 @@ class MetricReader(Struct):
                 found[name] = last.value
         return found
 
-    def _read(self, data: bytes) -> None:
+    def _read_lines(self, data: bytes) -> None:
+        """Read the metrics in these lines, skipping Python's warnings and tracebacks, and noting progress bars."""
         text = _ESCAPES.sub("", data.decode(errors="replace"))
         for match in _lines(text):
             line = match[0]
@@ -141,8 +147,9 @@ class MetricReader(Struct):
                     self._add_line(line)
 
     def _add_line(self, line: str) -> None:
+        """Add a point for each metric in a line, at the epoch and the step that were printed last."""
         metrics, position, counter, skipped = read_line(line)
-        for name in skipped:  # An earlier value is not the final one.
+        for name in skipped:  # The new value is ambiguous, and an older one must not pass for the final value.
             self.last_lines.pop(name, None)
         if position:
             self.position = self.position | position
@@ -151,7 +158,7 @@ class MetricReader(Struct):
         for name, value in metrics.items():
             series = self.series.get(name)
             if series is None:
-                self._begin(name, Point(1, epoch, step, value))
+                self._start_series(name, Point(1, epoch, step, value))
                 continue
             self.last_lines[name] = self.line_count
             series.add(epoch, step, value, is_redrawn=self.is_in_bar)
@@ -159,8 +166,12 @@ class MetricReader(Struct):
                 series.points = thinned(series.points, self.points_max)
             self.newest_position = self.position if step is None or epoch is not None else {"step": step}
 
-    def _begin(self, name: str, point: Point) -> None:
-        """A new name takes the place of the oldest constant one, so that a long list of settings hides no metric."""
+    def _start_series(self, name: str, point: Point) -> None:
+        """Start the series of a new metric.
+
+        At NAMES_MAX, it replaces the oldest series whose value has never changed, so that a long list of settings hides
+        no metric. If there is no such series, the new metric is ignored.
+        """
         if len(self.series) >= NAMES_MAX:
             constant = next((name for name, series in self.series.items() if not series.has_varied), None)
             if constant is None:
@@ -179,7 +190,10 @@ def most_telling(series: dict[str, Series], count_max: int = METRICS_MAX) -> dic
 
 
 def of_both_streams(stdout: dict[str, Series], stderr: dict[str, Series]) -> dict[str, Series]:
-    """The order between the streams is not stored. So for a name in both, stdout counts once it has enough points."""
+    """The series of both streams. For a name in both, stdout wins if it has enough points for a curve.
+
+    The two cannot be merged, because the order of lines between the streams is not stored.
+    """
     chosen = dict(stdout)
     for name, series in stderr.items():
         if name not in stdout or stdout[name].size < POINTS_MIN:
@@ -188,7 +202,7 @@ def of_both_streams(stdout: dict[str, Series], stderr: dict[str, Series]) -> dic
 
 
 def shown(series: dict[str, Series]) -> dict[str, Series]:
-    """The series that have a curve."""
+    """The series with enough points to be shown as curves, up to METRICS_MAX of them."""
     return most_telling({name: one for name, one in series.items() if one.size >= POINTS_MIN})
 
 

@@ -43,10 +43,10 @@ def head(manifest: Manifest, made_utc: float) -> bytes:
     """The bytes before the database."""
     text = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
     return (
-        _member(_MANIFEST, len(text), made_utc)
+        _tar_header(_MANIFEST, len(text), made_utc)
         + text
         + _padding(len(text))
-        + _member(DATABASE, manifest.bytes, made_utc)
+        + _tar_header(DATABASE, manifest.bytes, made_utc)
     )
 
 
@@ -55,7 +55,7 @@ def tail(manifest: Manifest) -> bytes:
     return _padding(manifest.bytes) + bytes(2 * tarfile.BLOCKSIZE)
 
 
-def _member(name: str, size: int, made_utc: float) -> bytes:
+def _tar_header(name: str, size: int, made_utc: float) -> bytes:
     info = tarfile.TarInfo(name)
     info.size = size
     info.mtime = int(made_utc)
@@ -77,7 +77,7 @@ class BackupFile:
         except OSError as error:
             raise StoreError(f"{path} cannot be read: {error.strerror}") from None
         try:
-            self._tar = self._opened()
+            self._tar = self._open_tar()
             self.manifest = self._read_manifest()
         except BaseException:
             self.close()
@@ -106,7 +106,7 @@ class BackupFile:
                 if copy is not None:
                     copy.write(chunk)
         except KeyError:
-            pass
+            pass  # The database is missing, which the check of the size reports.
         except (tarfile.TarError, EOFError) as error:
             raise StoreError(f"{self.path} is damaged: {error}") from None
         if size != self.manifest.bytes:
@@ -116,7 +116,7 @@ class BackupFile:
         if digest.hexdigest() != self.manifest.sha256:
             raise StoreError(f"{self.path} is damaged: its checksum does not match")
 
-    def _opened(self) -> tarfile.TarFile:
+    def _open_tar(self) -> tarfile.TarFile:
         if not self._file.seekable():
             raise StoreError(f"{self.path} is not a regular file", advice="save the backup to a file first")
         try:

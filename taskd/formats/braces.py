@@ -43,7 +43,10 @@ class ExpansionBudget:
 
 
 def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
-    """The words of a text, including empty ones. Raises ValueError above WORDS_MAX words, or above the budget."""
+    """Expand the braces in a text: "a{1,2}" gives ["a1", "a2"]. Empty words are kept.
+
+    Raises ValueError above WORDS_MAX words, or above the budget.
+    """
     budget = budget or ExpansionBudget()
     parts: list[list[str]] = []  # A word has one choice from each part. Braces are text until their list is complete.
     open_lists: list[list[int]] = []  # for each, the places in `parts` of its brace and of its commas
@@ -52,7 +55,7 @@ def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
         place = len(parts)
         parts.append([token["quoted"] or token[0]])
         if token["ends"]:
-            parts[place] = _range(token["ends"], abs(int(token["step"] or 1)) or 1, budget)
+            parts[place] = _expand_range(token["ends"], abs(int(token["step"] or 1)) or 1, budget)
         elif token[0] == "{":
             open_lists.append([place])
         elif token[0] == "," and open_lists:
@@ -61,12 +64,13 @@ def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
             opening, *commas = open_lists.pop()
             if commas:  # As in bash, braces without a comma are text.
                 bounds = pairwise([opening, *commas, place])
-                items = (_words(parts[start + 1 : end], budget) for start, end in bounds)
+                items = (_combinations(parts[start + 1 : end], budget) for start, end in bounds)
                 parts[opening:] = [list(chain.from_iterable(items))]
-    return _words(parts, budget)
+    return _combinations(parts, budget)
 
 
-def _range(ends: str, step: int, budget: ExpansionBudget) -> list[str]:
+def _expand_range(ends: str, step: int, budget: ExpansionBudget) -> list[str]:
+    """The words of a range such as "1..3", "c..a" or "01..10". A leading zero pads all numbers to one width."""
     texts = ends.split("..")
     has_letters = texts[0].isalpha()
     first, last = (ord(text) if has_letters else int(text) for text in texts)
@@ -76,6 +80,7 @@ def _range(ends: str, step: int, budget: ExpansionBudget) -> list[str]:
     return [chr(number) if has_letters else str(number).zfill(width) for number in numbers]
 
 
-def _words(parts: list[list[str]], budget: ExpansionBudget) -> list[str]:
+def _combinations(parts: list[list[str]], budget: ExpansionBudget) -> list[str]:
+    """Every word that can be made by joining one choice from each part."""
     budget.spend(math.prod(map(len, parts)), sum(max(1, *map(len, choices)) for choices in parts))
     return list(map("".join, product(*parts)))

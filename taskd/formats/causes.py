@@ -22,7 +22,10 @@ _PLACEHOLDER = re.compile(r"\{[#\w.]+\}")
 
 
 def own_values(parameters: Mapping[str, str], number: int | None) -> dict[str, str]:
-    """What a message may say about one task of a sweep, by placeholder."""
+    """The values of one task of a sweep that its error message may contain, by placeholder.
+
+    For example, video=a.mp4 gives "a.mp4" for "{video}" and "a" for "{video.stem}".
+    """
     values = {}
     for name, value in parameters.items():
         values[f"{{{name}}}"] = value
@@ -34,12 +37,14 @@ def own_values(parameters: Mapping[str, str], number: int | None) -> dict[str, s
 
 
 def causes_of(failures: Sequence[tuple[str, Mapping[str, str]]]) -> list[str]:
-    """The cause for each message, which is given with its `own_values`: for example "{video}: no such file".
+    """The cause of each failure: its message with placeholders for the task's values, as in "{video}: no such file".
 
-    If all messages of a cause are equal, the cause is that message.
+    Each failure is a message with its task's `own_values`. If all messages of a cause are equal, the cause is that
+    message.
     """
     templates = [_template(message, values) for message, values in failures]
-    # A value can be in a message by chance, like seed=2 in "Errno 2". The other tasks show that.
+    # A value can be in a message by chance, like seed=2 in "Errno 2". So a frequent template that also fits the
+    # message is preferred to the message's own template.
     votes = Counter(templates) | Counter(_masked(message) for message, _ in failures)
     frequent = [template for template, _ in votes.most_common(COMPARED_MAX)]
     messages = defaultdict[str, set[str]](set)
@@ -50,6 +55,7 @@ def causes_of(failures: Sequence[tuple[str, Mapping[str, str]]]) -> list[str]:
 
 
 def _template(message: str, values: Mapping[str, str]) -> str:
+    """The message with the task's values replaced by their placeholders, longest value first."""
     marked = _marked(message)
     for placeholder, value in sorted(values.items(), key=lambda pair: -len(pair[1])):
         if value.strip("./ ") and value in message:
@@ -63,9 +69,11 @@ def _marked(text: str) -> str:
 
 
 def _fits(template: str, message: str, values: Mapping[str, str]) -> bool:
+    """Whether the template, filled with these values, gives this message, apart from incidental numbers."""
     filled = _PLACEHOLDER.sub(lambda found: values.get(found[0], found[0]), template)
     return _masked(filled) == _masked(message)
 
 
 def _masked(text: str) -> str:
+    """The text without leading zeros, and with "…" for numbers that differ in each run, such as times and addresses."""
     return _INCIDENTAL.sub("…", _PADDING.sub("", text))

@@ -39,7 +39,10 @@ def next_after(pattern: str, zone: str, moment_utc: float) -> float | None:
 
 
 def find_next(pattern: str, zone: str, moment_utc: float) -> float:
-    """Like `next_after`, but raises ValueError instead of returning None."""
+    """The first time after `moment_utc` that matches a cron pattern in this time zone, in UTC seconds.
+
+    Raises ValueError if the pattern or the zone is invalid, or if no time matches.
+    """
     start = datetime.fromtimestamp(moment_utc, find_zone(zone))
     fields = pattern.split()
     if pattern in INSTEAD:

@@ -6,7 +6,7 @@ from taskd.formats.values import format_instant
 
 
 def deletion_text(reason: str, at_utc: float) -> str:
-    """The words after "the files were". `reason` is a DeletionReason, and `at_utc` is UTC."""
+    """Complete the sentence "the files were …" with when and why they were deleted. `reason` is a DeletionReason."""
     if reason == "cleaned":
         return f"deleted by `taskd clean` at {format_instant(at_utc)}"
     if reason == "purged":

@@ -59,7 +59,10 @@ def class_name(kind: type) -> str:
 
 
 def _refuse_equal_keys(text: bytes) -> None:
-    """Keys such as 1 and "1", or Path("a") and "a", become the same text, and a reader keeps only one of them."""
+    """Raise ValueError if an object in this JSON text has the same key twice.
+
+    Keys such as 1 and "1", or Path("a") and "a", become the same text, and a reader keeps only one of them.
+    """
     if b',"' not in text:  # No object has a second key.
         return
     # Decoding drops repeated keys, so the slow search is needed only if the text gets shorter.
@@ -100,8 +103,11 @@ def _first_non_finite(value: Any) -> str:
 # -- Objects that msgspec does not know --------------------------------------------------------------------------------
 
 
-def _simpler(value: Any, *, is_result: bool) -> Any:
-    """A value that is closer to JSON. Raises TypeError, ValueError."""
+def _to_encodable(value: Any, *, is_result: bool) -> Any:
+    """The encoder's hook: convert a value that msgspec cannot encode into a simpler one.
+
+    Raises TypeError, ValueError.
+    """
     # The methods of the base classes return the value itself, whatever a subclass overrides.
     if isinstance(value, float):
         return float.__float__(value)
@@ -115,10 +121,11 @@ def _simpler(value: Any, *, is_result: bool) -> Any:
         return os.fsdecode(value)
     if isinstance(value, type):
         raise TypeError(f"the class {class_name(value)} has no JSON form; use an instance of it, or its name")
-    return _simpler_object(value, is_result=is_result)
+    return _object_to_encodable(value, is_result=is_result)
 
 
-def _simpler_object(value: Any, *, is_result: bool) -> Any:
+def _object_to_encodable(value: Any, *, is_result: bool) -> Any:
+    """Convert a pydantic object, date, collection, array or fraction to built-in types. Raises TypeError otherwise."""
     if pydantic := sys.modules.get("pydantic"):
         if isinstance(value, pydantic.BaseModel) and hasattr(value, "model_dump"):
             return _from_model(value, is_result=is_result)
@@ -134,7 +141,7 @@ def _simpler_object(value: Any, *, is_result: bool) -> Any:
         return _from_array(value)
     if isinstance(value, Rational):
         return str(value)
-    raise _no_form(value)
+    raise _no_form_error(value)
 
 
 def _is_array(value: Any) -> bool:
@@ -144,18 +151,22 @@ def _is_array(value: Any) -> bool:
 
 
 def _from_array(array: Any) -> Any:
+    """Convert an array or a scalar of a library such as NumPy to Python lists and numbers. Raises TypeError."""
     _refuse_numpy_times(getattr(array, "dtype", None))
     convert = array.tolist if hasattr(array, "tolist") else array.item
     if not callable(convert):
-        raise _no_form(array)
+        raise _no_form_error(array)
     plain = convert()
     if type(plain) is type(array):  # For example numpy.longdouble, which no Python number can hold.
-        raise _no_form(array)
+        raise _no_form_error(array)
     return plain
 
 
 def _refuse_numpy_times(dtype: Any) -> None:
-    """`tolist` may turn datetime64 and timedelta64 into bare integers, also in the fields of a structured array."""
+    """Raise TypeError if a NumPy dtype contains times or durations.
+
+    `tolist` may turn datetime64 and timedelta64 into bare integers, also in the fields of a structured array.
+    """
     if getattr(dtype, "kind", "") in ("m", "M"):
         raise TypeError(f"NumPy's {dtype} has no JSON form; convert it with .astype(str)")
     for name in getattr(dtype, "names", None) or ():
@@ -163,12 +174,17 @@ def _refuse_numpy_times(dtype: Any) -> None:
 
 
 def _from_model(model: Any, *, is_result: bool) -> Any:
+    """Convert a pydantic model to built-in types, after checking that this loses nothing."""
     # In JSON mode, pydantic writes stars for a secret, may write None for NaN, and merges keys such as 1 and "1".
     _refuse_losses(model.model_dump(), type(model).__name__)
     return model.model_dump(mode="json", round_trip=not is_result)
 
 
 def _refuse_losses(value: Any, place: str) -> None:
+    """Raise an error if a dumped model contains what JSON would lose: a secret, NaN, infinity, or colliding keys.
+
+    `place` is the path to the value, for the message.
+    """
     if isinstance(value, float):
         _refuse_non_finite(value, place)
     elif hasattr(value, "get_secret_value"):
@@ -184,7 +200,7 @@ def _refuse_losses(value: Any, place: str) -> None:
             _refuse_losses(item, f"{place}[{index}]")
 
 
-def _no_form(value: Any) -> TypeError:
+def _no_form_error(value: Any) -> TypeError:
     if hasattr(value, "to_dict"):
         advice = "convert it with .to_dict()"
     elif hasattr(value, "__await__"):
@@ -196,5 +212,5 @@ def _no_form(value: Any) -> TypeError:
     return TypeError(f"{class_name(type(value))} has no JSON form; {advice}")
 
 
-_PARAMS_ENCODER = msgspec.json.Encoder(enc_hook=partial(_simpler, is_result=False))
-_RESULT_ENCODER = msgspec.json.Encoder(enc_hook=partial(_simpler, is_result=True))
+_PARAMS_ENCODER = msgspec.json.Encoder(enc_hook=partial(_to_encodable, is_result=False))
+_RESULT_ENCODER = msgspec.json.Encoder(enc_hook=partial(_to_encodable, is_result=True))

@@ -69,7 +69,10 @@ def service_of(address: str) -> NotifyBase:
 
 
 def _refuse_dropped_parameters(address: str, service: NotifyBase) -> None:
-    """Apprise takes the query for its own options. It passes on only names that start with `-`, `+` or `:`."""
+    """Raise ValueError if the URL of a webhook has query parameters that would silently be dropped.
+
+    Apprise takes the query for its own options. It passes on only names that start with `-`, `+` or `:`.
+    """
     names = re.findall(r"[?&](\w[^=&]*)", "".join(address.partition("?")[1:]))
     if {name.lower() for name in names} - {*service.template_args, *_OPTIONS_OF_ANY_URL}:
         raise ValueError("your webhook would not get its query: write a minus before each name, as in ?-token=SECRET")

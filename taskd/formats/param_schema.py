@@ -83,11 +83,12 @@ def wrong_params(error: Exception, names: tuple[str, ...] | None = None, top: st
     if missing := _MISSING.fullmatch(what):
         return f"{top}{place}.{missing[1]}: is missing"
     if unknown := _UNKNOWN.fullmatch(what):
-        return f"{top}{place}.{unknown[1]}: unknown parameter{_known(names) if not place else ''}"
+        return f"{top}{place}.{unknown[1]}: unknown parameter{_known_names_hint(names) if not place else ''}"
     return f"{top}{place}: {what[:1].lower()}{what[1:]}"
 
 
-def _known(names: tuple[str, ...] | None) -> str:
+def _known_names_hint(names: tuple[str, ...] | None) -> str:
+    """The end of the error about an unknown parameter, which lists the valid names. Empty if they are not known."""
     if not names:
         return "" if names is None else "; this task takes none"
     return f"; this task takes: {short_list(names, SHOWN_NAMES_MAX)}"
@@ -146,36 +147,41 @@ class _Builder:
         return (found, name) if isinstance(found, dict) and "$ref" not in found else ({}, "")
 
     def _plain_type_of(self, schema: dict[str, Any], depth: int) -> Any:
+        """The type for a schema whose `$ref` is already resolved."""
         for key in ("enum", "const"):
             if key in schema:
                 return _literal(schema["enum"] if key == "enum" else [schema["const"]])
         for key in ("anyOf", "oneOf"):
             if key in schema:
-                return self._union(schema, schema[key], depth)
+                return self._union_type(schema, schema[key], depth)
         kind = schema.get("type")
         if isinstance(kind, list):
-            return self._union({}, [{**schema, "type": each} for each in kind], depth)
+            return self._union_type({}, [{**schema, "type": each} for each in kind], depth)
         match kind:
             case "object":
-                return self._object(schema, depth)
+                return self._object_type(schema, depth)
             case "array":
-                return self._array(schema, depth)
+                return self._array_type(schema, depth)
             case "integer" | "number":
-                return _limited(_SCALARS[kind], _number_bounds(schema))
+                return _with_bounds(_SCALARS[kind], _number_bounds(schema))
             case "string" if schema.get("format") == "decimal":
                 return str | float  # A handler accepts a Decimal as text or as a number.
             case "string" if "contentEncoding" not in schema:
-                return _limited(str, _length_bounds(schema, "minLength", "maxLength"))
+                return _with_bounds(str, _length_bounds(schema, "minLength", "maxLength"))
         return _SCALARS.get(kind, Any) if isinstance(kind, str) else Any
 
     # -- Objects -------------------------------------------------------------------------------------------------------
 
-    def _object(self, schema: dict[str, Any], depth: int, tag: tuple[str, str] | None = None) -> Any:
+    def _object_type(self, schema: dict[str, Any], depth: int, tag: tuple[str, str] | None = None) -> Any:
+        """The type for an object schema: a Struct if it lists properties, and otherwise a dict.
+
+        For a member of a tagged union, `tag` is the name and the value of the field that identifies it.
+        """
         properties = schema.get("properties")
         others = schema.get("additionalProperties", True)
         if not isinstance(properties, dict):
             value: Any = self.type_of(others, depth + 1)
-            return _limited(dict[str, value], _length_bounds(schema, "minProperties", "maxProperties"))
+            return _with_bounds(dict[str, value], _length_bounds(schema, "minProperties", "maxProperties"))
         self._objects += 1
         if self._objects > OBJECTS_MAX:
             return dict[str, Any]
@@ -199,22 +205,24 @@ class _Builder:
 
     # -- Arrays --------------------------------------------------------------------------------------------------------
 
-    def _array(self, schema: dict[str, Any], depth: int) -> Any:
+    def _array_type(self, schema: dict[str, Any], depth: int) -> Any:
+        """The type for an array schema: a tuple if each position has its own schema, and otherwise a list."""
         bounds = _length_bounds(schema, "minItems", "maxItems")
         if schema.get("uniqueItems"):
             bounds.pop("max_length", None)  # The handler gets a set, so a longer list with duplicates may still fit.
         prefix = schema.get("prefixItems")
         if not isinstance(prefix, list):
             item: Any = self.type_of(schema.get("items"), depth + 1)
-            return _limited(list[item], bounds)
+            return _with_bounds(list[item], bounds)
         if prefix and bounds == {"min_length": len(prefix), "max_length": len(prefix)}:
             items = tuple(self.type_of(part, depth + 1) for part in prefix)
             return tuple[items]  # type: ignore[valid-type]  # made at run time
-        return _limited(list[Any], bounds)  # Some of the `prefixItems` may be missing, or more items may follow.
+        return _with_bounds(list[Any], bounds)  # Some of the `prefixItems` may be missing, or more items may follow.
 
     # -- Alternatives --------------------------------------------------------------------------------------------------
 
-    def _union(self, schema: dict[str, Any], parts: Any, depth: int) -> Any:
+    def _union_type(self, schema: dict[str, Any], parts: Any, depth: int) -> Any:
+        """The union of the schemas in `parts`, widened as far as necessary for msgspec to decode it."""
         if not isinstance(parts, list) or not parts:
             return Any
         tagged = self._tagged(schema, parts, depth)
@@ -222,11 +230,11 @@ class _Builder:
         if Any in kinds:
             return Any
         wanted: Any = Union[tuple(kinds)]  # noqa: UP007  # made at run time
-        if _is_possible(wanted):
+        if _is_decodable(wanted):
             return wanted
         # msgspec cannot distinguish two types of one kind, such as two lists. So only the kind is checked.
         wanted = Union[tuple(map(_widened, kinds))]  # noqa: UP007
-        return wanted if _is_possible(wanted) else Any
+        return wanted if _is_decodable(wanted) else Any
 
     def _tagged(self, schema: dict[str, Any], parts: list[Any], depth: int) -> list[Any] | None:
         """The alternatives of a tagged union, in which one field identifies each object. None for other unions."""
@@ -240,7 +248,7 @@ class _Builder:
             tag = _tag_of(found, field)
             if tag is None or self._open[name]:
                 return None
-            kinds.append(self._object(found, depth + 1, tag=(field, tag)))
+            kinds.append(self._object_type(found, depth + 1, tag=(field, tag)))
         return kinds
 
 
@@ -266,7 +274,7 @@ def _literal(values: Any) -> Any:
 
 
 def _fits_literal(value: Any) -> bool:
-    return value is None or type(value) is str or _is_int(value)
+    return value is None or type(value) is str or _is_int64(value)
 
 
 def _widened(kind: Any) -> Any:
@@ -280,7 +288,7 @@ def _widened(kind: Any) -> Any:
     return {"object": dict[str, Any], "array": list[Any], **_SCALARS}.get(example.get("type", ""), Any)
 
 
-def _is_possible(kind: Any) -> bool:
+def _is_decodable(kind: Any) -> bool:
     try:
         msgspec.json.Decoder(kind)
     except TypeError:
@@ -288,17 +296,18 @@ def _is_possible(kind: Any) -> bool:
     return True
 
 
-def _limited(kind: Any, bounds: dict[str, Any]) -> Any:
+def _with_bounds(kind: Any, bounds: dict[str, Any]) -> Any:
     return Annotated[kind, Meta(**bounds)] if bounds else kind
 
 
 def _number_bounds(schema: dict[str, Any]) -> dict[str, Any]:
+    """The bounds of a number schema as arguments for `msgspec.Meta`. Those that it cannot check are left out."""
     is_whole = schema["type"] == "integer"
     bounds: dict[str, Any] = {}
-    for key, ours in _NUMBER_BOUNDS.items():
+    for key, meta_key in _NUMBER_BOUNDS.items():
         bound = schema.get(key)
-        if _is_int(bound) or (type(bound) is float and not is_whole):
-            bounds[ours] = bound
+        if _is_int64(bound) or (type(bound) is float and not is_whole):
+            bounds[meta_key] = bound
     # msgspec accepts only one lower and one upper bound, and `multiple_of` must be positive.
     if "ge" in bounds:
         bounds.pop("gt", None)
@@ -310,9 +319,10 @@ def _number_bounds(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _length_bounds(schema: dict[str, Any], lower: str, upper: str) -> dict[str, Any]:
+    """The length bounds under the schema keys `lower` and `upper`, as arguments for `msgspec.Meta`."""
     bounds = {"min_length": schema.get(lower), "max_length": schema.get(upper)}
-    return {ours: bound for ours, bound in bounds.items() if _is_int(bound) and bound >= 0}
+    return {meta_key: bound for meta_key, bound in bounds.items() if _is_int64(bound) and bound >= 0}
 
 
-def _is_int(value: Any) -> TypeGuard[int]:
+def _is_int64(value: Any) -> TypeGuard[int]:
     return type(value) is int and _INT_MIN <= value <= _INT_MAX

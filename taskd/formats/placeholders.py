@@ -55,7 +55,10 @@ class Placeholders:
         return self._pattern.sub(replacement, text) if "{" in text else text
 
     def _name_and_part(self, key: str) -> tuple[str, str]:
-        """A declared name such as "model.name" counts before that part of "model"."""
+        """Split a key such as "video.stem" into the parameter's name and the part of the path, which may be empty.
+
+        A parameter that is itself called "model.name" is not split.
+        """
         if key in self._names:
             return key, ""
         name, _, part = key.rpartition(".")
@@ -81,7 +84,10 @@ def part_of(path: str, part: str) -> str:
 
 
 def _part_at(position: int, path: str, part: str) -> str:
-    """A part of a path, for this position in an argument. "-rf" from "./-rf.png" must not become an option."""
+    """A part of a path, to be inserted at `position` in an argument.
+
+    At the start of the argument, "./" is added if the part would look like an option, as the stem of "./-rf.png" does.
+    """
     value = part_of(path, part)
     is_option = position == 0 and value.startswith("-") and not path.startswith("-")
     return f"./{value}" if is_option else value
@@ -94,6 +100,7 @@ def fill_item(text: str, number: int, item: str | None) -> str:
     """
 
     def replacement(found: re.Match[str]) -> str:
+        """The text for one placeholder. Doubled braces, as in `{{#}}`, stand for literal single braces."""
         key = found[0][1:-1]
         if not key:
             return str(number) if item is None else item

@@ -57,9 +57,11 @@ def without_login(text: str) -> str:
     other URLs. Those need their user and their options, as in `ssh://git@host` or `?sslmode=require`."""
 
     def cleaned(url: re.Match[str]) -> str:
+        """An HTTP URL without its "user:password@", its conda token "/t/…", and its query."""
         return re.sub(r"(?<=://)[^/]*@|/t/[^/]+|\?[^#]*", "", url[0])
 
     def without_passwords(url: re.Match[str]) -> str:
+        """A URL without the password after its user, and without the values of password options."""
         rest = re.sub(r"(://[^:/]*):[^/]*@(?!sha256:)", r"\1@", url[0])  # not the tag of a container image
         return re.sub(r"(?i)([?&;](?:\w*password|pwd)=)[^&;#]*", r"\1", rest)
 

@@ -44,7 +44,7 @@ class ListedValue(NamedTuple):
 
 
 def read_values(text: str) -> list[ListedValue]:
-    """The items of a list. Every text is a list."""
+    """Split a comma-separated list into its items. Never fails: an unclosed quote or bracket is plain text."""
     return [value for value, _ in _values_from(text, 0, _END_IN_LIST)]
 
 

@@ -30,13 +30,13 @@ def duration_s(text: str) -> float:
     """Seconds from "90", "1h30m", "1.5s", "500ms", "2d 12h", "1w". Zero is allowed, negative values are not."""
     lowered = text.strip().lower()
     if _SECONDS.fullmatch(lowered):
-        return _bounded(float(lowered), DURATION_S_MAX, text, "a duration", "ten years")
+        return _checked_at_most(float(lowered), DURATION_S_MAX, text, "a duration", "ten years")
     found = _DURATION.fullmatch(lowered)
     if not lowered or found is None:
         raise ValueError(f"{text!r} is not a duration: write seconds, or text such as 1h30m, 2d, 1.5s, 500ms")
     parts = zip(found.groups(), _DURATION_UNITS_S, strict=True)
     seconds = sum(float(number) * unit_s for number, unit_s in parts if number)
-    return _bounded(seconds, DURATION_S_MAX, text, "a duration", "ten years")
+    return _checked_at_most(seconds, DURATION_S_MAX, text, "a duration", "ten years")
 
 
 def retry_after_s(text: str, now_utc: float) -> float:
@@ -92,11 +92,13 @@ def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
     if lowered == "now":
         return now_utc
     if lowered.startswith("+"):
-        return _bounded(now_utc + duration_s(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138")
+        return _checked_at_most(
+            now_utc + duration_s(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138"
+        )
     if lowered.startswith("@"):
         if _SECONDS.fullmatch(lowered[1:]) is None:
             raise ValueError(f"{text!r} is not a point in time: @ must be followed by seconds since 1970")
-        return _bounded(float(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138")
+        return _checked_at_most(float(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138")
     found = _DAY_WORD.fullmatch(lowered) if lowered else None
     try:
         moment = datetime.fromisoformat(stripped) if found is None else _on_day(found, now_utc, zone)
@@ -152,6 +154,7 @@ def require_zone(text: str) -> None:
 
 
 def _on_day(found: re.Match[str], now_utc: float, zone: tzinfo | None) -> datetime:
+    """The date and time in `zone` for a match such as "tomorrow 09:00". A time without a day is its next occurrence."""
     day, *clock = found.groups()
     now = datetime.fromtimestamp(now_utc, zone).replace(tzinfo=None)
     hour, minute, second = (int(part or 0) for part in clock)
@@ -168,7 +171,8 @@ def format_instant(seconds: float, zone: tzinfo | None = UTC) -> str:
     return moment.astimezone(zone).isoformat()
 
 
-def _bounded(amount: float, bound: float, text: str, what: str, bound_text: str) -> float:
+def _checked_at_most(amount: float, bound: float, text: str, what: str, bound_text: str) -> float:
+    """Return `amount`, which was read from `text`. Raises ValueError if it is above `bound`."""
     if amount > bound:
         raise ValueError(f"{text!r} is too large for {what}: at most {bound_text}")
     return amount

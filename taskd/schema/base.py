@@ -18,6 +18,9 @@ class Answer(Struct, frozen=True, gc=False):
 
 
 def shaped_like(request: type[RequestBody]) -> Meta:
-    """For a dict in an answer that repeats a part of a request. That part's class would be too strict to read it."""
+    """An annotation that documents a dict field of an answer with the OpenAPI schema of a request class.
+
+    The field cannot have that class as its type, because a client would then reject the new fields of a newer daemon.
+    """
     schema: dict[str, Any] = {"$ref": f"#/components/schemas/{request.__name__}"}
     return Meta(extra_json_schema=schema)
