@@ -109,7 +109,10 @@ def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:
 
 
 def handler_environment() -> dict[str, str]:
-    """The daemon's environment variables for handlers, which are the code of whoever runs the worker."""
+    """The daemon's environment variables that handler processes inherit: all except NOT_FOR_HANDLERS.
+
+    Handlers get more than commands do, because they are the code of whoever runs the worker.
+    """
     kept = {}
     for name, value in os.environ.items():
         if not _matches_any(name, NOT_FOR_HANDLERS) and _is_unicode(name + value):
@@ -122,13 +125,17 @@ def _matches_any(name: str, patterns: Sequence[str]) -> bool:
 
 
 def _is_unicode(text: str) -> bool:
+    """Whether the text is free of surrogates, which Python uses for bytes that are not valid UTF-8."""
     return encodable(text) == text
 
 
 def ended(
     key: AttemptKey, outcome: Outcome, report: Report, started_utc: float = 0.0, ended_utc: float | None = None
 ) -> AttemptEnded:
-    """The end of an attempt. Times are UTC: `started_utc` is 0 if it never started, `ended_utc` defaults to now."""
+    """Build the message that reports the end of an attempt.
+
+    `started_utc` is 0 if the attempt never started, and `ended_utc` defaults to now.
+    """
     return AttemptEnded(key, int(outcome), started_utc, time.time() if ended_utc is None else ended_utc, encode(report))
 
 

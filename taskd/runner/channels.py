@@ -56,8 +56,8 @@ class RequestSocket:
             raise
         self._stream = FrameStream(connection)
         self._loop = asyncio.get_running_loop()
-        self._will_flush = False
-        self._is_full = False
+        self._is_flush_scheduled = False
+        self._waits_until_writable = False
         self._is_ending = False
 
     @property
@@ -65,6 +65,7 @@ class RequestSocket:
         """Whether the process has not yet read everything that was sent to it."""
         if self._stream.is_behind:
             return True
+        # TIOCOUTQ returns a C int, which is not zero while sent data is still in the kernel's buffer.
         return self._stream.fileno() >= 0 and any(fcntl.ioctl(self._stream.fileno(), termios.TIOCOUTQ, bytes(4)))
 
     @property
@@ -85,11 +86,12 @@ class RequestSocket:
     def close(self) -> None:
         """Close the socket, and drop what was not sent or not read.
 
-        The kernel counts unread descriptors against the limit of the worker's user, and the process may have passed its
-        end on to a process that stays.
+        Unread frames are drained through our copy of the process's end. They may carry descriptors, which the kernel
+        counts against the limit of the worker's user. Closing alone would not free them if the process has passed its
+        end on to another process that keeps running.
         """
-        if self._is_full:
-            self._is_full = False
+        if self._waits_until_writable:
+            self._waits_until_writable = False
             self._loop.remove_writer(self._stream.fileno())
         if self._stream.fileno() < 0:
             return
@@ -101,12 +103,13 @@ class RequestSocket:
             self._their_socket.close()
 
     def _flush_soon(self) -> None:
-        if not self._will_flush and not self._is_full:
-            self._will_flush = True
+        if not self._is_flush_scheduled and not self._waits_until_writable:
+            self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._will_flush = False
+        """Send as much as the socket accepts. If data is left, run again when the socket becomes writable."""
+        self._is_flush_scheduled = False
         if self._stream.fileno() < 0:
             return
         try:
@@ -116,14 +119,15 @@ class RequestSocket:
         except OSError:  # The process reads the end of the stream, if it reads at all, and exits.
             self.close()
             return
-        if self._stream.is_behind and not self._is_full:
+        if self._stream.is_behind and not self._waits_until_writable:
             self._loop.add_writer(self._stream.fileno(), self._flush)
-        elif self._is_full and not self._stream.is_behind:
+        elif self._waits_until_writable and not self._stream.is_behind:
             self._loop.remove_writer(self._stream.fileno())
-        self._is_full = self._stream.is_behind
+        self._waits_until_writable = self._stream.is_behind
 
 
 def _drain(connection: socket.socket) -> None:
+    """Discard everything that waits in a socket, including descriptors, and close the socket."""
     with connection, contextlib.suppress(OSError):
         while connection.recv(READ_BYTES, socket.MSG_DONTWAIT):
             pass
@@ -159,7 +163,7 @@ class AnswerPipe:
             self._descriptor = -1
 
     def _read(self) -> bool:
-        """Returns whether anything has arrived."""
+        """Read from the pipe once, and pass each complete frame to `on_frame`. Returns whether any data arrived."""
         try:
             data = os.read(self._descriptor, READ_BYTES)
         except BlockingIOError:

@@ -3,6 +3,8 @@
 This is the worker's side: it turns a task into a request to the supervisor, and the supervisor's answer into a report.
 A shim (supervisor/shim/) sets up the environment that docs/reference/task-environment.md describes. Commands continue
 while the worker restarts: the supervisor keeps a note with the data that the next worker needs.
+
+The supervisor knows the process of an attempt by a *name*, which is the attempt's fencing token (`key.fence`).
 """
 
 from __future__ import annotations
@@ -90,11 +92,13 @@ class CommandRunner:
         self._files = files
         self._supervisor = supervisor
         self._running: dict[str, Capture] = {}  # the output of running attempts, by fencing token
-        self._unwritten: dict[AttemptKey, Capture] = {}  # the output of attempts whose ends are not in the journal yet
+        self._awaiting_journal: dict[
+            AttemptKey, Capture
+        ] = {}  # the output of attempts whose ends are not in the journal yet
         # By fencing token: the warnings for a failed command, each with the error in its stderr that calls for it.
         self._advice: dict[str, dict[re.Pattern[bytes], str]] = {}
         self._printing_results: set[str] = set()  # the fencing tokens of attempts whose last line may be their result
-        self._idle: asyncio.Future[None] | None = None  # awaited by close
+        self._all_ended: asyncio.Future[None] | None = None  # awaited by close
 
     async def open(self) -> None:
         """Get ready to run."""
@@ -116,7 +120,7 @@ class CommandRunner:
             self._supervisor.kill(name)
 
     def end_delivery(self, effect: EndDelivery) -> None:
-        """Kill the attempt, and do not wait for its files."""
+        """Kill the attempt, and do not wait until its result files have been uploaded."""
         if (name := effect.key.fence) in self._running:
             self._supervisor.kill(name, effect.reason)
 
@@ -126,10 +130,12 @@ class CommandRunner:
             self._supervisor.pass_to_shim(SignalProcess(name, effect.number, effect.target))
 
     def connect_stream(self, effect: ConnectStream) -> None:
-        """Let the shim of the attempt connect to a stream."""
+        """Ask the attempt's shim to connect to a client's stream, such as a terminal, at the file process."""
         if (name := effect.key.fence) in self._running:
             socket, secret = self._files
-            self._supervisor.pass_to_shim(EnterProcess(name, effect.stream, socket, task_key(secret, "", "worker")))
+            self._supervisor.pass_to_shim(
+                EnterProcess(name, effect.stream, socket, task_key(secret, owner="", origin="worker"))
+            )
 
     async def close(self) -> None:
         """Unless `keeps_tasks` is set, kill the running commands and wait for them. Then report all ends."""
@@ -137,22 +143,25 @@ class CommandRunner:
             for capture in tuple(self._running.values()):
                 self.end_delivery(EndDelivery(capture.key, "its worker has ended"))
             if self._running:
-                self._idle = self._loop.create_future()
-                await asyncio.wait([self._idle], timeout=CLOSE_S_MAX)
+                self._all_ended = self._loop.create_future()
+                await asyncio.wait([self._all_ended], timeout=CLOSE_S_MAX)
             for name in tuple(self._running):
                 self.on_lost(name, error_info("Unkillable", "it was killed but has not exited"))
         self._ends.close()
 
     def written_down(self, attempts: list[AttemptEnded]) -> None:
         """Release the output files and the supervisor's records of attempts whose ends are now in the journal."""
-        captures = [capture for end in attempts if (capture := self._unwritten.pop(end.key, None)) is not None]
+        captures = [capture for end in attempts if (capture := self._awaiting_journal.pop(end.key, None)) is not None]
         for capture in captures:
             self._output.release(capture)
         if captures:
             self._supervisor.forget([capture.key.fence for capture in captures])
 
     def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
-        """Start an attempt. `stored` are its open files: see StartProcess. The caller closes them."""
+        """Create the output files of an attempt, and ask the supervisor to start its command.
+
+        `stored` are the descriptors of its archives, and then that of TASKD_INPUTS if any. The caller closes them.
+        """
         key = begin.key
         spec = begin.spec
         files: list[int] = []
@@ -167,6 +176,7 @@ class CommandRunner:
             self._ends.lacks_files(key, error)
             return
         files = streams + files
+        # A task's record keeps only some reports. With more attempts than that, short output needs its file too.
         capture.keeps_short = spec.retries >= REPORTS_KEPT or spec.resumes
         capture.author = OutputAuthor(owner_digest(spec.owner, spec.origin))
         self._running[key.fence] = capture
@@ -181,7 +191,7 @@ class CommandRunner:
             grace_s=spec.grace_s,
             returns_files=spec.returns_files,
             directory=_directory_of(key, spec),
-            chain=plan.chain if (plan := _plan_of(spec)) is not None else "",
+            chain=plan.chain if (plan := _resume_plan_of(spec)) is not None else "",
             term_delay_s=spec.term_delay_s,
         )
         self._advice[key.fence] = {
@@ -191,6 +201,7 @@ class CommandRunner:
         self._supervisor.start(message, self, files)
 
     def _command_line(self, key: AttemptKey, spec: TaskSpec) -> CommandLine:
+        """What the shim needs to run this attempt: its arguments, its variables, and the files to transfer."""
         files = spec.files
         socket, secret = self._files
         transfer = None
@@ -199,13 +210,13 @@ class CommandRunner:
             transfer = FileTransfer(
                 socket,
                 access_key,
-                files.fetch,
-                bool(files.input),
-                files.data_parts,
-                files.project,
-                files.plan,
-                files.after_files,
-                files.needed,
+                fetch=files.fetch,
+                has_input=bool(files.input),
+                data=files.data_parts,
+                project=files.project,
+                resume=files.plan,
+                after_files=files.after_files,
+                names=files.needed,
             )
         argv = (SHELL, "-c", spec.shell) if spec.shell else spec.argv
         line = command_line(spec, argv, transfer, self._context, self._supervisor)
@@ -230,21 +241,25 @@ class CommandRunner:
     # -- What the supervisor reports -----------------------------------------------------------------------------------
 
     def on_began(self, began: ProcessBegan) -> None:
-        """See ProcessOwner."""
+        """Report that the attempt has started, or has made progress."""
         if (capture := self._running.get(began.name)) is not None:
             started = AttemptStarted(capture.key, began.started_utc, began.progress, began.copies, began.memory_bytes)
             self._on_progress([started], [])
 
     def on_ended(self, end: ProcessEnded) -> None:
-        """See ProcessOwner."""
+        """End the attempt with the outcome that the supervisor reports."""
         self._finish(end.name, Outcome(end.outcome), decode_report(end.report), end.started_utc, end.ended_utc)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
-        """See ProcessOwner."""
+        """End the attempt as lost, because the supervisor will not report its outcome."""
         if name in self._running:
-            self._finish(name, Outcome.LOST, Report(error=error), 0.0, None)
+            self._finish(name, Outcome.LOST, Report(error=error), started_utc=0.0, ended_utc=None)
 
     def _finish(self, name: str, outcome: Outcome, report: Report, started_utc: float, ended_utc: float | None) -> None:
+        """Add the output, the printed result and any advice to the report of an attempt, and report its end.
+
+        The output files stay until `written_down` confirms that the end is in the journal.
+        """
         capture = self._running.pop(name)
         if started_utc and ended_utc is not None:
             capture.author = capture.author._replace(ran_s=ended_utc - started_utc)
@@ -262,21 +277,25 @@ class CommandRunner:
         for symptom, advice in self._advice.pop(name, {}).items():
             if advice and report.exit_code and symptom.search(report.stderr_tail):
                 report = structs.replace(report, warnings=(*report.warnings, advice))
-        self._unwritten[capture.key] = capture
+        self._awaiting_journal[capture.key] = capture
         self._ends.add(ended(capture.key, outcome, report, started_utc, ended_utc))
-        if self._idle is not None and not self._running and not self._idle.done():
-            self._idle.set_result(None)
+        if self._all_ended is not None and not self._running and not self._all_ended.done():
+            self._all_ended.set_result(None)
 
 
-def _plan_of(spec: TaskSpec) -> ResumePlan | None:
+def _resume_plan_of(spec: TaskSpec) -> ResumePlan | None:
     return spec.files.plan if spec.files is not None else None
 
 
 def _directory_of(key: AttemptKey, spec: TaskSpec) -> str:
-    """See `StartProcess.directory`."""
+    """Choose the private directory of an attempt. Returns the fencing token of the attempt that creates it.
+
+    `taskd exec` and a resumed task use the directory of an earlier attempt. Other commands get a new one, unless they
+    work in an absolute path. An empty result means a temporary directory that is never kept.
+    """
     if spec.exec_of is not None and spec.exec_of.fence:
         return spec.exec_of.fence
-    if (plan := _plan_of(spec)) is not None and plan.directory:
+    if (plan := _resume_plan_of(spec)) is not None and plan.directory:
         return plan.directory
     if spec.type == "command" and not os.path.isabs(spec.cwd):
         return key.fence
@@ -284,6 +303,7 @@ def _directory_of(key: AttemptKey, spec: TaskSpec) -> str:
 
 
 def _prints_result(spec: TaskSpec) -> bool:
+    """Whether the last line of stdout may be the task's result. That holds for entries of a sweep with parameters."""
     return spec.entry is not None and bool(spec.entry.parameters)
 
 
@@ -301,7 +321,10 @@ def _advice_for_missing_module(spec: TaskSpec) -> str:
 
 
 def _advice_for_denied_access(spec: TaskSpec, line: CommandLine) -> str:
-    """How the permissions of this task differ from those of its owner. We do not know which file was denied."""
+    """The advice for a task that fails with "Permission denied". Empty if there is none.
+
+    We do not know which file was denied, so it lists each way in which the task has fewer rights than its owner.
+    """
     differences = []
     if line.files is not None and line.files.data:
         differences.append("--data is read-only: if the command writes there, use --send instead")
@@ -314,7 +337,11 @@ def _advice_for_denied_access(spec: TaskSpec, line: CommandLine) -> str:
 
 
 def note(key: AttemptKey, spec: TaskSpec) -> Note:
-    """The facts about this attempt that the worker needs after a restart."""
+    """Build the note that the supervisor keeps, so that a restarted worker can take over this attempt.
+
+    The spec is cut down to what that worker needs. The user's variables and the values of parameters are left out,
+    because a note must not contain secrets.
+    """
     env = {}
     for name, value in spec.env.items():
         if name.startswith(WORKER_VARIABLES) and name != INPUTS_VARIABLE:  # The command has a copy of the inputs.
@@ -337,5 +364,5 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
 
 
 def held_notes(supervisor: SupervisorClient) -> dict[str, tuple[Note, float]]:
-    """The attempts of an earlier worker by name, each with its start time."""
+    """The note and the UTC start time of each attempt that an earlier worker left with the supervisor, by name."""
     return {name: (_decode_note(held.note), held.started_utc) for name, held in supervisor.held.items()}

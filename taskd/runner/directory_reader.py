@@ -37,7 +37,10 @@ class DirectoryReader:
         self._error.add_done_callback(lambda _: on_end())
 
     async def ask(self, query: FileQuery) -> bytes:
-        """The msgpack of FoundFiles. Raises NotFound if the directory is gone, and Unavailable."""
+        """Start the shim with this query, and return its answer: the msgpack of FoundFiles.
+
+        Raises NotFound if the directory is gone, and Unavailable after any other failure.
+        """
         try:
             ours, theirs = socket.socketpair()
         except OSError as problem:
@@ -63,7 +66,7 @@ class DirectoryReader:
         files_socket, secret = self._files
         return StartProcess(
             name=self._name,
-            command=encode(ReadRequest(query, files_socket, task_key(secret, "", "worker"))),
+            command=encode(ReadRequest(query, files_socket, task_key(secret, owner="", origin="worker"))),
             descriptors=1,
             user=directory.owner if self._context.runs_as_submitter else "",
             owner=directory.owner,
@@ -72,10 +75,13 @@ class DirectoryReader:
         )
 
     def on_began(self, began: ProcessBegan) -> None:
+        """Ignore the start of the shim: only its answer and its end matter."""
         pass
 
     def on_ended(self, ended: ProcessEnded) -> None:
+        """Record the shim's error, if any, for `ask`. This also triggers `on_end`."""
         self._error.set_result(decode_report(ended.report).error)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
+        """Record for `ask` that the supervisor is gone. This also triggers `on_end`."""
         self._error.set_result(error)

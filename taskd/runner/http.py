@@ -62,7 +62,7 @@ WARNING_CHARS_MAX = 200
 NO_ANSWER = ErrorInfo(NO_ANSWER_TYPE, "the service may still be working, so a later call may overlap with this one")
 FINISHED_LATE = ErrorInfo(LATE_SUCCESS, "the call should have stopped, but the service finished it anyway")
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
-_HOST_NAME_CODECS = ("idna", "punycode")  # They are no charsets, and take minutes for a megabyte.
+_HOST_NAME_CODECS = ("idna", "punycode")  # They are not charsets, and take minutes for a megabyte.
 _COMPRESSIONS = ("gzip", "deflate", "br", "zstd", "compress")
 _UNAVAILABLE = (502, 503)  # What a proxy answers while the application behind it is down.
 _BAD_REQUEST = (400, 422)  # The same request would fail again.
@@ -174,7 +174,7 @@ class HttpRunner:
             started = AttemptStarted(begin.key, started_utc)
             timer = loop.call_later(STARTED_AFTER_S, self._on_progress, [started], [])
             self._running[begin.key] = _RunningCall(task, begin.spec.type != "http", started_utc, timer)
-            task.add_done_callback(partial(self._done, begin.key))
+            task.add_done_callback(partial(self._on_call_done, begin.key))
 
     def terminate(self, key: AttemptKey) -> None:
         """Keep waiting for the answer. HTTP cannot ask a service to stop, and most services continue when the
@@ -199,7 +199,8 @@ class HttpRunner:
         self._ends.close()
         await self._calls.close()
 
-    def _done(self, key: AttemptKey, task: asyncio.Task[CallResult]) -> None:
+    def _on_call_done(self, key: AttemptKey, task: asyncio.Task[CallResult]) -> None:
+        """Report the end of an attempt whose call has returned, has raised or was cancelled."""
         running = self._running.pop(key)
         running.timer.cancel()
         if task.cancelled():
@@ -227,6 +228,11 @@ def unexpected_failure(error: BaseException) -> CallResult:
 
 
 def _outcome_of(call: CallResult, *, is_by_type: bool) -> Outcome:
+    """The outcome of the attempt that made this call.
+
+    `is_by_type` means that the task names a service whose URL is in this worker's settings. If such a service is down,
+    another worker's may be up, so the outcome is one that uses no retry: UNAVAILABLE or RETURNED.
+    """
     if call.error is None:
         return Outcome.OK
     if is_by_type and call.status == HTTPStatus.SERVICE_UNAVAILABLE:
@@ -239,7 +245,7 @@ def _outcome_of(call: CallResult, *, is_by_type: bool) -> Outcome:
 
 
 def _socket_with_keepalive(address: tuple[Any, ...]) -> socket.socket:
-    """`address` is an item of `socket.getaddrinfo`."""
+    """Create a socket with TCP keepalive for an item of `socket.getaddrinfo`, so that a dead peer is noticed."""
     made = socket.socket(*address[:3])
     made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _KEEPALIVE:
@@ -248,29 +254,30 @@ def _socket_with_keepalive(address: tuple[Any, ...]) -> socket.socket:
 
 
 async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec) -> CallResult:
+    """Send the request of an attempt, and follow permitted redirects. A failure is returned, not raised."""
     assert spec.http is not None, key  # A scheduler has checked the task.
     call = spec.http
     body = spec.params or (None if call.method.upper() in _BODYLESS else b"{}")
-    named = f"{call.method} {public_url(call.url)}"
+    call_text = f"{call.method} {public_url(call.url)}"
     headers = _headers(key, call, spec.secrets)
     is_redirected = False
     try:
-        url = _as_given(call.url)
+        url = _url_as_given(call.url)
         for _ in range(REDIRECTS_MAX + 1):
             async with session.request(call.method, url, data=body, headers=headers, allow_redirects=False) as response:
                 if response.status in (call.expect_status or range(200, 300)):
                     return await _success(response)
                 if (target := _redirect(call, url, response)) is None:
-                    return await _failure(named, response)
+                    return await _failure(call_text, response)
             url, is_redirected = target, True
     except (aiohttp.ClientError, OSError, ValueError) as error:  # ValueError: an invalid header or host name.
         is_connect_error = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
         return CallResult(
-            error=error_info(type(error).__name__, f"{named} failed: {_cause_of(error)}"),
+            error=error_info(type(error).__name__, f"{call_text} failed: {_cause_of(error)}"),
             is_sent=is_redirected or not is_connect_error,
             is_unavailable=is_connect_error or not isinstance(error, ValueError | aiohttp.ClientResponseError),
         )
-    too_many = error_info("TooManyRedirects", f"{named}: redirected more than {REDIRECTS_MAX} times")
+    too_many = error_info("TooManyRedirects", f"{call_text}: redirected more than {REDIRECTS_MAX} times")
     return CallResult(error=too_many, has_answered=True)
 
 
@@ -285,14 +292,18 @@ def _cause_of(error: Exception) -> str:
     return "the URL is not valid" if isinstance(error, aiohttp.InvalidURL) else str(error)
 
 
-def _as_given(url: str) -> URL:
-    """The URL with its own escapes, because a signature may cover them. Only what HTTP cannot carry is escaped."""
+def _url_as_given(url: str) -> URL:
+    """Parse a URL without normalizing its percent-escapes, because that could invalidate a signed URL.
+
+    Only characters that HTTP cannot carry are escaped.
+    """
     parts = urlsplit(url)
     path, query = (quote(part, string.punctuation, errors="surrogateescape") for part in (parts.path, parts.query))
     return URL.build(scheme=parts.scheme, authority=URL(url).raw_authority, path=path, query_string=query, encoded=True)
 
 
 def _headers(key: AttemptKey, call: HttpCall, secrets: dict[str, str]) -> CIMultiDict[str]:
+    """The headers of a request: the task's own with secrets filled in, defaults, and those that name the attempt."""
     headers = CIMultiDict(call.headers)
     if secrets:
         for name, text in call.headers.items():
@@ -307,12 +318,14 @@ def _headers(key: AttemptKey, call: HttpCall, secrets: dict[str, str]) -> CIMult
 
 def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL | None:
     """The URL to follow. None without a redirect, or if it would change the request or the origin."""
-    repeats = response.status in (307, 308) or (response.status in (301, 302, 303) and call.method.upper() == "GET")
+    keeps_request = response.status in (307, 308) or (
+        response.status in (301, 302, 303) and call.method.upper() == "GET"
+    )
     location = response.headers.get("Location")
-    if not repeats or location is None:
+    if not keeps_request or location is None:
         return None
     try:
-        target = _as_given(urljoin(str(url), location))
+        target = _url_as_given(urljoin(str(url), location))
         if target.origin() != url.origin():
             return None
     except ValueError:
@@ -321,9 +334,12 @@ def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL
 
 
 async def _success(response: aiohttp.ClientResponse) -> CallResult:
-    """The service has done its work, so a body that cannot be kept is only a warning."""
+    """Read the body of a response with an expected status, and make it the result.
+
+    The service has done its work, so a body that cannot be kept is only a warning.
+    """
     body = await _read(response, RESULT_BYTES_MAX + 1)
-    # A service may stop its work when the connection closes.
+    # Read and discard the rest, because a service may stop its work when the connection closes.
     while response.content.total_bytes < DISCARDED_BYTES_MAX and await response.content.readany():
         pass
     try:
@@ -337,7 +353,10 @@ async def _success(response: aiohttp.ClientResponse) -> CallResult:
 
 
 def _decompressed(body: bytes, response: aiohttp.ClientResponse) -> bytes:
-    """Some servers compress although they were asked not to. At most one byte more than a result. Raises zlib.error."""
+    """The body, decompressed if the server compressed it although it was asked not to. Raises zlib.error.
+
+    Decompression stops at RESULT_BYTES_MAX + 1 bytes, which is enough to see that the body is too large.
+    """
     encoding = response.headers.get("Content-Encoding", "").lower()
     is_compressed = any(name in encoding for name in _COMPRESSIONS)
     if not body or not is_compressed:
@@ -350,8 +369,11 @@ def _decompressed(body: bytes, response: aiohttp.ClientResponse) -> bytes:
 
 
 def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]:
-    """The body as JSON, and a warning. Both can be empty."""
-    stripped = body.removeprefix(b"\xef\xbb\xbf").strip()
+    """Convert a body to a result: JSON stays JSON, and other text becomes a JSON string.
+
+    Returns the result and a warning for the user. Both can be empty.
+    """
+    stripped = body.removeprefix(b"\xef\xbb\xbf").strip()  # the byte order mark of UTF-8
     if not stripped:
         return b"", ""
     claims_json = response.content_type == "application/json" or response.content_type.endswith("+json")
@@ -369,15 +391,15 @@ def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]
 
 
 def _charset(response: aiohttp.ClientResponse) -> str:
-    """Raises LookupError."""
+    """The codec for the text of a response: its stated charset, or UTF-8. Raises LookupError if it is unknown."""
     charset = codecs.lookup(response.charset or "utf-8").name
     return "utf-8" if charset in _HOST_NAME_CODECS else charset
 
 
-async def _failure(named: str, response: aiohttp.ClientResponse) -> CallResult:
-    """The result for a response with an unexpected status. `named` describes the call."""
+async def _failure(call_text: str, response: aiohttp.ClientResponse) -> CallResult:
+    """The result for a response with an unexpected status. `call_text` describes the call."""
     return CallResult(
-        error=await _error(named, response),
+        error=await _error(call_text, response),
         retry_after_s=_wanted_wait_s(response),
         has_answered=True,
         is_unavailable=response.status in _UNAVAILABLE,
@@ -385,7 +407,8 @@ async def _failure(named: str, response: aiohttp.ClientResponse) -> CallResult:
     )
 
 
-async def _error(named: str, response: aiohttp.ClientResponse) -> ErrorInfo:
+async def _error(call_text: str, response: aiohttp.ClientResponse) -> ErrorInfo:
+    """Describe a failed response: with the service's own JSON error, or else with its status and an excerpt."""
     try:
         body = _decompressed(await _read(response, ERROR_BYTES_MAX), response)[:ERROR_BYTES_MAX]
     except (aiohttp.ClientError, OSError, zlib.error):
@@ -395,7 +418,7 @@ async def _error(named: str, response: aiohttp.ClientResponse) -> ErrorInfo:
         fault = msgspec.json.decode(body, type=_FaultAnswer).error
     if fault.message:
         return error_info(fault.type or "ServiceError", fault.message, fault.traceback)
-    message = f"{named}: {response.status} {response.reason or ''}".rstrip()
+    message = f"{call_text}: {response.status} {response.reason or ''}".rstrip()
     if location := response.headers.get("Location"):
         # The body of a redirect repeats the location, and that often repeats the query of the request.
         return error_info("HttpStatus", f"{message}, to {public_url(location)}, which is not followed")

@@ -44,13 +44,13 @@ class CallsAsTaskUser:
         self._context = context
         self._supervisor = supervisor
         self._processes: list[HttpProcess] = []  # oldest first
-        self._started = 0
+        self._started_count = 0
 
     async def open(self) -> None:
         """Nothing is started before it is needed."""
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
-        """See HttpCalls."""
+        """Make the call of an attempt in the process for its owner and origin."""
         # The URL of a service may contain a password. Without an origin, the process runs as the user of handlers, so
         # that the owner's commands cannot read its memory.
         origin = spec.origin if spec.type == "http" else ""
@@ -70,7 +70,10 @@ class CallsAsTaskUser:
             await asyncio.wait([process.gone for process in self._processes], timeout=CLOSE_S_MAX)
 
     def _process_for(self, owner: str, origin: str) -> HttpProcess:
-        """Raises OSError."""
+        """Find or start the process for this owner and origin. Raises OSError.
+
+        Before a start, all idle processes except the newest IDLE_PROCESSES_MAX are stopped, to save memory.
+        """
         usable = [process for process in self._processes if process.is_usable]
         for process in usable:
             if (process.owner, process.origin) == (owner, origin):
@@ -78,8 +81,8 @@ class CallsAsTaskUser:
         idle = [process for process in usable if process.is_idle]
         for process in idle[:-IDLE_PROCESSES_MAX]:
             process.stop()
-        self._started += 1
-        name = f"{self._context.worker}.http.{self._started}"
+        self._started_count += 1
+        name = f"{self._context.worker}.http.{self._started_count}"
         process = HttpProcess(self._supervisor, name, owner, origin, self._processes.remove)
         self._processes.append(process)
         return process
@@ -91,7 +94,7 @@ class HttpProcess:
     def __init__(
         self, supervisor: SupervisorClient, name: str, owner: str, origin: str, on_exit: Callable[[HttpProcess], None]
     ) -> None:
-        """Raises OSError."""
+        """Ask the supervisor to start the process. Raises OSError."""
         self.owner = owner
         self.origin = origin
         self.is_usable = True
@@ -111,14 +114,14 @@ class HttpProcess:
             self._requests = process.add_requests()
             process.start(StartProcess(name, _encode(line), owner=owner, origin=origin), self)
         self._process = process
-        self._hang_detector = HangDetector(self._awaited_read, self._on_hung)
+        self._hang_detector = HangDetector(self._progress_if_read_is_due, self._on_hung)
 
     @property
     def is_idle(self) -> bool:
         return not self._calls
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
-        """Make a call."""
+        """Send a call to the process, and wait for its result. A cancellation is passed on to the process."""
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._last_number += 1
@@ -128,7 +131,8 @@ class HttpProcess:
             self._requests.send(_encode(StartCall(number, key.without_signature, spec)))
             return await self._calls[number]
         except asyncio.CancelledError:
-            if self._requests.unsent_bytes > UNSENT_BYTES_MAX:  # Another task of its user may have stopped it.
+            if self._requests.unsent_bytes > UNSENT_BYTES_MAX:
+                # The process does not read its requests. Another task of its user may have suspended it.
                 self.stop()
             elif self.is_usable:
                 self._requests.send(_encode(CancelCall(number)))
@@ -143,8 +147,12 @@ class HttpProcess:
         self.is_usable = False
         self._process.kill()
 
-    def _awaited_read(self) -> int | None:
-        """See HangDetector. Once the process has started, it reads requests at once, also during other calls."""
+    def _progress_if_read_is_due(self) -> int | None:
+        """For the HangDetector: the number of answers so far while a request is unread, otherwise None.
+
+        A healthy process reads requests at once, even during other calls. Before its first answer it may still be
+        starting, so it is not watched.
+        """
         return self._answer_count if self._answer_count > 0 and self._requests.is_unread else None
 
     def _on_hung(self) -> None:
@@ -162,10 +170,10 @@ class HttpProcess:
             call.set_result(ended.result)
 
     def on_began(self, began: ProcessBegan) -> None:
-        """See ProcessOwner."""
+        """Ignore the start of the process: requests wait in its socket until it reads them."""
 
     def on_ended(self, ended: ProcessEnded) -> None:
-        """See ProcessOwner."""
+        """Read the last answers of the process, and fail the remaining calls with the reason for its exit."""
         self._process.read_rest()
         self._has_failed_to_start = ended.outcome == Outcome.SPAWN_FAILED
         printed = os.pread(self._process.stderr, PRINTED_BYTES_MAX, 0).decode(errors="replace")
@@ -173,7 +181,7 @@ class HttpProcess:
         self.on_lost(ended.name, decode_report(ended.report).error or died)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
-        """See ProcessOwner."""
+        """Clean up after the process is gone, and fail its unanswered calls with `error`."""
         self.is_usable = False
         if self._idle_timer is not None:
             self._idle_timer.cancel()

@@ -54,11 +54,12 @@ def main(_arguments: list[str]) -> None:
 
 
 async def _serve(worker: socket.socket) -> None:
+    """Start and cancel calls as the worker requests, until it closes the socket."""
     calls = DirectCalls()
     running: dict[int, asyncio.Task[None]] = {}
     is_closed = asyncio.Event()
 
-    async def make(start: StartCall) -> None:
+    async def call_and_answer(start: StartCall) -> None:
         try:
             ended = CallEnded(start.number, await calls.call(start.key, start.spec))
         except Exception as error:  # The exception becomes the error of the task.
@@ -69,7 +70,7 @@ async def _serve(worker: socket.socket) -> None:
     def on_frames(frames: list[bytes]) -> None:
         for message in map(_decode, frames):
             if isinstance(message, StartCall):
-                running[message.number] = group.create_task(make(message))
+                running[message.number] = group.create_task(call_and_answer(message))
             elif message.number in running:
                 running.pop(message.number).cancel()
 

@@ -122,7 +122,7 @@ class PythonRunner:
         self._processes_max = processes_max
         self.ends = EndBuffer(on_progress)
         self.processes: list[PythonProcess] = []
-        self._count = 0  # how many processes were started
+        self._started_count = 0  # how many processes were started
 
     async def open(self) -> None:
         """Find the versions of Python. No process is started before it is needed."""
@@ -130,7 +130,7 @@ class PythonRunner:
         def find() -> None:
             self.pythons = find_pythons(self._path)
 
-        with suppress(DiskHangs):  # The search continues.
+        with suppress(DiskHangs):  # The search continues in its thread, and sets `pythons` when it ends.
             await self.path_disk.run(find)
 
     def start(self, begins: list[Begin]) -> None:
@@ -181,13 +181,17 @@ class PythonRunner:
         self.ends.close()
 
     def _kind_of(self, spec: TaskSpec) -> ProcessKind:
-        """Raises msgspec.DecodeError, ValueError."""
+        """Describe the process that this task needs, so that a matching one can be reused.
+
+        Raises msgspec.DecodeError or ValueError if the params are not valid.
+        """
         params = _decode_params(spec.params)
         files = spec.files or FilesSpec()
         if not set(params.send) <= set(files.send):
             raise ValueError("the params name an archive that is not in `send`")
         stored = structs.replace(files, send=params.send).needed
         python = params.python
+        # `python` is a path, a version such as "3.11", or empty for `python3`.
         program = python if "/" in python else self.pythons.get(python, f"python{python or 3}")
         if files.environment:
             program = "python3"  # The shim puts the project's environment first in PATH.
@@ -196,18 +200,24 @@ class PythonRunner:
         return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules, stored)
 
     def _process_for(self, spec: TaskSpec, files: Mapping[str, int], inputs: Sequence[int]) -> PythonProcess:
-        """`files` are the open archives of a task, by name. Raises OSError, and what `_kind_of` raises."""
+        """Find an idle process that suits the task, or start one. At the limit, the least recently used one exits.
+
+        `files` are the task's open archives by name, and `inputs` has the descriptor of TASKD_INPUTS, if any. Raises
+        OSError, and what `_kind_of` raises.
+        """
         kind = self._kind_of(spec)
         staying = [process for process in self.processes if not process.is_leaving]
-        free = sorted((process for process in staying if process.begin is None), key=attrgetter("started_utc"))
-        for process in reversed(free):  # Prefer the most recently used process.
+        idle_by_last_use = sorted(
+            (process for process in staying if process.begin is None), key=attrgetter("started_utc")
+        )
+        for process in reversed(idle_by_last_use):  # Prefer the most recently used process.
             if process.kind == kind:
                 return process
-        if free and len(staying) >= self._processes_max:
-            free[0].leave()
-        self._count += 1
+        if idle_by_last_use and len(staying) >= self._processes_max:
+            idle_by_last_use[0].leave()
+        self._started_count += 1
         stored = [*(files[name] for name in kind.stored), *inputs]
-        process = PythonProcess(self, f"{self.context.worker}.python.{self._count}", spec, kind, stored)
+        process = PythonProcess(self, f"{self.context.worker}.python.{self._started_count}", spec, kind, stored)
         self.processes.append(process)
         return process
 
@@ -218,8 +228,10 @@ class PythonProcess:
     def __init__(
         self, owner: PythonRunner, name: str, spec: TaskSpec, kind: ProcessKind, stored: Sequence[int]
     ) -> None:
-        """`spec` is its first task. `stored` are the open files for its shim; the caller closes them. Raises
-        OSError."""
+        """Ask the supervisor to start the process. Raises OSError.
+
+        `spec` is its first task. `stored` are the open files for its shim; the caller closes them.
+        """
         self.kind = kind
         self.begin: Begin | None = None
         self.is_leaving = False  # True: the process gets no more calls.
@@ -228,7 +240,7 @@ class PythonProcess:
         self._error: ErrorInfo | None = None  # why the worker has killed the process
         self._answer_count = 0
         self.started_utc = 0.0  # when the last attempt started
-        self._owner = owner
+        self._runner = owner
         self._loop = asyncio.get_running_loop()
         self.gone = self._loop.create_future()
         self._timer: asyncio.TimerHandle | None = None
@@ -239,16 +251,16 @@ class PythonProcess:
             process.start(start_message(name, spec, kind.line, stored, owner.context), self, stored)
         self._process = process
         self._printed = MemoryCapture(process.stdout, process.stderr)
-        self._hang_detector = HangDetector(self._awaited_read, self._on_hung)
+        self._hang_detector = HangDetector(self._progress_if_read_is_due, self._on_hung)
 
     def make(self, begin: Begin, files: list[int]) -> None:
-        """Make the calls of an attempt. This method takes ownership of the open `files`."""
+        """Send an attempt to the process, which makes its calls. This method takes ownership of the open `files`."""
         self.begin = begin
         self.started_utc = time.time()
         started = AttemptStarted(begin.key, self.started_utc)
-        self._set_timer(STARTED_AFTER_S, partial(self._owner.on_progress, [started], []))
-        variables = self._owner.context.environment(begin.key.without_signature, begin.spec.entry)
-        files_socket, secret = self._owner.files
+        self._set_timer(STARTED_AFTER_S, partial(self._runner.on_progress, [started], []))
+        variables = self._runner.context.environment(begin.key.without_signature, begin.spec.entry)
+        files_socket, secret = self._runner.files
         spec = begin.spec
         task = {
             "params": msgspec.Raw(spec.params),
@@ -275,12 +287,17 @@ class PythonProcess:
             self._set_timer(LEAVE_S_MAX, partial(self.signal, signal.SIGKILL))
 
     def _set_timer(self, delay_s: float, call: Callable[[], object]) -> None:
+        """Replace the one timer of this process: for reporting a start, for idleness, or for a slow exit."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_later(delay_s, call)
 
-    def _awaited_read(self) -> int | None:
-        """See HangDetector. A process owes no answer while it is set up, or makes the calls that it has read."""
+    def _progress_if_read_is_due(self) -> int | None:
+        """For the HangDetector: the number of answers so far while a task is unread, otherwise None.
+
+        The process is not watched before its first answer, or once it has read its task, because both its setup and its
+        calls may take any time.
+        """
         is_due = self._answer_count > 0 and self.begin is not None and self._requests.is_unread
         return self._answer_count if is_due else None
 
@@ -296,7 +313,11 @@ class PythonProcess:
     # -- Messages from the process -------------------------------------------------------------------------------------
 
     def _on_answer(self, frame: bytes) -> None:
-        """The process sends exactly one answer for each task, after it has read that task."""
+        """End the current attempt with the answer of the process. Then let the process wait for another, or exit.
+
+        The process sends exactly one answer for each task, after it has read that task. Any other frame was written by
+        the user's code.
+        """
         if self.begin is None or self._requests.is_unread:
             self._on_unreadable()
             return
@@ -313,11 +334,16 @@ class PythonProcess:
             self._set_timer(IDLE_S if self.kind.resources.keys() <= {"cpus"} else RESERVED_IDLE_S, self.leave)
 
     def _on_unreadable(self) -> None:
+        """Kill the process, because the user's code has written into its pipe for answers."""
         self._error = UNREADABLE_ANSWER
         self._answers.close()
         self.signal(signal.SIGKILL)
 
     def _finish(self, outcome: Outcome, report: Report, answer: CallsReply | None = None) -> None:
+        """Report the end of the current attempt, with its output.
+
+        The outcomes in `answer` become the task's result, together with the stderr that the client prints.
+        """
         assert self.begin is not None
         key = self.begin.key
         self.begin = None
@@ -329,17 +355,17 @@ class PythonProcess:
             report = structs.replace(report, result=_encode_json(result))
         written = written._replace(stderr_tail=written.stderr_tail[-OUTPUT_TAIL_BYTES:])
         report = structs.replace(report, **written._asdict())
-        self._owner.ends.add(ended(key, outcome, report, self.started_utc))
+        self._runner.ends.add(ended(key, outcome, report, self.started_utc))
 
     # -- Exit ----------------------------------------------------------------------------------------------------------
 
     def on_began(self, began: ProcessBegan) -> None:
-        """See ProcessOwner. The first attempt of the process reports the progress of its setup."""
+        """Report the progress of the process's setup as the progress of its first attempt."""
         if self.begin is not None and began.progress is not None:
-            self._owner.on_progress([AttemptStarted(self.begin.key, self.started_utc, began.progress)], [])
+            self._runner.on_progress([AttemptStarted(self.begin.key, self.started_utc, began.progress)], [])
 
     def on_ended(self, end: ProcessEnded) -> None:
-        """See ProcessOwner."""
+        """Handle the exit of the process. An attempt that it has not answered fails, even after exit code 0."""
         self._process.read_rest()
         outcome = Outcome(end.outcome)
         report = decode_report(end.report)
@@ -350,10 +376,11 @@ class PythonProcess:
         self._on_exit(Outcome.EXIT_NONZERO if outcome is Outcome.OK else outcome, report)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
-        """See ProcessOwner."""
+        """Give up the process, and end its attempt as lost."""
         self._on_exit(Outcome.LOST, Report(error=error))
 
     def _on_exit(self, outcome: Outcome, report: Report) -> None:
+        """End the attempt that the process still had, if any, and release the resources of the process."""
         self._hang_detector.close()
         if self.begin is not None and self._has_hung and self._requests.is_unread:
             self._finish(Outcome.PREEMPTED, Report())  # The task runs again, and uses none of its retries.
@@ -361,6 +388,6 @@ class PythonProcess:
             self._finish(outcome, report)
         if self._timer is not None:
             self._timer.cancel()
-        self._owner.processes.remove(self)
+        self._runner.processes.remove(self)
         self.gone.set_result(None)
         self._process.close()

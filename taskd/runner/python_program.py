@@ -4,6 +4,8 @@ file for Python 3.9 and later that needs only the standard library.
 The worker sends a frame of a four-byte length and JSON for each task, and gets one back. The open files of the task
 come with the frame. Functions, arguments and values are pickles, which only this process and the client read. The
 client's side is taskd/futures/task_codec.py.
+
+A *snapshot* is a pickle of global variables of the client's main program. It is loaded into `__main__` here.
 """
 
 from __future__ import annotations
@@ -56,12 +58,12 @@ class Process:
     """Makes the calls of one Executor."""
 
     def __init__(self) -> None:
-        self._id = os.getpid()
+        self._pid = os.getpid()
         self._is_started = False
         self._warnings = WarningRecorder()
         self._copy_of_modules = ""  # the directory with the copy of the client's modules
         self._initial_variables: dict[str, Any] = {}
-        self._variables: object = None  # the snapshot that was loaded last
+        self._loaded_snapshot: object = None  # the snapshot that was loaded last
         self._variable_names: set[str] = set()  # the names of the variables in that snapshot
         self._imports: dict[tuple[str, str], Any] = {}  # objects that the main program has imported, by module and name
         self._fixed_imports: set[tuple[str, str]] = set()  # imports that the initializer may have changed
@@ -83,8 +85,8 @@ class Process:
             began_at = time.perf_counter()
             outcomes = [self._call(work["function"], arguments, files) for arguments in work["calls"]]
             answer["took"] = time.perf_counter() - began_at
-            outcomes[-1][1].extend(self._warn_of_lost_files())
-            answer["calls"] = _as_text_or_file(pickle.dumps(outcomes, 5), *task["store"])
+            outcomes[-1][1].extend(self._lost_files_warnings())  # They join the warnings of the last call.
+            answer["calls"] = _as_text_or_file(pickle.dumps(outcomes, protocol=5), *task["store"])
             failure = next((ending for ending, _ in outcomes if not isinstance(ending, bytes)), None)
         except BaseException as error:
             failure = self._describe(error)
@@ -94,6 +96,7 @@ class Process:
         return answer
 
     def _start(self, params: dict[str, Any], work: dict[str, Any], files: ReceivedFiles) -> None:
+        """Set up the process for its first task: check Python's version, add the modules, and run the initializer."""
         version = f"{sys.version_info[0]}.{sys.version_info[1]}"
         if (wanted := params.get("version") or version) != version:  # Python would crash, or compute something else.
             raise ValueError(
@@ -121,13 +124,13 @@ class Process:
 
     def _update_variables(self, work: dict[str, Any], files: ReceivedFiles) -> None:
         """Load the variables of this task's snapshot, unless that snapshot is already loaded."""
-        if "variables" not in work or work["variables"] == self._variables:
+        if "variables" not in work or work["variables"] == self._loaded_snapshot:
             return
-        self._variables = None  # If loading fails halfway, no snapshot is complete.
+        self._loaded_snapshot = None  # If loading fails halfway, no snapshot is complete.
         for name in self._variable_names - self._initial_variables.keys():
             MAIN.pop(name, None)  # The main program may have deleted the variable.
         self._variable_names = set(self._load_variables(work["variables"], files))
-        self._variables = work["variables"]
+        self._loaded_snapshot = work["variables"]
 
     def _load_variables(self, snapshot: tuple[Any, ...], files: ReceivedFiles) -> dict[str, Any]:
         """Put a snapshot into `__main__`, and return its variables."""
@@ -141,7 +144,11 @@ class Process:
         return loaded
 
     def _find_existing(self, reference: Any) -> Any:
-        """An object that a snapshot only refers to: a variable of the initializer, or an attribute of a module."""
+        """Resolve a reference in a snapshot to an object that already exists in this process.
+
+        A string names a variable that was loaded for the initializer. A tuple names an attribute of a module, which is
+        updated from the client's copy, unless the initializer may have changed it.
+        """
         if isinstance(reference, str):
             return self._initial_variables[reference]
         module, name, copy = reference
@@ -150,7 +157,7 @@ class Process:
         return self._imports[module, name]
 
     def _call(self, function: tuple[Any, ...], arguments: tuple[Any, ...], files: ReceivedFiles) -> tuple[Any, Any]:
-        """The pickle of the value or the description of the error, and the warnings.
+        """Make one call. Returns its pickled value or the description of its error, and its warnings.
 
         Each call loads the function again, because it may hold data, as `partial` does. The value is pickled at once,
         because the next call may change it.
@@ -162,14 +169,18 @@ class Process:
             self._warnings.begin()
             ending = _dumps(call(*args, **kwargs))
         except BaseException as error:
-            if os.getpid() != self._id:
+            if os.getpid() != self._pid:
                 _exit_forked_child(error)
             ending = self._describe(error)
-        if os.getpid() != self._id:
+        if os.getpid() != self._pid:
             _exit_forked_child(SystemExit())
         return ending, self._warnings.end()
 
-    def _warn_of_lost_files(self) -> list[tuple[Any, ...]]:
+    def _lost_files_warnings(self) -> list[tuple[Any, ...]]:
+        """A warning if calls have created files in the private directory, which will be deleted. Otherwise empty.
+
+        The list has the same form as that of `WarningRecorder.end`.
+        """
         with contextlib.suppress(OSError):
             if self._private_directory and not self._expected_files.issuperset(os.listdir(self._private_directory)):
                 self._private_directory = ""  # One warning is enough.
@@ -180,13 +191,16 @@ class Process:
         """An exception as a pickle (empty if it cannot be pickled), and its type, message and traceback."""
         _add_advice(error, self._copy_of_modules)
         frames = error.__traceback__
-        seen = traceback.TracebackException(type(error), error, frames and frames.tb_next)
+        seen = traceback.TracebackException(type(error), error, frames and frames.tb_next)  # without our own frame
         message = _encodable(str(seen)[:CHARS_MAX])  # This also works if `__str__` of the error raises.
         return _dumps_or_empty(error), type(error).__name__, message, _encodable("".join(seen.format())[-CHARS_MAX:])
 
 
 def _exit_forked_child(error: BaseException) -> None:
-    """End a child that has left the function which forked it, as Python ends a program with this exception."""
+    """Exit a child that the user's function has forked, once that function has returned or raised in the child.
+
+    Otherwise the child would answer the worker too. The message and the exit code are Python's usual ones for `error`.
+    """
     code = 1
     with contextlib.suppress(BaseException):  # The child may have closed its streams.
         if not isinstance(error, SystemExit):
@@ -214,7 +228,7 @@ class ReceivedFiles:
         return mmap.mmap(self.descriptors[name], 0, access=mmap.ACCESS_COPY)
 
     def parts(self, pickled: tuple[Any, ...]) -> tuple[Any, list[memoryview]]:
-        """The data and the buffers of a pickle from the client."""
+        """The data and the out-of-band buffers of a pickle from the client. Parts that came as files are mapped."""
         data, buffer_names = pickled
         if isinstance(data, str):
             data = self.map(data)
@@ -240,8 +254,11 @@ class SnapshotUnpickler(pickle.Unpickler):
 
 
 def _update_imported(module: str, name: str, copy: Any) -> Any:
-    """The object `name` that the main program has imported from `module`, updated with the contents of the client's
-    copy."""
+    """Overwrite the contents of `module.name` with those of the client's copy, and return that object.
+
+    After `from module import name`, the main program and the module share one object, and this keeps it so. Returns
+    `copy` if the module has no object of that name and type here.
+    """
     try:
         original = getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError):
@@ -260,13 +277,14 @@ def _update_imported(module: str, name: str, copy: Any) -> Any:
 
 
 def _dumps(value: object) -> bytes:
+    """Pickle a value. Falls back to cloudpickle for what pickle rejects, such as a lambda."""
     try:
-        return pickle.dumps(value, 5)
+        return pickle.dumps(value, protocol=5)
     except Exception:
         with contextlib.suppress(ImportError):
             import cloudpickle  # noqa: PLC0415  # cloudpickle is sent with the client's modules.
 
-            data: bytes = cloudpickle.dumps(value, 5)
+            data: bytes = cloudpickle.dumps(value, protocol=5)
             return data
         raise
 
@@ -312,7 +330,7 @@ class WarningRecorder:
     """Records the warnings of each call. The client's filters decide what becomes of them."""
 
     def __init__(self) -> None:
-        self._id = os.getpid()
+        self._pid = os.getpid()
         self._recorded: dict[tuple[str, str, int], tuple[Any, ...]] | None = None
         self._modules: dict[str, str] = {}  # module names, by file name
         self._printed: set[tuple[str, str, int]] = set()
@@ -335,9 +353,10 @@ class WarningRecorder:
     def _show(
         self, message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None
     ) -> None:
+        """Record a warning of the current call, and print any other. This replaces `warnings.showwarning`."""
         recorded = self._recorded
         text = f"{category.__name__}: {message}"
-        if recorded is None or os.getpid() != self._id:
+        if recorded is None or os.getpid() != self._pid:
             # An import, the initializer or a child process has warned. Print only what Python prints by default.
             is_deprecation = issubclass(category, (DeprecationWarning, PendingDeprecationWarning))
             if not is_deprecation and (text, filename, lineno) not in self._printed:
@@ -361,8 +380,10 @@ class WarningRecorder:
 
 
 def _register_joblib_backend() -> None:
-    """Let calls name the backend "taskd", as their client can. Nested calls use threads: see taskd/joblib.py, which
-    this Python may not have."""
+    """Register joblib's backend "taskd", so that code which selects it by name also works inside a call.
+
+    Here it stands for threads, as for nested calls in taskd/joblib.py. This Python may not have that module.
+    """
     with contextlib.suppress(ImportError):
         parallel = importlib.import_module("joblib.parallel")
         parallel.BACKENDS.setdefault("taskd", parallel.ThreadingBackend)
@@ -405,12 +426,14 @@ def _is_shared(root: str, inode: int, archive: zipfile.ZipFile) -> bool:
 
 
 def _make_read_only(directory: str) -> None:
+    """Make writes below `directory` fail: by file modes, and for root by an audit hook."""
     for parent, _, names in os.walk(directory):
         for name in names:
             os.chmod(os.path.join(parent, name), 0o500)
         os.chmod(parent, 0o500)
 
     def refuse_changes(event: str, arguments: tuple[Any, ...]) -> None:
+        """An audit hook that raises PermissionError for operations that would write below `directory`."""
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             path = arguments[0]
         elif event in CHANGING_EVENTS:
@@ -443,6 +466,7 @@ def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
             connection.sendall(f"{head}Authorization: Bearer {key}\r\n\r\n".encode())
             connection.sendall(data)
             with connection.makefile("rb") as answer:
+                # The status follows "HTTP/1.0 ". A connection that closes without an answer counts as busy.
                 status = int(answer.readline()[9:12] or 503)
                 if status == 200:
                     return name

@@ -43,7 +43,10 @@ class Runner:
         steps: Sequence[Step] = (),
         download_ahead: Callable[[Sequence[str]], object] = lambda _: None,
     ) -> None:
-        """`steps` prepare each attempt, in this order."""
+        """`steps` prepare or reject each attempt, in this order.
+
+        `inputs` fetches the files, secrets and earlier results of an attempt, and then calls `start_with_inputs`.
+        """
         self._refused = EndBuffer(on_progress)
         self._steps = steps
         self._download_ahead = download_ahead
@@ -56,7 +59,7 @@ class Runner:
         self._http = http
         self._handlers = handlers
         self._inputs = inputs
-        self._kinds: tuple[TaskRunner, ...] = (command, http, python, handlers, inputs)
+        self._runners: tuple[TaskRunner, ...] = (command, http, python, handlers, inputs)
         self._opened = AsyncExitStack()
 
     async def open(self) -> None:
@@ -66,13 +69,13 @@ class Runner:
             opened.push_async_callback(self._supervisor.close)
             opened.callback(self._refused.close)
             await self._output.open([note.key for note, _ in held_notes(self._supervisor).values()])
-            for kind in self._kinds:
-                await kind.open()
-                opened.push_async_callback(kind.close)
+            for runner in self._runners:
+                await runner.open()
+                opened.push_async_callback(runner.close)
             self._opened = opened.pop_all()
 
     def resume(self) -> list[RunningAttempt]:
-        """The running attempts of an earlier daemon. Their ends are reported from now on."""
+        """Take over the commands that an earlier daemon started, and return them. Their ends are reported as usual."""
         return self._commands.resume()
 
     def end_tasks(self) -> None:
@@ -112,12 +115,13 @@ class Runner:
         self._refused.add(not_started(key, error))
 
     def _start_prepared(self, begins: list[Begin]) -> None:
-        by_kind: dict[TaskRunner, list[Begin]] = {}
+        """Pass attempts that need no more inputs to their runners, in one batch for each runner."""
+        by_runner: dict[TaskRunner, list[Begin]] = {}
         for begin in begins:
-            kind = self._by_type.get(begin.spec.type, self._handlers) if begin.spec.http is None else self._http
-            by_kind.setdefault(kind, []).append(begin)
-        for kind, its_begins in by_kind.items():
-            kind.start(its_begins)
+            runner = self._by_type.get(begin.spec.type, self._handlers) if begin.spec.http is None else self._http
+            by_runner.setdefault(runner, []).append(begin)
+        for runner, its_begins in by_runner.items():
+            runner.start(its_begins)
 
     def _apply_steps(self, begins: list[Begin]) -> list[Begin]:
         """Pass the attempts through the steps. An attempt that a step rejects is ended, and not returned."""
@@ -138,13 +142,13 @@ class Runner:
 
     def terminate(self, key: AttemptKey) -> None:
         """Ask an attempt to end. An unknown attempt is ignored."""
-        for kind in self._kinds:  # Asking every runner is cheaper than recording the runner of each attempt.
-            kind.terminate(key)
+        for runner in self._runners:  # Asking every runner is cheaper than recording the runner of each attempt.
+            runner.terminate(key)
 
     def kill(self, key: AttemptKey) -> None:
         """Kill an attempt. An unknown attempt is ignored."""
-        for kind in self._kinds:
-            kind.kill(key)
+        for runner in self._runners:
+            runner.kill(key)
 
     def end_delivery(self, effect: EndDelivery) -> None:
         """Stop waiting for the files of a command. Any other attempt is ignored."""
@@ -159,6 +163,7 @@ class Runner:
         self._commands.connect_stream(effect)
 
     def cache_archives(self, effect: CacheArchives) -> None:
+        """Start downloading archives into the worker's cache, before an attempt needs them."""
         self._download_ahead(effect.names)
 
     async def close(self) -> None:

@@ -67,6 +67,7 @@ class Secrets:
             os.close(directory)
 
     def _open(self) -> int:
+        """Open the directory of the secrets, and check its owner and mode. Raises SecretRefused."""
         try:
             directory = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -82,6 +83,7 @@ class Secrets:
 
 
 def _value(directory: int, name: str, spec: TaskSpec) -> str:
+    """The value of one secret, without its final newline. Raises SecretRefused if the task cannot have it."""
     if _NAME.fullmatch(name) is None or name.endswith(ACCESS_SUFFIX):
         raise SecretRefused(f"{name!r} cannot be the name of a secret")
     raw = _read(directory, name)
@@ -98,6 +100,7 @@ def _value(directory: int, name: str, spec: TaskSpec) -> str:
 
 
 def _check_access(directory: int, name: str, spec: TaskSpec) -> None:
+    """Raise SecretRefused unless NAME.access permits the owner, the type and the origin of this task."""
     raw = _read(directory, name + ACCESS_SUFFIX)
     if raw is None:
         advice = f'write users = ["NAME"] into {name}{ACCESS_SUFFIX}, and give that file the mode 600'

@@ -44,7 +44,11 @@ def command_line(
 def start_message(
     name: str, spec: TaskSpec, line: CommandLine, stored: Sequence[int], context: WorkerContext
 ) -> StartProcess:
-    """The message, without its fields about open files. `stored` are those for the shim. Raises OSError."""
+    """Build the request that makes the supervisor start a task's process. Raises OSError.
+
+    `stored` are the descriptors of the task's archives, followed by that of TASKD_INPUTS if `line.has_inputs`. The
+    archives are only measured here: the caller fills in the fields about open files.
+    """
     archives = stored[: len(stored) - line.has_inputs]
     return StartProcess(
         name=name,

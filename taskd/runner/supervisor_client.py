@@ -1,4 +1,9 @@
-"""The worker's side of its supervisor: finds it or starts it, and connects again if one of them was replaced."""
+"""The worker's side of its supervisor: finds it or starts it, and connects again if one of them was replaced.
+
+The *owner* of a process is the object that receives its events. *Held* processes are those that the supervisor already
+had when the worker connected. Each start request carries a *ticket* that only one side can take: the supervisor to
+start the process, or the worker to withdraw the request (supervisor/start_ticket.py).
+"""
 
 from __future__ import annotations
 
@@ -80,38 +85,40 @@ class SupervisorClient:
         self.on_room_wanted: Callable[[msg.RoomWanted], None] = self._make_no_room
         self._connect_message = connect
         self._configure_message = configure
-        self._service = os.environ.get(ADDRESS_VARIABLE, "")
+        self._service_socket = os.environ.get(ADDRESS_VARIABLE, "")
         self._directory = directory
         self._settings = msgspec.structs.replace(settings, socket=str(directory.absolute() / SOCKET_NAME))
         self._channel: FrameChannel | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._owners: dict[str, ProcessOwner] = {}
-        self._early: dict[str, msg.ProcessEnded] = {}  # ends that arrived before `resume` was called
+        self._early_ends: dict[str, msg.ProcessEnded] = {}  # ends that arrived before `resume` was called
         self._early_progress: dict[str, list[msg.ProcessBegan]] = {}  # likewise
         # messages and their open files, kept until a supervisor is connected
         self._unsent: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []
         # the last signal for each process, kept so that it can be sent again
         self._signals: dict[str, msg.SupervisorMessage] = {}
         self._abandoned: set[str] = set()  # processes that were reported as lost, and were found again
-        self._ended: list[str] = []  # processes whose ends are in the journal
+        self._to_forget: list[str] = []  # processes whose ends are in the journal
         self._on_gpus: Callable[[msg.GpusChecked], None] = lambda report: None
         self._keeper: asyncio.Task[None] | None = None
-        self._lost = asyncio.Event()
+        self._connection_lost = asyncio.Event()
         self._dismiss_again_at = -math.inf  # monotonic
         self._protocol = 0  # the supervisor's protocol version
         self._is_outdated = False  # True: the supervisor runs other code than this worker.
         # start tickets (start_ticket.py) of the processes that are not known to have started
         self._tickets: dict[str, int] = {}
-        self._check: asyncio.Future[list[Problem]] | None = None  # the check that the supervisor has not yet answered
+        self._machine_check: asyncio.Future[list[Problem]] | None = (
+            None  # the check that the supervisor has not yet answered
+        )
         self._answers: dict[int, asyncio.Future[list[Any]]] = {}  # by call
-        self._calls = itertools.count()
+        self._call_numbers = itertools.count()
         self._silent_probes = 0
         self._lost_at = 0.0  # monotonic
 
     @property
     def is_service(self) -> bool:
         """Whether the supervisor is a service of the machine, and not started by this worker."""
-        return bool(self._service)
+        return bool(self._service_socket)
 
     @property
     def is_for_others(self) -> bool:
@@ -120,16 +127,21 @@ class SupervisorClient:
 
     @property
     def shared_user(self) -> str:
-        """The user of all tasks, if the settings name it although the service has a user for each owner. Else empty."""
+        """The one user that runs all tasks, if the settings choose that instead of the service's user per owner.
+
+        Otherwise empty.
+        """
         is_named = self._connect_message.user == self.user
         return self.user if self.is_service and is_named else ""
 
     @property
     def _has_other_protocol(self) -> bool:
+        """Whether the connected supervisor speaks another protocol version, and so cannot start our tasks."""
         return self._channel is not None and self._protocol != msg.PROTOCOL
 
     @property
     def _has_dismissed(self) -> bool:
+        """Whether an outdated supervisor was already asked to exit, and it is too early to ask again."""
         return time.monotonic() < self._dismiss_again_at
 
     async def open(self) -> None:
@@ -140,10 +152,14 @@ class SupervisorClient:
                 welcome = await self._connect()
         except (OSError, EOFError, ValueError, TimeoutError) as error:
             self._disconnect()
-            what = f"the service that starts tasks ({self._service})" if self._service else "the task supervisor"
-            raise ConfigError(f"{what} does not answer: {_words(error)}") from None
+            what = (
+                f"the service that starts tasks ({self._service_socket})"
+                if self._service_socket
+                else "the task supervisor"
+            )
+            raise ConfigError(f"{what} does not answer: {_describe_error(error)}") from None
         self.held = {process.name: process for process in welcome.held}
-        if self._service or self._settings.user:
+        if self._service_socket or self._settings.user:
             say(logging.INFO, "tasks run as another user", user=self.user)
         if why := self.no_groups_because:
             say(logging.INFO, "tasks can take more memory and CPU time than they reserved", reason=why)
@@ -151,7 +167,7 @@ class SupervisorClient:
             say(logging.WARNING, "the task supervisor is from before the upgrade; it is replaced when it is idle")
         if welcome.killed:
             say(logging.WARNING, "processes of an earlier supervisor were ended", killed=welcome.killed)
-        self._keeper = asyncio.create_task(self._keep())
+        self._keeper = asyncio.create_task(self._keep_connected())
 
     async def close(self) -> None:
         """Disconnect. A supervisor that is not a service exits if it has no tasks."""
@@ -159,12 +175,12 @@ class SupervisorClient:
             self._keeper.cancel()
             await asyncio.wait([self._keeper])
         self._forget_ended()
-        if not self._service:
+        if not self._service_socket:
             self._send(msg.Leave())
-        if not self._service and not self._owners and self._channel is not None:
+        if not self._service_socket and not self._owners and self._channel is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_S_MAX):
-                    await self._lost.wait()
+                    await self._connection_lost.wait()
                     while self._process is not None and self._process.poll() is None:  # noqa: ASYNC110
                         await asyncio.sleep(RETRY_S)
         self._disconnect()
@@ -176,10 +192,11 @@ class SupervisorClient:
         self._configure(msgspec.structs.replace(self._configure_message, data_bytes_max=bytes_max))
 
     def name_gpus(self, names: tuple[str, ...] | None) -> None:
-        """Change `Configure.gpus`."""
+        """Tell the supervisor which GPUs the settings name. None means all that it finds."""
         self._configure(msgspec.structs.replace(self._configure_message, gpus=names))
 
     def _configure(self, message: msg.Configure) -> None:
+        """Keep these settings for future connections, and send them now if the supervisor can read them."""
         self._configure_message = message
         if self._channel is not None and not self._has_other_protocol:
             self._send(self._configure_message)
@@ -187,18 +204,25 @@ class SupervisorClient:
     # -- Kept directories ----------------------------------------------------------------------------------------------
 
     async def directory_states(self, query: StateQuery) -> list[DirectoryState]:
-        """The answer to a query. The caller needs a timeout, because no answer comes if the connection is lost."""
-        return await self._ask(msg.CheckDirectories(next(self._calls), query))
+        """Ask for the states of kept task directories, and have them removed if the query says so.
+
+        The caller needs a timeout: see `_ask`.
+        """
+        return await self._ask(msg.CheckDirectories(next(self._call_numbers), query))
 
     async def last_uses(self, query: UseQuery) -> list[LastUse | None]:
-        """The answer to a query. The caller needs a timeout here too."""
-        return await self._ask(msg.FindUses(next(self._calls), query))
+        """Ask for the last use of kept task directories. The caller needs a timeout: see `_ask`."""
+        return await self._ask(msg.FindUses(next(self._call_numbers), query))
 
     async def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
-        """See PartsFound. The caller needs a timeout here too."""
-        return await self._ask(msg.FindParts(next(self._calls), parts))
+        """Ask which of these data archives are unpacked in the cache. The caller needs a timeout: see `_ask`."""
+        return await self._ask(msg.FindParts(next(self._call_numbers), parts))
 
     async def _ask(self, question: msg.CheckDirectories | msg.FindUses | msg.FindParts | msg.ListStored) -> list[Any]:
+        """Send a question to the supervisor, and wait for the answer with the same call number.
+
+        The caller needs a timeout, because no answer comes if the connection is lost.
+        """
         self._answers[question.call] = self._loop.create_future()
         self._send(question)
         try:
@@ -207,22 +231,26 @@ class SupervisorClient:
             del self._answers[question.call]
 
     async def list_stored(self, needs: list[msg.TaskNeeds]) -> list[msg.DiskContent]:
-        """See ListStored. Empty if the supervisor cannot be asked. The caller needs a timeout here too."""
+        """Ask what the supervisor stores on each disk, so that the worker can choose what to evict.
+
+        Items in `needs` count as in use. Empty if the supervisor cannot be asked. The caller needs a timeout.
+        """
         if self._channel is None or self.problem() is not None:
             return []
-        return await self._ask(msg.ListStored(next(self._calls), needs))
+        return await self._ask(msg.ListStored(next(self._call_numbers), needs))
 
     def remove_stored(self, device: int, items: list[StoredItem]) -> None:
-        """See RemoveStored."""
+        """Ask the supervisor to delete evicted items from one disk, unless they were used since `list_stored`."""
         if self._channel is not None:
             self._send(msg.RemoveStored(device, items))
 
     def report_room(self, answer: msg.RoomMade) -> None:
-        """Answer a request that `on_room_wanted` has received."""
+        """Answer the supervisor's request for free disk space, which `on_room_wanted` has received."""
         if self._channel is not None:
             self._send(answer)
 
     def _make_no_room(self, request: msg.RoomWanted) -> None:
+        """The default for `on_room_wanted`: answer that the worker has nothing to delete."""
         self.report_room(msg.RoomMade(request.call, NO_USAGE))
 
     # -- Processes -----------------------------------------------------------------------------------------------------
@@ -240,6 +268,7 @@ class SupervisorClient:
                 self._end_unstarted(name, reason)
 
     def _send_start(self, message: msg.StartProcess, files: Sequence[int]) -> None:
+        """Send a start request with a new ticket. Without a connection, queue it: it gets its ticket later."""
         if self._has_other_protocol:
             close_all(files)
             self._loop.call_soon(self._end_unstarted, message.name, FROM_BEFORE_UPGRADE)
@@ -268,10 +297,12 @@ class SupervisorClient:
         return False
 
     def _end_unstarted(self, name: str, reason: str) -> None:
+        """Tell the owner of a process that it could not be started, and that the machine is at fault."""
         report = encode(Report(error=error_info(MACHINE_ERROR, reason)))
         self._on_ended(msg.ProcessEnded(name, int(Outcome.SPAWN_FAILED), 0.0, time.time(), report))
 
     def _drop_ticket(self, name: str) -> None:
+        """Close the ticket of a process that has started or ended, because there is nothing left to withdraw."""
         if name in self._tickets:
             os.close(self._tickets.pop(name))
 
@@ -280,7 +311,7 @@ class SupervisorClient:
         self._owners[name] = owner
         for began in self._early_progress.pop(name, ()):
             self._loop.call_soon(owner.on_began, began)
-        if (ended := self._early.pop(name, None)) is not None:
+        if (ended := self._early_ends.pop(name, None)) is not None:
             self._loop.call_soon(self._on_message, msg.News(ended=(ended,)))
 
     def terminate(self, name: str) -> None:
@@ -288,7 +319,10 @@ class SupervisorClient:
         self._signal(name, msg.TerminateProcess(name))
 
     def kill(self, name: str, drops_files_because: str = "") -> None:
-        """Kill a process and its descendants. See KillProcess."""
+        """Kill a process and its descendants.
+
+        A command's result files are still delivered, unless `drops_files_because` gives users a reason why not.
+        """
         self._signal(name, msg.KillProcess(name, drops_files_because))
 
     def pass_to_shim(self, message: msg.SignalProcess | msg.EnterProcess) -> None:
@@ -301,26 +335,28 @@ class SupervisorClient:
             self._send(msg.CheckMemory(name, limit_bytes))
 
     def query_gpus(self, message: msg.QueryGpus, on_report: Callable[[msg.GpusChecked], None]) -> None:
-        """Ask the supervisor to check the GPUs. No report comes while it cannot start tasks either."""
+        """Ask the supervisor to check the GPUs. No report comes if it is disconnected or has another protocol."""
         self._on_gpus = on_report
         if self._channel is not None and not self._has_other_protocol:
             self._send(message)
 
     def _signal(self, name: str, message: msg.SupervisorMessage) -> None:
+        """Send a request to terminate or kill a process, and keep it to send it again after a reconnect."""
         if name in self._owners:
             self._signals[name] = message
         self._send(message)
 
     def forget(self, names: Sequence[str]) -> None:
         """Let the supervisor forget these processes, because their ends are in the journal."""
-        if not self._ended:
+        if not self._to_forget:
             self._loop.call_later(FORGET_S, self._forget_ended)
-        self._ended += names
+        self._to_forget += names
 
     def _forget_ended(self) -> None:
-        if self._ended:
-            names = self._ended
-            self._ended = []
+        """Send the names that `forget` has collected, in one message."""
+        if self._to_forget:
+            names = self._to_forget
+            self._to_forget = []
             self._send(msg.Forget(tuple(names)))
 
     def _send(self, message: msg.SupervisorMessage, files: Sequence[int] = ()) -> None:
@@ -332,18 +368,23 @@ class SupervisorClient:
     # -- The connection ------------------------------------------------------------------------------------------------
 
     async def _connect(self) -> msg.Welcome:
+        """Connect to a supervisor, exchange greetings, and send it the settings. Returns its Welcome.
+
+        An outdated supervisor without tasks is replaced first. Temporary failures are retried without a limit, so the
+        caller needs a timeout. Raises OSError, EOFError or ValueError.
+        """
         while True:
-            connection = await self._reach()
+            connection = await self._open_socket()
             stream = FrameStream(connection)
             try:
-                if self._service and stream.peer_uid != 0:
+                if self._service_socket and stream.peer_uid != 0:
                     raise ValueError(f"it runs as user {stream.peer_uid}, not as root")
                 stream.send(msg.encode(self._connect_message))
                 stream.flush()
-                answer, *news = await self._first_answer(stream)
+                answer, *news = await self._next_messages(stream)
             except BaseException as error:
                 stream.close()
-                if self._service or not isinstance(error, (EOFError, ConnectionError)):
+                if self._service_socket or not isinstance(error, (EOFError, ConnectionError)):
                     raise
                 await asyncio.sleep(RETRY_S)
                 continue  # The supervisor of the previous worker was just exiting.
@@ -365,7 +406,7 @@ class SupervisorClient:
         self.no_groups_because = answer.no_groups_because
         self._protocol = answer.protocol
         self._is_outdated = not self._is_current(answer)
-        self._channel = FrameChannel(AsyncioWatcher(), stream, self._on_frames, self._on_gone)
+        self._channel = FrameChannel(AsyncioWatcher(), stream, self._on_frames, self._on_connection_lost)
         if not self._has_other_protocol:
             self._send(self._configure_message)
         for message in news:
@@ -373,23 +414,25 @@ class SupervisorClient:
         return answer
 
     def _is_current(self, welcome: msg.Welcome) -> bool:
+        """Whether the supervisor runs the same version and installation of taskd as this worker."""
         own = (self._connect_message.version, msg.PROTOCOL, subprograms.CODE_DIRECTORY)
         return (welcome.version, welcome.protocol, welcome.code_directory) == own
 
     async def _dismiss(self, stream: FrameStream, protocol: int) -> None:
-        """Replace a supervisor of another version that has nothing to do, as after an upgrade."""
-        # It may refuse, because a process is still exiting. That is harmless only if it can start our tasks.
+        """Ask an idle supervisor from before an upgrade to exit, and wait briefly until it closes the connection."""
+        # It may refuse, because a process is still exiting. We ask again later only if its protocol differs,
+        # because otherwise it can still start our tasks.
         self._dismiss_again_at = math.inf if protocol == msg.PROTOCOL else time.monotonic() + DISMISS_AGAIN_S
         stream.send(msg.encode(msg.Leave()))
         stream.flush()
         with contextlib.suppress(EOFError, TimeoutError):
             async with asyncio.timeout(LEAVE_S_MAX):
                 while True:
-                    await self._first_answer(stream)
+                    await self._next_messages(stream)
         stream.close()
         self._process = None
 
-    async def _reach(self) -> socket.socket:
+    async def _open_socket(self) -> socket.socket:
         """Connect to the supervisor. Starts a supervisor if none is running."""
         while True:
             connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -398,11 +441,11 @@ class SupervisorClient:
             directory = os.open(self._directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
             own = f"/proc/self/fd/{directory}/{SOCKET_NAME}"
             try:
-                await self._loop.sock_connect(connection, self._service or own)
+                await self._loop.sock_connect(connection, self._service_socket or own)
                 return connection
             except OSError as error:
                 connection.close()
-                if self._service:
+                if self._service_socket:
                     raise
                 if self._process is not None and self._process.poll() is not None:
                     self._process = None  # The next try starts a new supervisor.
@@ -410,14 +453,14 @@ class SupervisorClient:
             finally:
                 os.close(directory)
             if self._process is None:
-                self._process = self._start()
+                self._process = self._spawn_supervisor()
             await asyncio.sleep(RETRY_S)
 
     @property
     def _log_path(self) -> Path:
         return self._directory / "supervisor.log"
 
-    def _start(self) -> subprocess.Popen[bytes]:
+    def _spawn_supervisor(self) -> subprocess.Popen[bytes]:
         with open(self._log_path, "wb") as log:
             return subprocess.Popen(
                 subprograms.command("supervisor", msgspec.json.encode(self._settings).decode()),
@@ -431,7 +474,8 @@ class SupervisorClient:
                 start_new_session=True,  # Ctrl-C is for the worker, which decides what happens to tasks.
             )
 
-    async def _first_answer(self, stream: FrameStream) -> list[msg.FromSupervisor]:
+    async def _next_messages(self, stream: FrameStream) -> list[msg.FromSupervisor]:
+        """Wait for the next messages on a new connection, which has no FrameChannel yet. Raises EOFError."""
         arrived = asyncio.Event()
         self._loop.add_reader(stream.fileno(), arrived.set)
         try:
@@ -449,25 +493,27 @@ class SupervisorClient:
             self._channel.close()
             self._channel = None
             self._lost_at = time.monotonic()
-            self._end_check([])
+            self._end_machine_check([])
 
-    def _on_gone(self, reason: str) -> None:
+    def _on_connection_lost(self, reason: str) -> None:
+        """Record why the connection broke, and wake `_keep_connected` so that it reconnects."""
         self.trouble = reason
         self._channel = None
         self._lost_at = time.monotonic()
-        self._end_check([])
-        self._lost.set()
+        self._end_machine_check([])
+        self._connection_lost.set()
 
     def _on_frames(self, frames: list[bytes]) -> None:
         for frame in frames:
             self._on_message(msg.decode(msg.FROM_SUPERVISOR, frame))
 
     def _on_message(self, message: msg.FromSupervisor | None) -> None:
+        """Pass a message to whoever waits for it. Any message, even an unknown one (None), is a sign of life."""
         if self._silent_probes > SILENT_PROBES_MAX:
             self.trouble = ""
         self._silent_probes = 0
         if isinstance(message, msg.MachineChecked):
-            self._end_check(message.problems)
+            self._end_machine_check(message.problems)
         elif isinstance(message, msg.DirectoriesChecked | msg.UsesFound | msg.PartsFound | msg.StoredListed):
             if (answer := self._answers.get(message.call)) is not None and not answer.done():
                 answer.set_result(message.answers)
@@ -486,6 +532,7 @@ class SupervisorClient:
                 self._on_ended(ended)
 
     def _on_ended(self, ended: msg.ProcessEnded) -> None:
+        """Pass the end of a process to its owner. If `resume` has not named the owner yet, keep the end for it."""
         self._drop_ticket(ended.name)
         self._signals.pop(ended.name, None)
         if (owner := self._owners.pop(ended.name, None)) is not None:
@@ -494,19 +541,19 @@ class SupervisorClient:
             self._abandoned.remove(ended.name)
             self.forget([ended.name])
         elif ended.name in self.held:
-            self._early[ended.name] = ended
+            self._early_ends[ended.name] = ended
 
     # -- Health --------------------------------------------------------------------------------------------------------
 
     def problem(self) -> Problem | None:
         """The problem, if the supervisor does not answer, has been gone for some time, or cannot start tasks."""
         if self._channel is None and time.monotonic() - self._lost_at > RECONNECT_S_MAX:
-            command = "sudo journalctl -u taskd-tasks" if self._service else f"tail {self._log_path}"
+            command = "sudo journalctl -u taskd-tasks" if self._service_socket else f"tail {self._log_path}"
             text = f"the task supervisor cannot be reached or started: {self.trouble}"
             return Problem("supervisor", text, f"its log has the reason: {command}")
-        restart = "sudo systemctl restart taskd-tasks" if self._service else f"kill -KILL {self.pid}"
+        restart = "sudo systemctl restart taskd-tasks" if self._service_socket else f"kill -KILL {self.pid}"
         if self._channel is not None and self._silent_probes > SILENT_PROBES_MAX:
-            sudo = "sudo " if self._service else ""
+            sudo = "sudo " if self._service_socket else ""
             advice = f"if it was stopped: {sudo}kill -CONT {self.pid}; otherwise end it with its tasks: {restart}"
             return Problem("supervisor", "the task supervisor does not answer", advice)
         if self._has_other_protocol:
@@ -517,27 +564,27 @@ class SupervisorClient:
     def check_machine(self, margin: int) -> asyncio.Future[list[Problem]]:
         """Ask the supervisor what keeps it from starting processes. Only one check may run at a time.
 
-        The list is empty if the supervisor cannot be asked.
+        The list is empty if the supervisor cannot be asked. For `margin`, see supervisor/machine_check.py.
         """
-        check = self._check = self._loop.create_future()
+        check = self._machine_check = self._loop.create_future()
         if self._channel is None:
-            self._end_check([])
+            self._end_machine_check([])
         else:
             self._send(msg.CheckMachine(margin))
         return check
 
-    def _end_check(self, problems: list[Problem]) -> None:
-        if self._check is not None:
-            self._check.set_result(problems)
-            self._check = None
+    def _end_machine_check(self, problems: list[Problem]) -> None:
+        if self._machine_check is not None:
+            self._machine_check.set_result(problems)
+            self._machine_check = None
 
-    async def _keep(self) -> None:
+    async def _keep_connected(self) -> None:
         """Connect again when the connection is lost, and notice a supervisor that does not answer. Until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(PROBE_S):
-                    await self._lost.wait()
-            if self._lost.is_set():
+                    await self._connection_lost.wait()
+            if self._connection_lost.is_set():
                 say(logging.ERROR, "the connection to the task supervisor is lost", reason=self.trouble)
                 await self._connect_again()
             elif self._is_outdated and not self._owners and not self._has_dismissed:
@@ -547,6 +594,7 @@ class SupervisorClient:
                 self._probe()
 
     def _probe(self) -> None:
+        """Count one more interval without a message. In the first one, ask the supervisor for a sign of life."""
         if not self._silent_probes:
             self._send(msg.Probe())
         self._silent_probes += 1
@@ -554,23 +602,27 @@ class SupervisorClient:
             self.trouble = f"it has not answered for {SILENT_PROBES_MAX * PROBE_S:g} s"
 
     async def _connect_again(self) -> None:
+        """Reconnect, however long it takes, and then send the messages that were queued meanwhile.
+
+        A process is reported as lost as soon as one try fails, or if the supervisor no longer holds it.
+        """
         held: set[str] = set()
         known = set(self._owners)
-        before = self._process
+        earlier_supervisor = self._process
         self._process = None
         while self._channel is None:
             try:
                 async with asyncio.timeout(CONNECT_S_MAX):
                     held = {process.name for process in (await self._connect()).held}
             except (OSError, EOFError, ValueError, TimeoutError) as error:
-                self.trouble = _words(error)
-                self._lose(known)
+                self.trouble = _describe_error(error)
+                self._end_as_lost(known)
                 await asyncio.sleep(1.0)
-        if before is not None and before.poll() is None and self._process is None:
-            self._process = before  # Only the connection was lost.
-        self._lost.clear()
+        if earlier_supervisor is not None and earlier_supervisor.poll() is None and self._process is None:
+            self._process = earlier_supervisor  # Only the connection was lost.
+        self._connection_lost.clear()
         self._silent_probes = 0
-        self._lose(known - held)
+        self._end_as_lost(known - held)
         # A process reported as lost must not run together with its retry.
         for name in (known & held) - self._owners.keys():
             self._abandoned.add(name)
@@ -585,7 +637,8 @@ class SupervisorClient:
             else:
                 self._send(message, files)
 
-    def _lose(self, names: set[str]) -> None:
+    def _end_as_lost(self, names: set[str]) -> None:
+        """Report these processes as lost, or as never started if their start requests can still be withdrawn."""
         error = error_info("SupervisorLost", f"the process that starts tasks has died: {self.trouble or 'killed'}")
         for name in names & self._owners.keys():
             if self._withdraw(name):
@@ -595,7 +648,7 @@ class SupervisorClient:
                 self._owners.pop(name).on_lost(name, error)
 
 
-def _words(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, EOFError):
         return "it closed the connection at once, and its log has the reason"
     return str(error) or f"no answer within {CONNECT_S_MAX:g} s"

@@ -31,9 +31,9 @@ class TaskProcess:
     def __init__(self, supervisor: SupervisorClient, name: str, kind: str) -> None:
         self.name = name
         self._supervisor = supervisor
-        self._ours = ExitStack()
-        self._theirs = ExitStack()
-        self._given: list[int] = []
+        self._worker_ends = ExitStack()
+        self._process_ends = ExitStack()
+        self._passed_descriptors: list[int] = []
         self._pipe_positions: list[int] = []
         self._pipes: list[AnswerPipe] = []
         with self:
@@ -51,21 +51,21 @@ class TaskProcess:
 
     def add_file(self, descriptor: int) -> int:
         """Give the process this descriptor. This method takes ownership of it, and returns it."""
-        self._theirs.callback(os.close, descriptor)
-        self._given.append(descriptor)
+        self._process_ends.callback(os.close, descriptor)
+        self._passed_descriptors.append(descriptor)
         return descriptor
 
     def add_answers(self, on_frame: Callable[[bytes], None], on_unreadable: Callable[[], None]) -> AnswerPipe:
         """Give the process a pipe for its answers."""
-        pipe = self._ours.enter_context(closing(AnswerPipe(on_frame, on_unreadable)))
-        self._pipe_positions.append(len(self._given))
+        pipe = self._worker_ends.enter_context(closing(AnswerPipe(on_frame, on_unreadable)))
+        self._pipe_positions.append(len(self._passed_descriptors))
         self._pipes.append(pipe)
         self.add_file(pipe.their_end)
         return pipe
 
     def add_requests(self) -> RequestSocket:
         """Give the process a socket from which it reads frames."""
-        requests = self._ours.enter_context(closing(RequestSocket()))
+        requests = self._worker_ends.enter_context(closing(RequestSocket()))
         self.add_file(requests.their_end)
         return requests
 
@@ -73,11 +73,11 @@ class TaskProcess:
         """Give the process a socket from which it reads single messages."""
         ours, theirs = sending_socket(socket.SOCK_SEQPACKET)
         self.add_file(theirs)
-        return self._ours.enter_context(ours)
+        return self._worker_ends.enter_context(ours)
 
     def at_close(self, close: Callable[[], object]) -> None:
-        """Call this when the connections are closed."""
-        self._ours.callback(close)
+        """Register a callback that runs when the connections are closed."""
+        self._worker_ends.callback(close)
 
     def start(
         self, message: StartProcess, owner: ProcessOwner, stored: Sequence[int] = (), *, shares_output: bool = False
@@ -92,14 +92,16 @@ class TaskProcess:
         """
         for descriptor in stored:
             self.add_file(os.dup(descriptor))
+        # The positions of the files that the shim replaces with pipes. Positions 0 and 1 are stdout and stderr.
         piped = tuple(self._pipe_positions) if shares_output else (0, 1, *self._pipe_positions)
-        self._theirs.pop_all()  # The supervisor takes ownership of these descriptors.
-        message = replace(message, descriptors=len(self._given), stored=len(stored), piped=piped)
-        self._supervisor.start(message, owner, self._given)
+        self._process_ends.pop_all()  # The supervisor takes ownership of these descriptors.
+        message = replace(message, descriptors=len(self._passed_descriptors), stored=len(stored), piped=piped)
+        self._supervisor.start(message, owner, self._passed_descriptors)
 
     def _output_file(self, name: str) -> int:
+        """Create a file in memory for stdout or stderr of the process, and return the worker's descriptor of it."""
         descriptor = make_file(name)
-        self._ours.callback(os.close, descriptor)
+        self._worker_ends.callback(os.close, descriptor)
         self.add_file(os.dup(descriptor))
         return descriptor
 
@@ -124,5 +126,5 @@ class TaskProcess:
 
     def close(self) -> None:
         """Close the connections, after the process has ended."""
-        self._theirs.close()
-        self._ours.close()
+        self._process_ends.close()
+        self._worker_ends.close()

@@ -124,7 +124,7 @@ async def test_a_kill_that_was_on_its_way_when_the_connection_broke_is_sent_agai
             patch.setattr(client, "_send", lambda *_: None)
             client.kill(next(iter(client._owners)))
         client._disconnect()
-        client._on_gone("broken")
+        client._on_connection_lost("broken")
         assert (await stage.end_of(key)).report.signal == signal.SIGKILL
         await follower.close()
 
@@ -138,9 +138,9 @@ async def test_an_attempt_that_was_reported_as_lost_is_killed_when_it_is_found_a
         pid = int(await follower.line())
         client = stage.supervisor
         with monkeypatch.context() as patch:
-            patch.setattr(client, "_reach", AsyncMock(side_effect=OSError("too many open files")))
+            patch.setattr(client, "_open_socket", AsyncMock(side_effect=OSError("too many open files")))
             client._disconnect()
-            client._on_gone("broken")
+            client._on_connection_lost("broken")
             assert (await stage.end_of(key)).outcome is Outcome.LOST
         await until(lambda: not is_alive(pid) and not client._abandoned)
         await follower.close()

@@ -116,15 +116,15 @@ def _fork_supervisor() -> None:
     if pid == 0:
         _become_supervisor(order)
     os.close(order)
-    start_as_usual = SupervisorClient._start
+    start_as_usual = SupervisorClient._spawn_supervisor
 
     def start(supervisor: SupervisorClient) -> _ForkedSupervisor:
-        SupervisorClient._start = start_as_usual  # type: ignore[method-assign]  # should this one die
+        SupervisorClient._spawn_supervisor = start_as_usual  # type: ignore[method-assign]  # should this one die
         with open(orders, "w") as pipe:
             json.dump([str(supervisor._log_path), msgspec.json.encode(supervisor._settings).decode()], pipe)
         return _ForkedSupervisor(pid)
 
-    SupervisorClient._start = start  # type: ignore[method-assign, assignment]
+    SupervisorClient._spawn_supervisor = start  # type: ignore[method-assign, assignment]
 
 
 class _ForkedSupervisor:

@@ -60,6 +60,10 @@ class CallReader:
         return [self._with_inputs(call) for call in calls] if self._descriptors else calls
 
     def _with_inputs(self, call: Call) -> Call:
+        """The call with TASKD_INPUTS changed from the worker's path to that of our open copy, if it has inputs.
+
+        Calls with the same path share one open file. Only the first of them in a frame brings a descriptor.
+        """
         path = call.env.get(INPUTS_VARIABLE, "")
         inputs = self._open.get(path)
         if call.brings_inputs:

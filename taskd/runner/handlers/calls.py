@@ -71,22 +71,23 @@ class CallRunner:
         self._has_hooks = has_hooks()
         self._runner: asyncio.Runner | None = None
         self._task: asyncio.Task[Any] | None = None
-        self._tasks: LeftoverTasks | None = None
+        self._leftover_tasks: LeftoverTasks | None = None
         self._has_used_loop = False  # whether the current call has used the event loop
         self._began_at = 0.0  # when the current call started, monotonic
         if any(handler.is_async for handler in handlers.values()):
-            self._loop()
+            self._ensure_loop()
 
     def make(self, call: Call) -> tuple[Outcome, bytes]:
         """Make a call; returns how it ended, and the msgpack of a Report."""
         handler = self._handlers.get(call.type)
         if handler is None:
-            return self._failed_to_start(call)
+            return self._fail_without_handler(call)
         if call.env or call.cwd or call.secrets:
             return self._make_in_environment(handler, call)
         return self._make(handler, call)
 
     def _make(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
+        """Run the handler, and clean up after it. Returns the outcome and the encoded report."""
         enter(call.current)
         self._began_at = time.monotonic()
         self.running = call.number
@@ -100,18 +101,19 @@ class CallRunner:
         except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
             self.running = 0
             self.must_leave |= self.terminated_call == call.number or asks_to_exit(error)
-            return self._raised(error, handler)
+            return self._fail_with_exception(error, handler)
         if self.terminated_call == call.number:  # The handler has caught the exception, and its work is not complete.
-            return self._raised(Terminated(), handler)
+            return self._fail_with_exception(Terminated(), handler)
         try:
             result = within_limit(_encode_calls(value)) if call.many else result_json(value)
         except UnusableResult as error:
-            return self._raised(error, handler)
+            return self._fail_with_exception(error, handler)
         warnings = self._end_leftovers(has_failed=failed is not None)
         report = Report(result=result, error=failed, warnings=warnings, **self._printed.take()._asdict())
         return Outcome.OK if failed is None else Outcome.EXCEPTION, encode(report)
 
     def _call(self, handler: Handler, params: bytes) -> Any:
+        """Call the handler once, inside the application's hooks if there are any."""
         if not self._has_hooks:
             return self._call_function(handler, params)
         with entered_hooks(), fresh_connections():
@@ -126,7 +128,10 @@ class CallRunner:
             return self._wait_for(value) if isinstance(value, Coroutine) else value
 
     def _call_each(self, handler: Handler, params: bytes) -> tuple[dict[str, Any], ErrorInfo | None]:
-        """The result of a task with many calls, and the first error. Each call has its result, or its error."""
+        """Call the handler for each item of a list of params. Returns the task's result, and the first error.
+
+        The result has a pair for each call: (True, its value) or (False, its error).
+        """
         began_at = time.perf_counter()
         ended: list[tuple[bool, msgspec.Raw | ErrorInfo]] = []
         failed = None
@@ -166,8 +171,8 @@ class CallRunner:
 
     # -- How it ended --------------------------------------------------------------------------------------------------
 
-    def _completed(self, failure: Report) -> bytes:
-        """The encoded report of a failure, with the call's output and warnings."""
+    def _finish_failure(self, failure: Report) -> bytes:
+        """Clean up after a failed call, and return its encoded report with its output and warnings added."""
         return encode(replace(failure, warnings=self._end_leftovers(has_failed=True), **self._printed.take()._asdict()))
 
     def _end_leftovers(self, *, has_failed: bool) -> tuple[str, ...]:
@@ -184,35 +189,41 @@ class CallRunner:
         return warnings
 
     def _end_tasks(self, *, has_failed: bool) -> tuple[str, ...]:
-        assert self._tasks is not None
+        """Deal with the asyncio tasks that the call left running, and return a warning if there are any.
+
+        They may continue if the call succeeded and all belong to libraries, as those of a connection pool do. Otherwise
+        they are cancelled, and this process has to exit.
+        """
+        assert self._leftover_tasks is not None
         self._has_used_loop = False
-        tasks = self._tasks.find(has_failed=has_failed)
+        tasks = self._leftover_tasks.find(has_failed=has_failed)
         if not tasks:
             return ()
-        are_kept = not has_failed and all(map(self._tasks.is_of_library, tasks))
+        are_kept = not has_failed and all(map(self._leftover_tasks.is_of_library, tasks))
         warning = tasks_warning(tasks, are_kept=are_kept)
         if are_kept:
-            self._tasks.keep(tasks)
+            self._leftover_tasks.keep(tasks)
         else:
             self.must_leave = True
-            self._tasks.cancel(tasks)
+            self._leftover_tasks.cancel(tasks)
         return (warning,)
 
-    def _failed(self, type: str, message: str, *, outcome: Outcome = Outcome.EXCEPTION) -> tuple[Outcome, bytes]:
-        return outcome, self._completed(Report(error=error_info(type, message)))
+    def _fail(self, type: str, message: str, *, outcome: Outcome = Outcome.EXCEPTION) -> tuple[Outcome, bytes]:
+        return outcome, self._finish_failure(Report(error=error_info(type, message)))
 
-    def _raised(self, error: BaseException, handler: Handler) -> tuple[Outcome, bytes]:
+    def _fail_with_exception(self, error: BaseException, handler: Handler) -> tuple[Outcome, bytes]:
+        """Log the exception of a call, and clean up. Returns the outcome and the encoded report."""
         outcome, report = failure_of(error, handler)
         self._log.report_failure(report)
         if isinstance(error, Terminated):
             self.must_leave = True
         elif self._has_used_loop:
             _release_locals(error)
-        return outcome, self._completed(report)
+        return outcome, self._finish_failure(report)
 
-    def _failed_to_start(self, call: Call) -> tuple[Outcome, bytes]:
+    def _fail_without_handler(self, call: Call) -> tuple[Outcome, bytes]:
         why = "".join(f"; {problem}" for problem in self._problems)
-        return self._failed("NoHandler", f"this process has no handler for {call.type!r}{why}")
+        return self._fail("NoHandler", f"this process has no handler for {call.type!r}{why}")
 
     # -- Seldom needed -------------------------------------------------------------------------------------------------
 
@@ -224,7 +235,7 @@ class CallRunner:
         except (OSError, ValueError) as error:
             problem = f"cannot start in {call.cwd or '.'!r}: {error}"
             kind = DIRECTORY_NOT_FOUND if call.cwd and isinstance(error, OSError) else type(error).__name__
-            ending = self._failed(kind, problem, outcome=Outcome.SPAWN_FAILED)
+            ending = self._fail(kind, problem, outcome=Outcome.SPAWN_FAILED)
         else:
             ending = self._make(handler, call)
         self.must_leave |= not environment.leave()
@@ -232,7 +243,7 @@ class CallRunner:
 
     def _wait_for(self, value: Coroutine[Any, Any, Any]) -> Any:
         """Run the coroutine that an async handler has returned, and return its result."""
-        loop = self._loop()
+        loop = self._ensure_loop()
         self._has_used_loop = True
         self._task = loop.create_task(awaited(value))
         try:
@@ -241,14 +252,16 @@ class CallRunner:
             self._task = None
             value.close()  # The coroutine may never have started.
 
-    def _loop(self) -> asyncio.AbstractEventLoop:
+    def _ensure_loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop that all async calls of this process share. It is created on first use."""
         if self._runner is None:
             self._runner = new_runner()
             packages = {handler.function.__module__.partition(".")[0] for handler in self._handlers.values()}
-            self._tasks = LeftoverTasks(self._runner.get_loop(), packages)
+            self._leftover_tasks = LeftoverTasks(self._runner.get_loop(), packages)
         return self._runner.get_loop()
 
     def _cancel(self, task: asyncio.Task[Any]) -> None:
+        """Cancel the asyncio task of a call, unless that call has ended since `cancel` scheduled this."""
         if self._task is task:
             task.cancel()
 
@@ -257,15 +270,15 @@ class _CallEnvironment:
     """The variables, secrets and the working directory of one call, while it runs."""
 
     def __init__(self) -> None:
-        self._home = -1
-        self._before: dict[str, str | None] = {}
+        self._previous_cwd_fd = -1
+        self._previous_variables: dict[str, str | None] = {}
 
     def enter(self, env: dict[str, str], cwd: str, secrets: dict[str, str]) -> None:
-        """Raises OSError or ValueError. Call `leave` even then."""
+        """Switch the process to these values. Raises OSError or ValueError. Call `leave` even then."""
         enter_secrets(secrets)
-        self._home = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._previous_cwd_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         for name, value in env.items():
-            self._before[name] = os.environ.get(name)
+            self._previous_variables[name] = os.environ.get(name)
             os.environ[name] = value
         if cwd:
             os.chdir(cwd)
@@ -273,14 +286,14 @@ class _CallEnvironment:
     def leave(self) -> bool:
         """Restore the previous state. Returns False if the working directory cannot be restored."""
         enter_secrets({})
-        for name, value in self._before.items():
+        for name, value in self._previous_variables.items():
             if value is not None:
                 os.environ[name] = value
             else:
                 os.environ.pop(name, None)
         try:
-            os.fchdir(self._home)
-            os.close(self._home)
+            os.fchdir(self._previous_cwd_fd)
+            os.close(self._previous_cwd_fd)
         except OSError:
             return False
         return True

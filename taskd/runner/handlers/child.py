@@ -1,4 +1,8 @@
-"""One handler process as the pool sees it: its start, its calls, its messages and its exit."""
+"""One handler process as the pool sees it: its start, its calls, its messages and its exit.
+
+The calls of a process are numbered from 1. A call is *outstanding* from when it is sent until it has ended or was given
+back. The *page* is memory shared with the process, and `page.begun` is the number of the call that started last.
+"""
 
 from __future__ import annotations
 
@@ -98,16 +102,16 @@ class Child:
         *,
         log: HandlerLog,
     ) -> None:
-        """`mark` is the name by which the supervisor knows the process. Raises OSError."""
+        """Ask the supervisor to start the process under the name `mark`, and send it its setup. Raises OSError."""
         self.outstanding: dict[int, Begin] = {}  # by call number, in the order sent; the first call is running
         self.is_ready = False
         self.pid = 0  # 0 until the process is ready
-        self.is_proved = False  # True after the process has completed a call.
+        self.is_proved = False  # True: its exit does not count as a failed start, as after a completed call.
         self.wants_recycling = False
         self.is_leaving = False  # True: the process gets no more calls.
         self.is_stuck = False  # Its current call has run for at least STUCK_S (pool.py).
         self.reported_as_started = 0  # the number of the last call that was reported as started
-        self.killed_for: int | None = None  # the number of the call that had to be ended
+        self.killed_for: int | None = None  # the call that it was killed for. 0: no particular call. None: not killed
         self.has_hung = False  # True: the process was killed, because it did not start its next call.
         # Set at exit: how the process ended, the loading step that it was in, and the end of its stderr.
         self.outcome = Outcome.LOST
@@ -119,7 +123,7 @@ class Child:
         self._owner = owner
         self._log = log
         self._loop = asyncio.get_running_loop()
-        self._last = 0  # the number of the last call that was sent to the process
+        self._last_sent = 0  # the number of the last call that was sent to the process
         self._may_return_up_to = 0  # the last call that the process was asked to give back or to end
         self._told_to_end_at: dict[int, float] = {}  # monotonic, by call number
         self._memory_checked_at = 0.0  # monotonic
@@ -135,7 +139,7 @@ class Child:
         self._process = process
         self._shared_output = LoggedOutput(log, process.stdout, process.stderr) if setup.is_concurrent else None
         self._stream.send(encode(setup))
-        self._hang_detector = HangDetector(self._awaited_start, self._on_hung)
+        self._hang_detector = HangDetector(self._progress_if_start_is_due, self._on_hung)
 
     @property
     def status(self) -> int:
@@ -146,7 +150,7 @@ class Child:
     @property
     def next_number(self) -> int:
         """The number that the next call gets."""
-        return self._last + 1
+        return self._last_sent + 1
 
     @property
     def takes_calls(self) -> bool:
@@ -163,14 +167,14 @@ class Child:
         inputs: dict[str, int] = {}  # the open files of this frame, by path
         size = 0
         for begin in begins:
-            self._last += 1
-            self.outstanding[self._last] = begin
+            self._last_sent += 1
+            self.outstanding[self._last_sent] = begin
             spec = begin.spec
             key = begin.key.without_signature
             memory_bytes = memory_limit(spec) if spec.resources else 0
             # Positional arguments, because this runs for every call.
             call = Call(
-                self._last,
+                self._last_sent,
                 spec.type,
                 spec.params,
                 key,
@@ -195,11 +199,11 @@ class Child:
 
     def take_back(self) -> None:
         """Ask the process to return all calls that it has not started."""
-        self._may_return_up_to = self._last
-        self._send_control(TakeBack(self._last))
+        self._may_return_up_to = self._last_sent
+        self._send_control(TakeBack(self._last_sent))
 
     def terminate(self, number: int) -> None:
-        """Ask a call to end."""
+        """Ask the process to end a call, and note the time of the first such request for `has_ignored`."""
         self._may_return_up_to = max(self._may_return_up_to, number)
         if number not in self._told_to_end_at:
             self._told_to_end_at = {
@@ -209,7 +213,7 @@ class Child:
         self._send_control(Terminate(number))
 
     def has_ignored(self, number: int, for_s: float) -> bool:
-        """Whether the process has kept a call for this long since `terminate`, although it is running no call."""
+        """Whether the process has ignored `terminate` for `for_s` seconds, although no running call keeps it busy."""
         waited_s = time.monotonic() - self._told_to_end_at.get(number, math.inf)
         return waited_s >= for_s and self.page.begun not in self.outstanding
 
@@ -220,14 +224,20 @@ class Child:
         self._process.kill()
 
     def check_memory(self, limit_bytes: int, age_s: float) -> None:
-        """Have the shim kill the process if it exceeds the limit of its call, unless the last check is recent."""
+        """Have the shim kill the process if it exceeds the limit of its call, unless the last check is recent.
+
+        `age_s` is how long the call has run. The older the call, the longer the interval between checks.
+        """
         now = time.monotonic()
         if now - self._memory_checked_at >= min(age_s * MEMORY_CHECK_SHARE, MEMORY_CHECK_S_MAX):
             self._memory_checked_at = now
             self._process.check_memory(limit_bytes)
 
     def leave(self) -> None:
-        """Let the process finish its calls and then exit."""
+        """Let the process finish its calls and then exit.
+
+        Call this again when its last call has ended: only then does the time limit for the exit start.
+        """
         if not self.is_leaving:
             self.is_leaving = True
             self._stream.end_sending()
@@ -249,8 +259,11 @@ class Child:
         # The data may belong to a later call if this one has just ended.
         return (start - first, data) if self.page.begun == number else None
 
-    def _awaited_start(self) -> int | None:
-        """See HangDetector. A process that runs a call owes no answer, however long that call takes."""
+    def _progress_if_start_is_due(self) -> int | None:
+        """For the HangDetector: the number of the last started call if the next one is due, otherwise None.
+
+        A process is not watched while it is idle or runs a call, however long that call takes.
+        """
         begun = self.page.begun
         first = next(iter(self.outstanding), 0)
         return begun if first > begun else None
@@ -268,7 +281,7 @@ class Child:
     # -- Messages from the process -------------------------------------------------------------------------------------
 
     def on_results(self, frame: bytes) -> None:
-        """See ProcessListener."""
+        """Handle a frame from the pipe for results. The first is Ready, and all others list calls that have ended."""
         if self.is_ready:
             self._owner.on_done(self, decode_done(frame))
         else:
@@ -278,12 +291,12 @@ class Child:
             self._owner.on_ready(self, ready)
 
     def on_unreadable(self) -> None:
-        """A handler has written to one of our pipes, so no further message can be trusted."""
+        """Kill the process: a handler has written to one of our pipes, so no further message can be trusted."""
         self.is_leaving = True
         self.kill(None if self.setup.is_concurrent else self.page.begun)
 
     def on_notice(self, frame: bytes) -> None:
-        """See ProcessListener."""
+        """Handle a frame from the pipe for notices: log a record, or pass the event to the pool."""
         message = decode_to_pool.decode(frame)
         if isinstance(message, Taken):
             self._on_taken(message)
@@ -296,6 +309,7 @@ class Child:
             self._owner.on_progress_reported(self, message)
 
     def _on_taken(self, taken: Taken) -> None:
+        """Pass the calls that the process has given back to the pool. Kill a process that does so unasked."""
         if taken.last > self._may_return_up_to:  # Otherwise one call could go from process to process for ever.
             self.on_unreadable()
             return
@@ -307,14 +321,14 @@ class Child:
     # -- Exit ----------------------------------------------------------------------------------------------------------
 
     def on_began(self, began: ProcessBegan) -> None:
-        """See ProcessOwner."""
+        """Ignore the start of the process, which is of no use until it sends Ready."""
 
     def on_ended(self, ended: ProcessEnded) -> None:
-        """See ProcessOwner."""
+        """Handle the exit of the process, which the supervisor reports."""
         self._on_exit(Outcome(ended.outcome), decode_report(ended.report))
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
-        """See ProcessOwner."""
+        """Treat the process as lost, because the supervisor is gone."""
         self._on_exit(Outcome.LOST, Report(error=error))
 
     def _on_exit(self, outcome: Outcome, report: Report) -> None:
@@ -349,6 +363,7 @@ def _open_once(path: str, opened: dict[str, int]) -> bool:
 
 
 def _start_message(name: str, environment: Mapping[str, str], supervisor: SupervisorClient) -> StartProcess:
-    # Pass the loader's variables only to our own user, because other users cannot read the files named there.
+    # The single-file executable has variables that point to its unpacked files. Other users cannot read those files,
+    # so only a process of our own user gets the variables.
     variables = dict(environment) if supervisor.is_for_others else subprograms.environment(environment)
     return StartProcess(name, encode(CommandLine(tuple(subprograms.command("handlers", *DESCRIPTORS)), variables)))

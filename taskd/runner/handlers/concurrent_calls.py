@@ -2,6 +2,8 @@
 
 A process starts a call as soon as it has it. If a process dies or has to be killed, nobody knows which of its calls was
 the cause. So all of them are lost, and the leader has each of them run alone from then on.
+
+The capacity of a process is SLOT_PARTS *parts*. A call of a handler with a concurrency of N takes 1/N of them.
 """
 
 from __future__ import annotations
@@ -60,39 +62,48 @@ class ConcurrentCalls:
         self._on_progress = on_progress
         self._ends = ends
         self._check_processes = check_processes
-        self._parts: dict[str, int] = {}  # by type: the parts of a process that one call takes
+        self._parts_by_type: dict[str, int] = {}  # by type: the parts of a process that one call takes
         self._waiting: deque[Begin] = deque()
         self._sent: dict[AttemptKey, SentCall] = {}
         self._parts_taken: dict[Child, int] = {}
-        self._unreported: list[AttemptKey] = []
+        self._unreported_starts: list[AttemptKey] = []
         self._idle_check: asyncio.TimerHandle | None = None
 
     async def reload(self, setup: Setup, step_s: float) -> bool:
         """Replace the processes once a new one has loaded the modules. Returns whether that has happened."""
-        return bool(self._parts) and await self.processes.reload(replace(setup, is_concurrent=True), step_s)
+        return bool(self._parts_by_type) and await self.processes.reload(replace(setup, is_concurrent=True), step_s)
 
     def use(self, loaded: ProcessManager, *, is_reloaded: bool = False) -> list[Begin]:
-        """Run the handlers that another manager has loaded. Returns the calls that were waiting.
+        """Adopt the concurrent handlers among those that the pool's main ProcessManager has loaded.
 
-        Unless `is_reloaded`, all processes are replaced. Running calls finish in the old ones.
+        All processes are replaced, unless `is_reloaded` says that `reload` has done so. Running calls finish in the old
+        ones. Returns the waiting calls for the pool to route again, because their handlers may have changed.
         """
-        self._parts = {info.type: SLOT_PARTS // info.concurrency for info in loaded.handlers if info.concurrency > 1}
-        if not (is_reloaded and self._parts):
-            self.processes.replace_all(replace(loaded.setup, is_concurrent=True), loaded, count=1 if self._parts else 0)
+        self._parts_by_type = {
+            info.type: SLOT_PARTS // info.concurrency for info in loaded.handlers if info.concurrency > 1
+        }
+        if not (is_reloaded and self._parts_by_type):
+            self.processes.replace_all(
+                replace(loaded.setup, is_concurrent=True), loaded, count=1 if self._parts_by_type else 0
+            )
         return self.take_waiting()
 
     @property
     def types(self) -> Collection[str]:
         """The handlers that have a concurrency."""
-        return self._parts
+        return self._parts_by_type
 
     def takes(self, spec: TaskSpec) -> bool:
-        """Whether a task can share a process. A handler does not get the path of its inputs as a variable."""
-        if spec.type not in self._parts:
+        """Whether a task can share a process with other calls.
+
+        Environment variables rule that out, except TASKD_INPUTS: a handler gets that path with its call instead.
+        """
+        if spec.type not in self._parts_by_type:
             return False
         return not needs_own_process(replace(spec, env={}) if spec.env.keys() == {INPUTS_VARIABLE} else spec)
 
     def start(self, begins: list[Begin]) -> None:
+        """Send these calls to processes with free capacity. The rest wait, unless no process can be started."""
         self._waiting += begins
         self._send_waiting()
         if self._waiting:
@@ -105,7 +116,10 @@ class ConcurrentCalls:
         return waiting
 
     def interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
-        """Cancel a call, or kill its process. An unknown call is ignored."""
+        """Cancel a call. With `by_force`, also kill its process if the call has not ended after GRACE_S_MIN.
+
+        A call that still waits for a process is dropped, and an unknown call is ignored.
+        """
         if (sent := self._sent.get(key)) is not None:
             if sent.cancelled_at is None:
                 sent.cancelled_at = time.monotonic()
@@ -129,47 +143,60 @@ class ConcurrentCalls:
         return None
 
     def _read_nothing(self, key: AttemptKey, offset: int) -> tuple[int, bytes] | None:
+        """The OutputReader of a concurrent call, which has no output of its own: empty while it runs, then None."""
         return (offset, b"") if key in self._sent else None
 
     def _send_waiting(self) -> None:
-        """Fill the oldest process first, so that few calls keep few processes busy."""
+        """Send waiting calls to processes with free capacity, and start more processes if calls are left.
+
+        The oldest process is filled first, so that few calls keep few processes busy.
+        """
         for child in self.processes.children:
             batch: list[Begin] = []
             taken = self._parts_taken.get(child, 0)
-            while child.takes_calls and self._waiting and taken + self._parts[self._waiting[0].spec.type] <= SLOT_PARTS:
-                taken += self._parts[self._waiting[0].spec.type]
+            while (
+                child.takes_calls
+                and self._waiting
+                and taken + self._parts_by_type[self._waiting[0].spec.type] <= SLOT_PARTS
+            ):
+                taken += self._parts_by_type[self._waiting[0].spec.type]
                 batch.append(self._waiting.popleft())
             if batch:
                 self._parts_taken[child] = taken
                 self._send(child, batch)
         if self._waiting:
             in_use = sum(parts for child, parts in self._parts_taken.items() if child.takes_calls)
-            self.processes.keep_at_least(slots_for(in_use + sum(self._parts[it.spec.type] for it in self._waiting)))
+            self.processes.keep_at_least(
+                slots_for(in_use + sum(self._parts_by_type[it.spec.type] for it in self._waiting))
+            )
             if self._idle_check is None:
                 self._idle_check = asyncio.get_running_loop().call_later(IDLE_S, self._end_idle)
 
     def _end_idle(self) -> None:
-        """End the processes that a burst of calls has left, except the first one."""
+        """End the idle processes that a burst of calls has left, except the oldest. Check busy ones again later."""
         self._idle_check = None
-        further = [child for child in self.processes.children if child.takes_calls][1:]
-        for child in further:
+        extra = [child for child in self.processes.children if child.takes_calls][1:]
+        for child in extra:
             if not child.outstanding:
                 self.processes.retire(child)
-        if further:
+        if extra:
             self._idle_check = asyncio.get_running_loop().call_later(IDLE_S, self._end_idle)
 
     def _send(self, child: Child, begins: list[Begin]) -> None:
+        """Send calls to a process. They are reported as started a moment later, unless they have ended by then."""
         first = child.next_number
         child.send(begins)
-        if not self._unreported:
+        if not self._unreported_starts:
             asyncio.get_running_loop().call_later(STARTED_AFTER_S, self._report_started)
         for number, begin in enumerate(begins, first):
-            self._sent[begin.key] = SentCall(child, number, self._parts[begin.spec.type])
-            self._unreported.append(begin.key)
+            self._sent[begin.key] = SentCall(child, number, self._parts_by_type[begin.spec.type])
+            self._unreported_starts.append(begin.key)
 
     def _report_started(self) -> None:
-        started = [AttemptStarted(key, self._sent[key].started_utc) for key in self._unreported if key in self._sent]
-        self._unreported = []
+        started = [
+            AttemptStarted(key, self._sent[key].started_utc) for key in self._unreported_starts if key in self._sent
+        ]
+        self._unreported_starts = []
         if started:
             self._on_progress(started, [])
 
@@ -181,6 +208,7 @@ class ConcurrentCalls:
         self._check_processes()
 
     def on_done(self, child: Child, done: list[Done]) -> None:
+        """Report these calls as ended, and reuse their capacity. Replace the process if a call requires that."""
         child.is_proved = True
         for call in done:
             if (begin := child.outstanding.pop(call.number, None)) is not None:
@@ -190,16 +218,20 @@ class ConcurrentCalls:
             child.leave()
             self.processes.on_recycle_requested(child, is_urgent=False)  # There are no calls to take back.
         if child.is_leaving and not child.outstanding:
-            child.leave()
+            child.leave()  # Start the time limit for its exit.
         self._send_waiting()
 
     def on_taken(self, child: Child, begins: list[Begin]) -> None:
-        """Only a handler that writes to our pipe can cause this, because a concurrent process never sends Taken."""
+        """Kill a process that gives calls back, and count them as outstanding again so that they end with it.
+
+        A concurrent process never sends Taken, so a handler must have written to our pipe.
+        """
         for begin in begins:
             child.outstanding[self._sent[begin.key].number] = begin
         child.kill()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
+        """Start a replacement for the process, which keeps taking calls until the new one is ready."""
         self.processes.on_recycle_requested(child, is_urgent=False)
 
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
@@ -211,7 +243,8 @@ class ConcurrentCalls:
                 return
 
     def on_exit(self, child: Child) -> None:
-        child.is_proved |= bool(child.outstanding)
+        """End the calls that died with the process, and have the process replaced."""
+        child.is_proved |= bool(child.outstanding)  # It has received calls, so this is not a failed start.
         for begin in child.outstanding.values():
             self._ends.add(_ended_with_process(begin.key, self._sent.pop(begin.key)))
         child.outstanding.clear()
@@ -222,10 +255,11 @@ class ConcurrentCalls:
 
 
 def _ended_with_process(key: AttemptKey, sent: SentCall) -> AttemptEnded:
+    """The end of a call whose shared process has died: lost, unless the process hung before it started the call."""
     child = sent.child
     if child.has_hung and sent.number > child.page.begun:
         return ended(key, Outcome.PREEMPTED, Report())  # The call has not started.
-    # Not the end of its stderr, which may be the output of another user's call.
+    # The message leaves out the process's stderr, which may be the output of another user's call.
     why = "was killed, because a call did not end" if child.killed_for else f"died: {status_words(child.status)}"
     error = error_info(SHARED_PROCESS_FAILED, f"the process that it shared with other calls {why}")
     return ended(key, Outcome.LOST, Report(error=error), sent.started_utc)

@@ -113,9 +113,11 @@ class ConcurrentProcess:
         self._has_calls = asyncio.Event()
         self._streams = streams
         self._turned_at = time.monotonic()  # when the event loop was last seen to run
+        # 0 means no limit. Otherwise allow at least twice the memory that the loaded application already uses.
         self._memory_bytes_max = setup.memory_bytes_max and max(setup.memory_bytes_max, 2 * _memory_bytes())
 
     async def serve(self) -> None:
+        """Make calls as they arrive, until the pool has closed the stream and all calls have ended."""
         loop = asyncio.get_running_loop()
         self._serving = asyncio.current_task()
         _watch_executors(loop, self._on_executor_done)
@@ -128,6 +130,7 @@ class ConcurrentProcess:
         reporter.cancel()
 
     def _read_calls(self, calls: asyncio.TaskGroup) -> None:
+        """Read new calls from the pool, and start an asyncio task for each in the group `calls`."""
         received = self._reader.read()
         if received is None:
             asyncio.get_running_loop().remove_reader(self._pool.stream.fileno())
@@ -138,11 +141,12 @@ class ConcurrentProcess:
             running.is_terminated = call.number in self._terminated_early
             self._terminated_early.discard(call.number)
             self._last_number = call.number
-            self._page.begin(call.number, time.time(), 0, 0)
+            self._page.begin(call.number, time.time(), stdout_from=0, stderr_from=0)
             calls.create_task(self._make(running)).add_done_callback(_exit_if_failed)
             self._has_calls.set()
 
     def _read_control(self) -> None:
+        """Read one control message, and cancel the call that it names. The message may arrive before that call."""
         packet = self._pool.control.recv(PACKET_BYTES_MAX)
         if not packet:
             os._exit(0)  # The pool is gone.
@@ -158,8 +162,9 @@ class ConcurrentProcess:
                 running.task.cancel()
 
     async def _make(self, running: RunningCall) -> None:
+        """Make one call, and send its outcome to the pool."""
         call = running.call
-        if self.is_exiting:  # The pool has sent this call before it knew. The task runs again, without using a retry.
+        if self.is_exiting:  # The pool has sent this call before it learned of the exit. It runs again elsewhere.
             self._report_end(call, Outcome.PREEMPTED, Report(), started_utc=0.0)
             return
         handler = self._handlers.get(call.type)  # A reload may have removed it a moment ago.
@@ -205,23 +210,30 @@ class ConcurrentProcess:
         return value
 
     async def _keep_reporting(self) -> None:
+        """While calls run, send their progress regularly, and ask to be replaced if the memory limit is exceeded."""
         while await self._has_calls.wait():
             await asyncio.sleep(REPORT_S)
             self._notice_blocking()
             for fence, report in take_progress():
                 self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
             if self._memory_bytes_max and _memory_bytes() > self._memory_bytes_max:
-                self._memory_bytes_max = 0
-                self._send_notice(RecycleRequested(False))
+                self._memory_bytes_max = 0  # Ask only once.
+                self._send_notice(RecycleRequested(is_urgent=False))
             if not self._running:
                 self._has_calls.clear()
 
     def _on_executor_done(self, waiting: asyncio.Future[Any]) -> None:
-        """A thread cannot be cancelled. It may keep its place in the executor for ever, so later calls go elsewhere."""
+        """Mark this process for replacement if a call was cancelled while it waited for `run_in_executor`.
+
+        The thread itself cannot be cancelled, and may occupy the executor for ever.
+        """
         self._has_abandoned_work |= waiting.cancelled()
 
     def _notice_blocking(self) -> None:
-        """While calls run, this is called at least every REPORT_S, unless the event loop is blocked."""
+        """Mark all running calls as `was_blocked` if the event loop has stalled.
+
+        While calls run, this method is called at least every REPORT_S. So a much longer gap means a stall.
+        """
         now = time.monotonic()
         if now - self._turned_at > BLOCKED_S:
             for running in self._running.values():
@@ -229,11 +241,11 @@ class ConcurrentProcess:
         self._turned_at = now
 
     def _flush_streams(self) -> None:
-        """Pass on an unfinished line. If a call has closed a stream, later calls get a new process."""
+        """Flush stdout and stderr. If a call has closed one of them, ask the pool to replace this process."""
         was_closed = self._streams.are_closed
         self._streams.flush()
         if self._streams.are_closed and not was_closed:
-            self._send_notice(RecycleRequested(False))
+            self._send_notice(RecycleRequested(is_urgent=False))
 
     def _send_notice(self, message: Control) -> None:
         with contextlib.suppress(OSError):  # The pool is gone, which `_read_control` notices.
@@ -266,5 +278,6 @@ def _crash(error: BaseException) -> NoReturn:
 
 
 def _memory_bytes() -> int:
+    """The resident memory of this process."""
     with open("/proc/self/statm", "rb") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

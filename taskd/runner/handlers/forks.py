@@ -35,6 +35,7 @@ class ForkGuard:
         os._exit(code)
 
     def _on_fork(self) -> None:
+        """Runs in each forked child: disconnect it from the pool, and let TERM end it as it ends any program."""
         self._is_child = True
         self._pool.close()
         signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -11,6 +11,7 @@ from taskd.handler.declaration import current, hooks
 
 
 def has_hooks() -> bool:
+    """Whether anything must run around each call: a hook of the application, or the cleanup for Django."""
     return bool(hooks) or django_support.is_in_use()
 
 
@@ -44,7 +45,10 @@ def fresh_connections() -> Iterator[None]:
 
 
 async def awaited(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """The result of an async handler. The frame of this function marks where the handler's traceback starts."""
+    """Await an async handler, with database connections of its own if the application uses Django.
+
+    The frame of this function also marks where the handler's traceback starts.
+    """
     if not django_support.is_in_use():
         return await coroutine
     async with django_support.own_connections():

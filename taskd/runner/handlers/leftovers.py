@@ -52,8 +52,10 @@ class LeftoverProcesses:
         process_tree.signal_groups(pids + below, signal.SIGTERM)
 
     def _may_exist(self) -> bool:
-        """Whether leftovers may exist. This is twenty times quicker than reading /proc. An orphan can only come from a
-        child that has ended, so new resource usage of ended children counts too."""
+        """Whether this process has a child, or has reaped one since the last check, which may have left an orphan.
+
+        If not, there are no leftovers. This test is twenty times quicker than reading /proc.
+        """
         try:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
@@ -63,6 +65,7 @@ class LeftoverProcesses:
         return True
 
     def _find(self) -> list[int]:
+        """The pids of running leftovers. Workers and helpers of process pools are exempt, now and in later calls."""
         pids = self._children_and_orphans() - self._kept
         if not pids:
             return []
@@ -71,6 +74,7 @@ class LeftoverProcesses:
         return [pid for pid in pids - self._kept if process_tree.is_running(pid)]
 
     def _children_and_orphans(self) -> set[int]:
+        """The children of this process and those of its shim, which adopts orphaned descendants."""
         return {*process_tree.children(self._pid), *process_tree.children(self._shim_pid)}
 
 
@@ -160,5 +164,6 @@ def _pool_workers() -> set[int]:
 
 
 def _is_helper(pid: int) -> bool:
+    """Whether this is a helper that multiprocessing or joblib starts once per program, such as a fork server."""
     command_line = process_tree.command_line_of(pid)
     return any(module in command_line for module in _HELPER_MODULES)

@@ -18,7 +18,10 @@ from taskd.runner.handlers.task_log import lower_root_level
 
 
 def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[dict[str, Handler], list[LoadProblem]]:
-    """See `taskd.handler.declaration.load`."""
+    """Prepare this process for the application, and import its modules. Returns the handlers and the problems.
+
+    `entering` is called with the name of each loading step, so that the pool knows which one crashed or hung.
+    """
     # A deploy may switch a link to the next release. Later imports of this process must stay in its own release.
     path = [os.path.realpath(directory) for directory in setup.path]
     sys.path[:0] = path
@@ -36,6 +39,7 @@ def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[d
 
 
 def described(handlers: dict[str, Handler]) -> tuple[HandlerInfo, ...]:
+    """The descriptions of the handlers that the worker announces, sorted by type."""
     return tuple(_info(handler) for _, handler in sorted(handlers.items()))
 
 

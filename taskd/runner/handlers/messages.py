@@ -126,7 +126,10 @@ class ProgressReported(Control, frozen=True, tag="advanced"):
 
     @property
     def own_progress(self) -> AttemptProgress:
-        """What a handler may report. With a phase, it could suspend its time limit."""
+        """Only the fraction and the text of the progress.
+
+        The process is not trusted with the other fields: by reporting a phase, it could suspend its time limit.
+        """
         return AttemptProgress(self.progress.fraction, self.progress.text)
 
 

@@ -36,7 +36,7 @@ class UnusableResult(Exception):
 
 
 def result_json(value: Any) -> bytes:
-    """Raises UnusableResult."""
+    """Encode a handler's return value as JSON. Raises UnusableResult if that fails or the JSON is too large."""
     try:
         result = to_json(value, "result", is_result=True)
     except Exception as error:  # Encoding can run code of the returned object.
@@ -46,7 +46,7 @@ def result_json(value: Any) -> bytes:
 
 
 def within_limit(result: bytes) -> bytes:
-    """Raises UnusableResult."""
+    """Return `result` unchanged, or raise UnusableResult if it is too large."""
     if len(result) > RESULT_BYTES_MAX:
         problem = f"the handler returned {len(result)} bytes of JSON; {RESULT_BYTES_MAX} are allowed"
         raise UnusableResult("ResultTooLarge", problem)
@@ -54,7 +54,10 @@ def within_limit(result: bytes) -> bytes:
 
 
 def failure_of(error: BaseException, handler: Handler | None) -> tuple[Outcome, Report]:
-    """How a call that has raised this error ends. The report has no output yet."""
+    """The outcome and the report of a call that has raised this error. The caller adds the output.
+
+    `Retry` sets the delay of the next attempt. An error that the handler's `retry_on` does not cover is final.
+    """
     report = error.report if isinstance(error, UnusableResult) else Report(error=error_of(error))
     if isinstance(error, Terminated):
         return Outcome.SIGNAL, replace(report, signal=signal.SIGTERM)
@@ -81,6 +84,7 @@ def _ungrouped(error: BaseException) -> Iterator[BaseException]:
 
 
 def error_of(error: BaseException) -> ErrorInfo:
+    """Describe an exception for a report. InvalidParams gets no traceback, because the handler has not run."""
     traceback = "" if isinstance(error, InvalidParams) else _traceback_of(error)
     return error_info(type(error).__name__, _text_of(error), traceback)
 
@@ -95,8 +99,8 @@ def _traceback_of(error: BaseException) -> str:
     frames = frame = error.__traceback__
     while frame is not None:
         code = frame.tb_frame.f_code
-        is_ours = code.co_filename in _OWN_FILES or code.co_filename.startswith(_OWN_DIRECTORY)
-        if is_ours and code.co_name != "_on_term":  # That signal handler runs below the handler's frames.
+        is_taskd_frame = code.co_filename in _OWN_FILES or code.co_filename.startswith(_OWN_DIRECTORY)
+        if is_taskd_frame and code.co_name != "_on_term":  # That signal handler runs below the handler's frames.
             frames = frame.tb_next
         frame = frame.tb_next
     try:

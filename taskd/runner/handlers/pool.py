@@ -16,6 +16,9 @@ The outcome of a call whose handler misbehaves:
 - It leaves something running: see leftovers.py.
 
 Calls of handlers with a `concurrency` have processes of their own: see concurrent_calls.py.
+
+To *give back* a call is to end its attempt as PREEMPTED before it has started, which uses no retry. The *offered*
+handlers are those that the worker announces to the leader. child.py explains `outstanding` and `page`.
 """
 
 from __future__ import annotations
@@ -93,7 +96,9 @@ class HandlerPool:
         self._supervisor = supervisor
         setup = Setup(tuple(modules), tuple(path), (), calls_max, memory_max, start_share_max)
         self._process_manager = ProcessManager(partial(self._start_child, self), setup, processes)
-        self._concurrent = ConcurrentCalls(self._start_child, setup, on_progress, self._ends, self._end_hopeless)
+        self._concurrent = ConcurrentCalls(
+            self._start_child, setup, on_progress, self._ends, self._handle_unusable_processes
+        )
         self._log = HandlerLog()
         self._loading = asyncio.Lock()
         self._wanted_setup: Setup | None = None  # for the next reload
@@ -103,7 +108,7 @@ class HandlerPool:
         self._waiting: list[Begin] = []  # calls that wait until a process is ready
         # Calls that were sent to a process and must not start in another. True: the call is to be killed.
         self._unwanted: dict[AttemptKey, bool] = {}
-        self._checker: asyncio.TimerHandle | None = None
+        self._monitor_timer: asyncio.TimerHandle | None = None
         self._is_loading = True
         self._is_stopping = False  # True: no more calls start.
         self._is_closing = False
@@ -137,22 +142,27 @@ class HandlerPool:
         async with self._loading:
             await self._load()
         self._is_loading = False
-        self._end_hopeless()
+        self._handle_unusable_processes()
 
     async def _load(self) -> None:
+        """Load the modules with a short time limit per step, and again with a long one if a step was too slow.
+
+        So one slow import does not keep the other handlers from being offered.
+        """
         is_complete = False
-        known = self.problems
+        logged = self.problems
         for step_s in (LOAD_S_FIRST, LOAD_S_MAX):
             try:
                 is_complete = await self._process_manager.load(step_s)
             except OSError as error:
                 self._process_manager.problems.append(LoadProblem("handler processes cannot be started", str(error)))
-            # Without modules in the settings, the usual cause of a first try that is cut short is a slow machine.
+            # Log new problems, except after a slow first try without modules in the settings. The usual cause of
+            # that is a slow machine.
             if is_complete or step_s == LOAD_S_MAX or self._process_manager.setup.modules:
                 for problem in self.problems:
-                    if problem not in known:
+                    if problem not in logged:
                         say(logging.ERROR, "handlers are missing", reason=str(problem))
-                known = self.problems
+                logged = self.problems
             if self._process_manager.handlers != self._offered:
                 self._use_loaded()
             if is_complete:
@@ -168,7 +178,7 @@ class HandlerPool:
             setup = self._wanted_setup
             self._wanted_setup = None
             if setup is None:
-                return  # A reload has started since this call, and has ended.
+                return  # Another reload has loaded the newest setup while this one waited for the lock.
             is_loaded, is_concurrent_loaded = await asyncio.gather(
                 self._process_manager.reload(setup, LOAD_S_MAX), self._concurrent.reload(setup, LOAD_S_MAX)
             )
@@ -182,13 +192,17 @@ class HandlerPool:
                 say(logging.ERROR, "the new code of handlers cannot be loaded; the old code stays", reason=str(problem))
 
     def _use_loaded(self, *, is_concurrent_loaded: bool = False) -> None:
+        """Offer the newly loaded handlers, and route waiting concurrent calls again according to them."""
         waiting = self._concurrent.use(self._process_manager, is_reloaded=is_concurrent_loaded)
         self._update_offer()
         if waiting:
             self.start(waiting)
 
     def _update_offer(self) -> None:
-        """Offer only handlers that a process can run, so that the others' tasks wait for a correction of the code."""
+        """Update `handlers` to those that a process can run now, and announce any change.
+
+        Tasks of the other handlers then wait for the code to be fixed, instead of failing here.
+        """
         handlers = self._process_manager.handlers
         if self._process_manager.lacks_code:
             handlers = ()
@@ -228,8 +242,8 @@ class HandlerPool:
             for begin in child.outstanding.values():
                 problem = error_info("Unkillable", f"process {child.pid} was killed but has not exited")
                 self._ends.add(ended(begin.key, Outcome.SIGNAL, Report(signal=signal.SIGKILL, error=problem)))
-        if self._checker is not None:
-            self._checker.cancel()
+        if self._monitor_timer is not None:
+            self._monitor_timer.cancel()
         self._ends.close()
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
@@ -245,10 +259,10 @@ class HandlerPool:
         children = [child for child in self._process_manager.children if child.takes_calls]
         if not children:
             self._waiting += begins
-            self._end_hopeless()
+            self._handle_unusable_processes()
             return
-        if self._checker is None:
-            self._checker = self._loop.call_later(CHECK_S, self._check)
+        if self._monitor_timer is None:
+            self._monitor_timer = self._loop.call_later(CHECK_S, self._monitor_calls)
         batches: dict[Child, list[Begin]] = {child: [] for child in children}
         loads = [
             (len(child.outstanding) + (STUCK_LOAD if child.is_stuck else 0), index, batches[child])
@@ -289,6 +303,7 @@ class HandlerPool:
                 return
 
     def _find_output(self, task_id: bytes, attempt: int, stream: Stream) -> OutputReader | None:
+        """A reader for the output of this attempt, or None if no process is running it."""
         for child in self._process_manager.children:
             number = child.page.begun
             begin = child.outstanding.get(number)
@@ -318,6 +333,10 @@ class HandlerPool:
         self._interrupt(key, by_force=True)
 
     def _interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
+        """Stop a call wherever it is: in a shared process, in an ordinary one, or still waiting for a process.
+
+        `by_force` kills an ordinary process only if it is running this call, or ignores the request to drop it.
+        """
         self._concurrent.interrupt(key, by_force=by_force)
         for child in self._process_manager.children:
             for number, begin in child.outstanding.items():
@@ -325,7 +344,7 @@ class HandlerPool:
                     self._unwanted[key] = by_force or self._unwanted.get(key, False)
                     if by_force and (child.page.begun == number or child.has_ignored(number, UNANSWERED_S)):
                         child.kill(number)
-                    else:  # The call may start before the process gets this message, so `_check` tries again.
+                    else:  # The call may start before this message arrives, so `_monitor_calls` tries again.
                         child.terminate(number)
                     return
         for begin in self._waiting:
@@ -354,7 +373,7 @@ class HandlerPool:
     # -- Events of processes -------------------------------------------------------------------------------------------
 
     def on_done(self, child: Child, done: list[Done]) -> None:
-        """Calls have ended."""
+        """Report the ends of these calls, except those that were already reported."""
         child.is_proved = True
         outstanding = child.outstanding
         add_end = self._ends.add
@@ -366,27 +385,27 @@ class HandlerPool:
                     unwanted.pop(begin.key, None)
                 add_end(AttemptEnded(begin.key, call.outcome, call.started_utc, call.ended_utc, call.report))
         if child.is_leaving and not outstanding:
-            child.leave()
+            child.leave()  # Start the time limit for its exit.
 
     def on_ready(self, child: Child, ready: Ready) -> None:
-        """A process can be given calls."""
+        """Start the waiting calls, now that a process has loaded its modules."""
         self._process_manager.on_ready(child, ready)
         if not self._loading.locked():
-            self._end_hopeless()
+            self._handle_unusable_processes()
         self._start_waiting()
 
     def on_taken(self, child: Child, begins: list[Begin]) -> None:
-        """A process has given calls back."""
+        """Distribute the calls again that a process has returned unstarted."""
         self._start_again(begins)
         if child.is_leaving and not child.outstanding:
-            child.leave()
+            child.leave()  # Start the time limit for its exit.
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
         """A process wants to be replaced."""
         self._process_manager.on_recycle_requested(child, is_urgent)
 
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
-        """A call reports progress. It may have ended since."""
+        """Pass on the progress of a call, unless that call has ended meanwhile."""
         begin = child.outstanding.get(child.page.begun)
         if begin is not None and begin.key.fence == message.fence:
             self._on_progress([AttemptStarted(begin.key, child.page.started_utc, message.own_progress)], [])
@@ -398,7 +417,7 @@ class HandlerPool:
         if culprit is not None:
             child.is_proved = True  # The call ended the process, so this is not a failed start.
             self._unwanted.pop(culprit.key, None)
-            self._ends.add(self._ended_with(child, begun, culprit))
+            self._ends.add(self._ended_with_process(child, begun, culprit))
         elif child.has_hung:
             pass  # This is already logged.
         elif child.is_leaving and child.status in (-signal.SIGALRM, -signal.SIGKILL):
@@ -417,12 +436,16 @@ class HandlerPool:
         child.outstanding.clear()
         if begins:
             self._start_again(begins)
-        self._end_hopeless()
+        self._handle_unusable_processes()
 
     # -- Ends ----------------------------------------------------------------------------------------------------------
 
-    def _ended_with(self, child: Child, number: int, begin: Begin) -> AttemptEnded:
-        """The end of the call that a process was making when it died."""
+    def _ended_with_process(self, child: Child, number: int, begin: Begin) -> AttemptEnded:
+        """The end of the call that a process was making when it died.
+
+        A kill that was meant for the previous call, or for that call's memory limit, can arrive late. This call is not
+        at fault then, and counts as lost.
+        """
         written = child.written()._asdict()
         started_utc = child.page.started_utc
         outcome = child.outcome
@@ -441,11 +464,16 @@ class HandlerPool:
         return ended(begin.key, outcome, report, started_utc)
 
     def _end_unstarted(self, begin: Begin) -> None:
+        """Give back a call that has not started."""
         self._unwanted.pop(begin.key, None)
         self._ends.add(ended(begin.key, Outcome.PREEMPTED, Report()))
 
-    def _end_hopeless(self) -> None:
-        """Fail the waiting calls if no process can be started for them, or give them back if the code is broken."""
+    def _handle_unusable_processes(self) -> None:
+        """Update the offered handlers, and end the waiting calls for which no process will become ready.
+
+        They are given back if the code on disk is broken. They fail if there are no handlers, or if processes keep
+        failing to start. While the processes work, nothing happens.
+        """
         if not self._is_loading:
             self._update_offer()
         if self._process_manager.lacks_code or self._concurrent.processes.lacks_code:
@@ -470,7 +498,7 @@ class HandlerPool:
 
     # -- Monitoring ----------------------------------------------------------------------------------------------------
 
-    def _check(self) -> None:
+    def _monitor_calls(self) -> None:
         """Runs periodically while processes have calls.
 
         Reports started calls, checks memory limits, takes back calls that wait behind a long call, and repeats kills.
@@ -500,7 +528,7 @@ class HandlerPool:
         for key, by_force in tuple(self._unwanted.items()):
             if by_force:
                 self.kill(key)
-        self._checker = self._loop.call_later(CHECK_S, self._check) if is_busy else None
+        self._monitor_timer = self._loop.call_later(CHECK_S, self._monitor_calls) if is_busy else None
         if started:
             self._on_progress(started, [])
 
@@ -511,6 +539,7 @@ class HandlerPool:
 
 
 def _size_of(read: OutputReader) -> int:
+    """The size of a call's output so far, found by reading it to its end."""
     size = 0
     while (found := read(size)) is not None and found[1]:
         size = found[0] + len(found[1])

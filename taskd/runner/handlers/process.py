@@ -74,48 +74,50 @@ class HandlerProcess:
         self._page = page
         self._calls: deque[Call] = deque()  # not yet started
         # The main thread adds calls and the watcher removes calls under this lock. `popleft` needs no lock.
-        self._taking = threading.Lock()
-        self._read = 0  # The number of the last call that was read.
-        self._taken = 0  # Calls up to this number were given back, including unread calls.
+        self._calls_lock = threading.Lock()
+        self._last_read = 0  # The number of the last call that was read.
+        self._given_back_up_to = 0  # Calls up to this number were given back, including unread calls.
         self._dropped: set[int] = set()  # Calls that were terminated before they were read.
-        self._flushing = threading.Lock()
+        self._results_lock = threading.Lock()
         self._flushed_utc = 0.0
         self._usual_s: dict[str, float] = {}  # How long calls take, by type.
         self._is_busy = False
         self._watcher_sleeps = False
-        self._kick_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._wake_watcher_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._fork_guard = ForkGuard(pool)
         self._is_leaving = False  # True: the last result is not sent, and the pool reads it from the shared page.
-        self._terminated = 0  # The number of the call that TERM is meant for.
+        self._term_target = 0  # The number of the call that TERM is meant for.
 
     def run(self, setup: Setup) -> None:
         """Serve until the pool closes the stream. Raises SystemExit if this process has to be replaced."""
         self._prepare(setup)
         threading.Thread(target=self._watch, name="taskd-watcher", daemon=True).start()
         signal.signal(signal.SIGTERM, self._on_term)
+        # `read` returns None at the end of the stream, and an empty list while a frame is incomplete.
         for calls in filter(None, iter(CallReader(self._pool.stream).read, None)):
-            self._take_in(calls)
+            self._enqueue(calls)
             self._is_busy = True
             if self._watcher_sleeps:
                 self._watcher_sleeps = False
-                os.eventfd_write(self._kick_fd, 1)
+                os.eventfd_write(self._wake_watcher_fd, 1)
             self._make_calls()
             self._is_busy = False
             self._flush(time.time())
-        self._caller.close()
+        self._call_runner.close()
 
     def _prepare(self, setup: Setup) -> None:
+        """Load the application, work out when this process should be replaced, and send Ready to the pool."""
         loaded, problems = load_application(setup, self._page.enter)
         has_failed_steps = bool(problems)
         self._printed = MemoryCapture()
         log = TaskLog(self._send_record)
         logging.getLogger().addHandler(log)
-        self._caller = CallRunner(loaded, problems, self._printed, log, self._fork_guard)
+        self._call_runner = CallRunner(loaded, problems, self._printed, log, self._fork_guard)
         self._printed.take()  # What modules printed while they were loaded belongs to no call.
         start_took_s = time.monotonic() - self._began_at
         self._calls_made = 0
         self._calls_max = setup.calls_max
-        self._old_at = self._began_at + start_took_s / setup.start_share_max
+        self._recyclable_at = self._began_at + start_took_s / setup.start_share_max
         self._statm_fd = os.open(_STATM, os.O_RDONLY | os.O_CLOEXEC)
         self._page_bytes = os.sysconf("SC_PAGE_SIZE")
         self._recycling_checked_utc = 0.0
@@ -136,12 +138,15 @@ class HandlerProcess:
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
-    def _take_in(self, calls: list[Call]) -> None:
-        with self._taking:
-            self._read = calls[-1].number
-            if self._dropped or calls[0].number <= self._taken:
-                calls = [call for call in calls if call.number > self._taken and call.number not in self._dropped]
-                self._dropped = {number for number in self._dropped if number > self._read}
+    def _enqueue(self, calls: list[Call]) -> None:
+        """Queue newly read calls, except those that the pool took back or terminated while they were in transit."""
+        with self._calls_lock:
+            self._last_read = calls[-1].number
+            if self._dropped or calls[0].number <= self._given_back_up_to:
+                calls = [
+                    call for call in calls if call.number > self._given_back_up_to and call.number not in self._dropped
+                ]
+                self._dropped = {number for number in self._dropped if number > self._last_read}
             self._calls.extend(calls)
 
     def _make_calls(self) -> None:
@@ -149,7 +154,7 @@ class HandlerProcess:
         next_call = self._calls.popleft
         page = self._page
         printed = self._printed
-        make = self._caller.make
+        make = self._call_runner.make
         usual_s = self._usual_s
         ended_utc = time.time()
         while True:
@@ -168,11 +173,12 @@ class HandlerProcess:
                 outcome, report = make(call)
             ended_utc = time.time()
             took_s = ended_utc - started_utc
+            # The estimate rises at once and falls slowly, so that results seldom wait behind a long call.
             usual_s[call.type] = took_s if took_s > usually_s else usually_s * 0.8 + took_s * 0.2
             done = encode(Done(call.number, outcome, started_utc, ended_utc, report))
-            if self._caller.must_leave:
+            if self._call_runner.must_leave:
                 self._leave(done)
-            self._keep(done)
+            self._store_result(done)
             self._calls_made += 1
             if progress_reports:
                 progress_reports.clear()
@@ -180,34 +186,41 @@ class HandlerProcess:
                 self._flush(ended_utc)
 
     def _leave(self, last_result: bytes = b"") -> NoReturn:
-        """Exit without sending `last_result`.
+        """Ask the pool for a replacement, and exit. `last_result` is put into shared memory instead of being sent.
 
         The pool reads that result from shared memory after this process and its descendants have died, so the call ends
         only when they are gone.
         """
-        with self._flushing:
+        with self._results_lock:
             if self._page.has_results:
                 self._send_results()
             self._is_leaving = True
             if last_result:
                 self._page.add(last_result)
-        self._send_notice(RecycleRequested(True))
-        self._caller.processes.terminate()
+        self._send_notice(RecycleRequested(is_urgent=True))
+        self._call_runner.processes.terminate()
         raise SystemExit(0)
 
     def _has_outgrown(self, limit_bytes: int) -> bool:
-        """Whether earlier calls have left more in memory than the next call may use."""
+        """Whether earlier calls have pushed this process over the next call's memory limit.
+
+        False if a fresh process would exceed the limit too, because a replacement would not help then.
+        """
         return self._calls_made > 0 and self._loaded_bytes <= limit_bytes < self._private_bytes()
 
-    def _keep(self, item: bytes) -> None:
-        with self._flushing:
+    def _store_result(self, item: bytes) -> None:
+        """Add an encoded Done to the shared page. If the page is full, send its results first."""
+        with self._results_lock:
             if not self._page.add(item):
                 self._send_results()
                 self._page.add(item)  # An empty page has room for the longest report.
 
     def _flush(self, now_utc: float) -> None:
-        """Send the pending results. Called by the main thread, between calls."""
-        with self._flushing:
+        """Send the pending results, and now and then check whether this process should be replaced.
+
+        The main thread calls this between calls.
+        """
+        with self._results_lock:
             self._flushed_utc = now_utc
             if self._page.has_results:
                 self._send_results()
@@ -222,16 +235,22 @@ class HandlerProcess:
         self._page.forget()
 
     def _check_recycling(self, now_utc: float) -> None:
+        """Ask the pool to replace this process: urgently above the memory limit, or after enough calls and time."""
         self._recycling_checked_utc = now_utc
         if not self._is_urgent and self._memory_bytes_max and self._memory_bytes() > self._memory_bytes_max:
             self._wants_recycling = True
             self._is_urgent = True
-            self._send_notice(RecycleRequested(True))
-        elif not self._wants_recycling and self._calls_made >= self._calls_max and time.monotonic() >= self._old_at:
+            self._send_notice(RecycleRequested(is_urgent=True))
+        elif (
+            not self._wants_recycling
+            and self._calls_made >= self._calls_max
+            and time.monotonic() >= self._recyclable_at
+        ):
             self._wants_recycling = True
-            self._send_notice(RecycleRequested(False))
+            self._send_notice(RecycleRequested(is_urgent=False))
 
     def _memory_bytes(self) -> int:
+        """The resident memory of this process."""
         return int(os.pread(self._statm_fd, 200, 0).split()[1]) * self._page_bytes
 
     def _private_bytes(self) -> int:
@@ -253,29 +272,30 @@ class HandlerProcess:
 
     def _on_term(self, number: int, frame: FrameType | None) -> None:
         """Handle TERM in the main thread. The watcher sends it for one call; a TERM from outside ends any call."""
-        wanted = self._terminated
-        self._terminated = 0
-        running = self._caller.running
+        wanted = self._term_target
+        self._term_target = 0
+        running = self._call_runner.running
         if wanted and wanted != running:
             return  # That call has already ended.
         if not running:
             raise SystemExit(0)
-        self._caller.terminated_call = running
+        self._call_runner.terminated_call = running
         raise Terminated
 
     # -- The watcher ---------------------------------------------------------------------------------------------------
 
     def _watch(self) -> None:
+        """The watcher thread: answer control messages, and look after slow calls, until the pool is gone."""
         poll = select.poll()
         poll.register(self._pool.control, select.POLLIN)
-        poll.register(self._kick_fd, select.POLLIN)
+        poll.register(self._wake_watcher_fd, select.POLLIN)
         begun = 0
         ticks = 0
         quiet_ticks = 0
         while True:
             for descriptor, _ in poll.poll(None if self._watcher_sleeps else TICK_S * 1000):
-                if descriptor == self._kick_fd:
-                    os.eventfd_read(self._kick_fd)
+                if descriptor == self._wake_watcher_fd:
+                    os.eventfd_read(self._wake_watcher_fd)
                 elif not self._handle_control():
                     return
             if not self._is_busy:
@@ -293,8 +313,9 @@ class HandlerProcess:
                 self._watch_slow_call(ticks)
 
     def _watch_slow_call(self, tick: int) -> None:
+        """While a slow call occupies the main thread: send earlier results, trim its output, and report progress."""
         if self._page.has_results:
-            with self._flushing:
+            with self._results_lock:
                 if self._page.has_results and not self._is_leaving:
                     self._send_results()
         if tick % TICKS_PRINTED == 0:
@@ -316,9 +337,10 @@ class HandlerProcess:
         return True
 
     def _give_back(self, last: int) -> Taken:
-        with self._taking:
-            self._taken = last
-            first = self._read + 1
+        """Drop all unstarted calls up to number `last`, including unread ones. Returns the notice with their range."""
+        with self._calls_lock:
+            self._given_back_up_to = last
+            first = self._last_read + 1
             try:
                 while True:  # From the right, because the main thread keeps taking calls from the left.
                     first = self._calls.pop().number
@@ -326,8 +348,9 @@ class HandlerProcess:
                 return Taken(first, last)
 
     def _terminate(self, number: int) -> None:
-        with self._taking:
-            is_unread = number > self._read
+        """Drop a call that has not started. Interrupt a running one: by cancellation if it is async, else by TERM."""
+        with self._calls_lock:
+            is_unread = number > self._last_read
             waiting = [call for call in tuple(self._calls) if call.number == number]
             if is_unread:
                 self._dropped.add(number)
@@ -340,9 +363,9 @@ class HandlerProcess:
             self._send_notice(Taken(number, number))
             return
         for _ in range(TERMINATE_TRIES):
-            if self._caller.running == number:
-                if not self._caller.cancel(number):
-                    self._terminated = number
+            if self._call_runner.running == number:
+                if not self._call_runner.cancel(number):
+                    self._term_target = number
                     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
                 return
             if self._page.begun > number:
@@ -351,6 +374,7 @@ class HandlerProcess:
 
 
 def _serve(pool: PoolConnection, page: SharedPage) -> None:
+    """Read the Setup from the pool, and serve as the kind of process that it asks for."""
     # The pool sends nothing else before Ready, so exactly one frame is read here.
     received = bytearray()
     while not (frames := list(take_frames(received))):

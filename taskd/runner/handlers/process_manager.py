@@ -1,4 +1,8 @@
-"""Keeps the right number of handler processes: starts them, recycles them, and backs off after failed starts."""
+"""Keeps the right number of handler processes: starts them, recycles them, and backs off after failed starts.
+
+The *loader* is the process that imports the modules first, to find out which handlers exist. A *step* is one part of
+loading, such as the import of one module. A process is *proved* if its exit does not count as a failed start.
+"""
 
 from __future__ import annotations
 
@@ -47,15 +51,15 @@ class ProcessManager:
         self.broken_code: list[LoadProblem] = []
         self.setup = setup
         self._start_child = start_child
-        self._broken: tuple[str, ...] = ()  # steps of loading that end the process
+        self._crashing_steps: tuple[str, ...] = ()  # steps of loading that end the process
         self._loader: Child | None = None  # the process that finds out which handlers exist
         self._reloaded_at: float | None = None  # monotonic: when the last reload began
-        self._count = count
-        self._start_s = START_S_FIRST
+        self._wanted_count = count
+        self._start_timeout_s = START_S_FIRST
         self._start_timers: dict[Child, asyncio.TimerHandle] = {}  # of processes that are not ready yet
         self._failures = 0  # failed starts in a row
-        self._is_filling = False  # Whether missing processes are started. False before loading and after `close`.
-        self._filler: asyncio.Handle | None = None
+        self._starts_missing = False  # Whether missing processes are started. False before loading and after `close`.
+        self._next_start: asyncio.Handle | None = None
         self._changed = asyncio.Event()
 
     @property
@@ -81,14 +85,14 @@ class ProcessManager:
         # Slow steps get another try.
         self.problems = [problem for problem in self.problems if problem not in self._too_slow]
         while True:
-            skipped = (*self._broken, *slow)
+            skipped = (*self._crashing_steps, *slow)
             self._loader = child = self._start_child(msgspec.structs.replace(self.setup, skipped=skipped))
             self.children.append(child)
-            is_in_time = await self._settles(child, step_s)
+            is_in_time = await self._wait_for_loading(child, step_s)
             if self._loader is None:  # The loader is ready.
                 break
             child.kill()
-            await self._wait_until(CLOSE_S_MAX, partial(self._is_settled, child))
+            await self._wait_until(CLOSE_S_MAX, partial(self._is_ready_or_gone, child))
             self._loader = None
             if _is_machine_at_fault(child):  # The modules are not the cause.
                 await asyncio.sleep(LOAD_AGAIN_S)
@@ -100,10 +104,10 @@ class ProcessManager:
             if not step or step in skipped or len(skipped) >= SKIPPED_MAX:
                 break
             if is_in_time:
-                self._broken += (step,)
+                self._crashing_steps += (step,)
             else:
                 slow += (step,)
-            if self._is_filling and {*self._broken, *slow} == {*self.setup.skipped}:
+            if self._starts_missing and {*self._crashing_steps, *slow} == {*self.setup.skipped}:
                 break  # The running processes already skip exactly these steps.
         if not self.handlers:
             await self.close()  # Without handlers, processes would only waste memory.
@@ -122,8 +126,8 @@ class ProcessManager:
             self.broken_code = [LoadProblem("handler processes cannot be started", str(error))]
             return False
         self.children.append(child)
-        is_in_time = await self._settles(child, step_s)
-        if self._loader is not None:
+        is_in_time = await self._wait_for_loading(child, step_s)
+        if self._loader is not None:  # It has died or is too slow, because `on_ready` clears this.
             child.kill()
             await self._wait_until(CLOSE_S_MAX, lambda: child not in self.children)
             self._loader = None
@@ -133,29 +137,30 @@ class ProcessManager:
         return not self.broken_code
 
     def replace_all(self, setup: Setup, loaded: ProcessManager, *, count: int) -> None:
-        """Keep `count` new processes from now on. Another manager has loaded the modules."""
+        """Replace all processes with `count` new ones, for the handlers that the manager `loaded` has found."""
         self._loop = asyncio.get_running_loop()
         self.handlers = loaded.handlers
         self.problems = list(loaded.problems)
         self.broken_code = []
-        self._count = count
+        self._wanted_count = count
         self._replace_others(setup, None)
 
     def keep_at_least(self, count: int) -> None:
-        self._count = max(self._count, count)
-        self._fill()
+        """Raise the wanted number of processes to `count`, and start the missing ones."""
+        self._wanted_count = max(self._wanted_count, count)
+        self._start_missing()
 
     def retire(self, child: Child) -> None:
         """End a process, and keep one process less."""
-        self._count = max(1, self._count - 1)
+        self._wanted_count = max(1, self._wanted_count - 1)
         child.is_proved = True
         child.leave()
 
     async def close(self) -> None:
         """Let idle processes exit, and kill the others. Returns when all are gone, or after a time limit."""
-        self._is_filling = False
-        if self._filler is not None:
-            self._filler.cancel()
+        self._starts_missing = False
+        if self._next_start is not None:
+            self._next_start.cancel()
         for child in self.children:
             if child.outstanding or not child.is_ready:
                 child.kill()
@@ -166,11 +171,11 @@ class ProcessManager:
                 child.kill()
             await self._wait_until(CLOSE_S_MAX, lambda: not self.children)
 
-    async def _settles(self, child: Child, step_s: float) -> bool:
+    async def _wait_for_loading(self, child: Child, step_s: float) -> bool:
         """Wait until the process is ready or gone. Returns False if a loading step takes longer than `step_s`."""
         step = ""
         began_at = time.monotonic()
-        while not await self._wait_until(step_s / 10, partial(self._is_settled, child)):
+        while not await self._wait_until(step_s / 10, partial(self._is_ready_or_gone, child)):
             if child.page.step != step:
                 step = child.page.step
                 began_at = time.monotonic()
@@ -178,7 +183,7 @@ class ProcessManager:
                 return False
         return True
 
-    def _is_settled(self, child: Child) -> bool:
+    def _is_ready_or_gone(self, child: Child) -> bool:
         return child.is_ready or child not in self.children
 
     async def _wait_until(self, timeout_s: float, condition: Callable[[], bool]) -> bool:
@@ -193,10 +198,14 @@ class ProcessManager:
     # -- Events of processes -------------------------------------------------------------------------------------------
 
     def on_ready(self, child: Child, ready: Ready) -> None:
-        """A process can be given calls."""
+        """Handle a process that has loaded its modules.
+
+        The loader determines the handlers. Any other process must have all of them, or it is ended. If it has them, it
+        takes the place of a process that wants recycling, if there is one.
+        """
         self._changed.set()
         self._cancel_start_timer(child)
-        self._start_s = max(START_S_FIRST, min(2 * (time.monotonic() - child.started_at), START_S_MAX))
+        self._start_timeout_s = max(START_S_FIRST, min(2 * (time.monotonic() - child.started_at), START_S_MAX))
         if child is self._loader:
             self._loader = None
             self._on_loaded(child, ready)
@@ -204,18 +213,18 @@ class ProcessManager:
         if child.is_leaving:
             return
         # A process from before the last reload may have read older files, and must not overrule what the reload found.
-        has_read_last = self._reloaded_at is None or child.started_at > self._reloaded_at
+        has_newest_code = self._reloaded_at is None or child.started_at > self._reloaded_at
         if not {info.type for info in self.handlers} <= {info.type for info in ready.handlers}:
             # The modules have changed on disk. The process's exit counts as a failed start, so it is tried again later.
-            if has_read_last:
+            if has_newest_code:
                 self.broken_code = _why_unusable(ready)
             child.leave()
             return
-        able = [other for other in self.children if other.takes_calls]
-        replaced = next((other for other in able if other.wants_recycling), None)
-        if replaced is not None and len(able) > self._count:
+        usable = [other for other in self.children if other.takes_calls]
+        replaced = next((other for other in usable if other.wants_recycling), None)
+        if replaced is not None and len(usable) > self._wanted_count:
             replaced.leave()
-        if len(able) == 1 and has_read_last:
+        if len(usable) == 1 and has_newest_code:
             self.broken_code = []  # No process with older code is left.
 
     def _on_loaded(self, child: Child, ready: Ready) -> None:
@@ -237,8 +246,8 @@ class ProcessManager:
 
     def _is_worse(self, ready: Ready) -> bool:
         """Whether a step of loading has failed that works in the present processes."""
-        is_new = {problem.step for problem in ready.problems} - {problem.step for problem in self.problems}
-        return bool(self.handlers) and ready.has_failed_steps and bool(is_new)
+        newly_failed_steps = {problem.step for problem in ready.problems} - {problem.step for problem in self.problems}
+        return bool(self.handlers) and ready.has_failed_steps and bool(newly_failed_steps)
 
     def _replace_others(self, setup: Setup, child: Child | None) -> None:
         """Replace all processes but `child` with processes that have this setup."""
@@ -247,7 +256,7 @@ class ProcessManager:
             if other is not child:
                 other.is_proved = True  # We end this process, so its exit is not a failed start.
                 other.leave()
-        self._is_filling = True
+        self._starts_missing = True
         self.try_again()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
@@ -255,50 +264,55 @@ class ProcessManager:
         if is_urgent:
             child.leave()
             child.take_back()
-        self._fill()
+        self._start_missing()
 
     def on_exit(self, child: Child) -> None:
         """Replace a process that has ended, with a delay if it ended early."""
         self.children.remove(child)
         self._cancel_start_timer(child)
         self._changed.set()
-        if not self._is_filling or child is self._loader:
+        if not self._starts_missing or child is self._loader:
             return
         if child.is_proved or (time.monotonic() - child.started_at > PROVED_S and not self.broken_code):
             self._failures = 0
-            self._fill()
+            self._start_missing()
         else:
-            self._fail(f"handler processes end before they can be used: {end_of(child)}", _is_machine_at_fault(child))
+            self._back_off(
+                f"handler processes end before they can be used: {end_of(child)}", _is_machine_at_fault(child)
+            )
 
     def try_again(self) -> None:
         """Start the missing processes without a pause, because the machine works again."""
         self._failures = 0
-        if self._filler is not None:
-            self._filler.cancel()
-        self._fill_again()
+        if self._next_start is not None:
+            self._next_start.cancel()
+        self._resume_starting()
 
-    def _fill(self) -> None:
+    def _start_missing(self) -> None:
         """Start missing processes, one per iteration of the event loop, because each start blocks for a millisecond."""
-        if not self._is_filling or self._filler is not None:
+        if not self._starts_missing or self._next_start is not None:
             return
         staying = [child for child in self.children if not child.is_leaving and child is not self._loader]
         # A process that wants recycling keeps working until its successor is ready.
         successors = 1 if any(child.wants_recycling for child in staying) else 0
-        if len(staying) >= self._count + successors:
+        if len(staying) >= self._wanted_count + successors:
             return
         try:
             child = self._start_child(self.setup)
         except OSError as error:
-            self._fail(f"handler processes cannot be started: {error}", is_machine_at_fault=True)
+            self._back_off(f"handler processes cannot be started: {error}", is_machine_at_fault=True)
         else:
             self.children.append(child)
-            self._start_timers[child] = self._loop.call_later(self._start_s, self._on_slow_start, child, self._start_s)
-            self._filler = self._loop.call_soon(self._fill_again)
+            self._start_timers[child] = self._loop.call_later(
+                self._start_timeout_s, self._on_slow_start, child, self._start_timeout_s
+            )
+            self._next_start = self._loop.call_soon(self._resume_starting)
 
     def _on_slow_start(self, child: Child, waited_s: float) -> None:
+        """Kill a process that has not become ready in time, and allow the next one twice as long."""
         reason = f"{child.page.step or 'its start'} has not ended after {waited_s:.0f} s"
         say(logging.WARNING, "a handler process did not become ready, and is being replaced", reason=reason)
-        self._start_s = min(2 * waited_s, START_S_MAX)
+        self._start_timeout_s = min(2 * waited_s, START_S_MAX)
         child.is_proved = True  # Waiting calls must not fail for a hang that may pass.
         child.kill()
 
@@ -306,18 +320,20 @@ class ProcessManager:
         if (timer := self._start_timers.pop(child, None)) is not None:
             timer.cancel()
 
-    def _fail(self, why: str, is_machine_at_fault: bool) -> None:
+    def _back_off(self, why: str, is_machine_at_fault: bool) -> None:
+        """Record a failed start, and schedule the next try with exponential backoff."""
         self.is_machine_at_fault = is_machine_at_fault
         self._failures += 1
         self.last_failure = why
-        if self._filler is not None:
-            self._filler.cancel()
+        if self._next_start is not None:
+            self._next_start.cancel()
         delay_s = min(BACKOFF_S_MIN * 2 ** min(self._failures, 16), BACKOFF_S_MAX)
-        self._filler = self._loop.call_later(delay_s, self._fill_again)
+        self._next_start = self._loop.call_later(delay_s, self._resume_starting)
 
-    def _fill_again(self) -> None:
-        self._filler = None
-        self._fill()
+    def _resume_starting(self) -> None:
+        """End the pause between two starts, and start the next missing process."""
+        self._next_start = None
+        self._start_missing()
 
 
 def _why_not_loaded(child: Child, exceeded_s: float | None) -> LoadProblem:

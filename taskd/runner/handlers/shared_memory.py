@@ -90,7 +90,10 @@ class SharedPage:
         return self._words[_RESULTS] != 0
 
     def frame(self) -> memoryview:
-        """All results as one frame."""
+        """All unsent results as one frame. The length and msgpack's array header are written in front of them.
+
+        So the results are sent without being copied.
+        """
         count, length = divmod(self._words[_RESULTS], 1 << _LENGTH_BITS)
         head = (length + _ARRAY_HEAD).to_bytes(HEAD_BYTES, "big") + b"\xdd" + count.to_bytes(4, "big")
         start = _ITEMS - len(head)

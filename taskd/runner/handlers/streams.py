@@ -30,11 +30,14 @@ class StandardStreams:
                 stream.reconfigure(encoding="utf-8", errors="backslashreplace", line_buffering=True)
 
     def flush(self) -> tuple[str, ...]:
-        """Flush the streams after a call, and return warnings for that call."""
+        """Flush the streams after a call, and set `are_closed` if one was closed.
+
+        Returns a warning if a stream was replaced by one whose output the worker does not capture.
+        """
         current = (sys.stdout, sys.stderr)
         for stream, descriptor in zip(current, (STDOUT, STDERR), strict=True):
             try:
-                fcntl.fcntl(descriptor, fcntl.F_GETFD)
+                fcntl.fcntl(descriptor, fcntl.F_GETFD)  # Raises OSError if the descriptor is closed.
                 stream.flush()
             except Exception as error:  # The stream may be any object of the application.
                 self.are_closed |= isinstance(error, OSError | ValueError)
@@ -46,6 +49,7 @@ class StandardStreams:
         return () if all(map(self._is_captured, current)) else (REPLACED_WARNING,)
 
     def _is_captured(self, stream: TextIO) -> bool:
+        """Whether text written to this stream reaches the task's output."""
         try:
             return stream in self._loaded or stream.fileno() in (STDOUT, STDERR)
         except Exception:

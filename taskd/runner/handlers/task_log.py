@@ -31,6 +31,7 @@ class TaskLog(logging.Handler):
         self._is_shared = is_shared
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Print a record to the task's stderr, unless it would appear twice, and send it to the worker's log."""
         try:
             if not (self._is_shared or _is_printed_elsewhere(record)):
                 sys.stderr.write(f"{self.format(record)}\n")
@@ -46,6 +47,7 @@ class TaskLog(logging.Handler):
             self._forward(logging.WARNING, "", f"{report.error.type}: {report.error.message}")
 
     def _forward(self, level: int, logger: str, text: str) -> None:
+        """Send a record to the worker's log, with the task id and the handler of the running call, if any."""
         describe = handler_call.get(None)
         call = describe() if describe is not None else None
         task_id = call.task_id if call is not None else ""

@@ -30,6 +30,7 @@ class HandlerLog:
         self._dropped_bytes = 0  # of output that was never read
 
     def write(self, record: Logged) -> None:
+        """Log a handler's record or the error of a failed call, unless the rate limit drops it."""
         fields = self._admit()
         if fields is None:
             return
@@ -37,7 +38,7 @@ class HandlerLog:
             fields |= {"handler": record.handler, "task": record.task_id}
         # The text is a field, because the log has fixed events, and escapes the values of fields.
         if record.logger:
-            level = min(max(record.level // 10 * 10, logging.DEBUG), logging.ERROR)
+            level = min(max(record.level // 10 * 10, logging.DEBUG), logging.ERROR)  # a standard level
             say(level, "handler log", **fields, logger=record.logger, text=record.text)
         else:
             say(logging.WARNING, "a call has failed", **fields, error=record.text)
@@ -51,7 +52,10 @@ class HandlerLog:
                 say(logging.INFO, "handler output", **fields, stream=stream, text=text)
 
     def _admit(self) -> dict[str, object] | None:
-        """None if the next record is beyond the rate. Otherwise its fields that say what was dropped before it."""
+        """Count one record against the rate limit. Returns None if it has to be dropped.
+
+        Otherwise returns extra log fields that say how much was dropped since the last record, and resets these counts.
+        """
         if not self._bucket.take(time.monotonic()):
             self._dropped += 1
             return None
@@ -88,6 +92,7 @@ class LoggedOutput:
         self._read()
 
     def _keep_reading(self) -> None:
+        """Log new output, and schedule the next read. The interval grows while the process prints nothing."""
         self._pause_s = READ_S_MIN if self._read() else min(2 * self._pause_s, READ_S_MAX)
         self._timer = self._loop.call_later(self._pause_s, self._keep_reading)
 

@@ -45,7 +45,7 @@ class Capture:
         return files
 
     def end(self) -> WrittenOutput:
-        """The attempt has ended. Returns what it wrote, as far as that can be read: see `errors`."""
+        """Mark the attempt as ended, and return the sizes and tails of its output. Read errors go into `errors`."""
         stdout_tail = self._read_tail("stdout")
         stderr_tail = self._read_tail("stderr")
         self.ended.set()

@@ -48,6 +48,7 @@ class MemoryCapture:
     """The streams of a process, by default of this one."""
 
     def __init__(self, *descriptors: int) -> None:
+        """`descriptors` are the stdout and stderr of another process. Without them, this process is captured."""
         # The offsets at which the output of the next call starts.
         self.stdout_from = 0
         self.stderr_from = 0

@@ -34,16 +34,19 @@ class Output:
     async def open(self, held: Collection[AttemptKey]) -> None:
         """Get ready. `held` are the attempts of an earlier daemon that continue. Raises OSError."""
         await asyncio.to_thread(self.archive.open)
-        await asyncio.to_thread(self._archive_others, {key.fence for key in held})
+        await asyncio.to_thread(self._archive_lost_outputs, {key.fence for key in held})
 
-    def _archive_others(self, held: set[str]) -> None:
-        """Keep what lost attempts wrote, because they have no report."""
+    def _archive_lost_outputs(self, held: set[str]) -> None:
+        """Archive the output files that an earlier daemon has left, except those of the `held` fencing tokens.
+
+        Their attempts were lost and have no report, so these files are the only copy. Empty files are deleted.
+        """
         os.makedirs(self._directory, 0o700, exist_ok=True)
         for dir_entry in list(os.scandir(self._directory)):
             if dir_entry.name.rpartition(".")[0] in held:
                 continue
             if dir_entry.stat().st_size:
-                with contextlib.suppress(ValueError):  # The file is not ours.
+                with contextlib.suppress(ValueError):  # The name is not that of an output file.
                     self.archive.keep(dir_entry.path, *attempt_of(dir_entry.name))
             else:
                 os.unlink(dir_entry.path)
@@ -56,12 +59,15 @@ class Output:
         return capture, files
 
     def resumed(self, key: AttemptKey) -> Capture:
-        """The files of an attempt that an earlier daemon has started."""
+        """Register the existing files of an attempt that an earlier daemon has started, and return them."""
         capture = self._captures[key.task_id, key.number] = Capture(self._directory, key)
         return capture
 
     def release(self, capture: Capture) -> None:
-        """Call this when the attempt's report is in the journal. Keeps the outputs that are too long for the report."""
+        """Archive an attempt's outputs that its report does not hold in full, and delete the others.
+
+        Call this once the report is in the journal.
+        """
         key = capture.key.task_id, capture.key.number
         for stream in STREAMS:
             if not capture.is_in_report(stream):
@@ -72,7 +78,10 @@ class Output:
             del self._captures[key]
 
     def locate(self, task_id: bytes, number: int, stream: Stream) -> StoredStream:
-        """Where a stream is, if this worker has it. Its cached points are deleted with it."""
+        """The path of an attempt's stdout or stderr, and that of the cache for the metrics parsed from it.
+
+        The files may not exist. The cache is always in the archive, so that it is deleted with the archived output.
+        """
         kept = self.archive.path(task_id, number, stream)
         capture = self._captures.get((task_id, number))
         return StoredStream(kept if capture is None else capture.paths[stream], kept + POINTS_SUFFIX, capture is None)

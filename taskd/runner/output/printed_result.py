@@ -35,4 +35,5 @@ def with_printed_result(report: Report) -> Report:
 
 
 def _last_line(output: bytes) -> bytes:
+    """The last line that is not blank. A carriage return, as progress bars print it, also starts a line."""
     return output.rstrip().rpartition(b"\n")[2].rpartition(b"\r")[2].lstrip()

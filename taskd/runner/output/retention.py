@@ -43,8 +43,9 @@ class OutputRetention:
         self._index_path = directory.with_name(f"{directory.name}.index")
         self._authors: dict[str, OutputAuthor] = {}  # by file name
         self._is_saved = True
-        self._kept_bytes = 0  # by all calls of `keep`
-        self._removed_bytes = 0  # how much less `items` has last found. Each of the two has only one writer.
+        # The disk usage is the difference of these counters. There are two so that each has one writing thread.
+        self._kept_bytes = 0  # the sum of all files that `keep` has added
+        self._removed_bytes = 0  # that sum minus what `items` last found on disk
 
     def open(self) -> None:
         """Read what earlier daemons have kept. Blocks. Raises OSError."""
@@ -76,7 +77,10 @@ class OutputRetention:
         return len(self._authors) > KEPT_PER_WORKER_MAX or self._kept_bytes - self._removed_bytes > bytes_max
 
     def items(self) -> list[StoredItem]:
-        """All files. Cached points can be made again. Blocks. Raises OSError."""
+        """List all files as candidates for eviction, and correct the index and the disk usage to match.
+
+        Cached points of curves rank as a cache, because they can be computed again. Blocks. Raises OSError.
+        """
         kept_bytes = self._kept_bytes
         known = set(self._authors)
         names = []
@@ -96,13 +100,13 @@ class OutputRetention:
         return found
 
     def remove(self, names: Iterable[str]) -> None:
-        """Blocks. Raises OSError."""
+        """Delete these files, each with the cached points of its curves. Blocks. Raises OSError."""
         for name in names:
             (self.directory / name).unlink(missing_ok=True)
             (self.directory / f"{name}{POINTS_SUFFIX}").unlink(missing_ok=True)
 
     def save(self) -> None:
-        """Write the index if it lacks a file. Blocks."""
+        """Write the index if outputs were added since the last write. After an error, the next call retries. Blocks."""
         if self._is_saved:
             return
         self._is_saved = True
