@@ -74,13 +74,16 @@ class Addition:
         self._added_before = read_inventory()
 
     def run(self, destinations: Sequence[str], *, avoids_sudo: bool) -> None:
-        """Raises TaskdError."""
+        """Survey the machines, show the plan, install taskd on each, and verify that it works.
+
+        Machines that fail end up in `fleet.failures`. Raises TaskdError if the command as a whole cannot continue.
+        """
         fleet = self._fleet
         fleet.connect(destinations, avoids_sudo=avoids_sudo)
         surveyed = list(fleet.machines)
         names = Counter(machine.node_name for machine in (self._here, *surveyed))
         names.update(it.name for destination, it in self._added_before.items() if destination not in destinations)
-        fleet.each(lambda machine: self._check(machine, names))
+        fleet.each(lambda machine: self._check_and_plan(machine, names))
         if surveyed:
             self._console.table(_COLUMNS, map(self._row, surveyed))
         fleet.assemble_bundles(self._program, self._bundles)
@@ -89,21 +92,24 @@ class Addition:
         self._ask_about_trust()
         for role in {self._key_role(machine) for machine in fleet.machines}:
             self._keys[role] = self._here.taskd("key", "show", "--role", role)
-        # Before a machine gets the key, so that a rotation cannot miss it.
+        # Record each machine before it gets the key, so that a key rotation cannot miss it.
         change_inventory(
             {it.label: AddedMachine(it.node_name, self._key_role(it) == "scheduler", it.scope) for it in fleet.machines}
         )
         started = list(fleet.machines)
         fleet.each(self._install)
         self._nodes = wait_for_nodes(self._here, self._have_all_joined, JOIN_TIMEOUT_S)
-        fleet.each(self._try)
+        fleet.each(self._verify)
         self._undo([machine for machine in started if machine not in fleet.machines])
         if without_sudo := [machine.label for machine in fleet.machines if machine.scope == "user"]:
             self._console.say(f"without sudo on {', '.join(without_sudo)}: {LIMITS}")
-        self._name_colleagues()
+        self._advise_on_colleagues()
 
-    def _name_colleagues(self) -> None:
-        """A group counts only on its own machine. The installation there has added the user who logged in."""
+    def _advise_on_colleagues(self) -> None:
+        """Print the command that lets the other members of this machine's group `taskd` submit on the new machines.
+
+        Each machine has its own group, and the installation has added only the user who logged in.
+        """
         shared = [machine.label for machine in self._fleet.machines if machine.scope == "system"]
         colleagues = [user for user in socket_group.members() if user != getpass.getuser()]
         if shared and colleagues:
@@ -112,7 +118,11 @@ class Addition:
 
     # -- Looking -------------------------------------------------------------------------------------------------------
 
-    def _check(self, machine: ManagedMachine, names: Counter[str]) -> None:
+    def _check_and_plan(self, machine: ManagedMachine, names: Counter[str]) -> None:
+        """Raise MachineFailed if a machine cannot be added. Otherwise record which bundle it needs, if any.
+
+        `names` counts how many machines use each node name.
+        """
         if names[machine.node_name] > 1:
             raise MachineFailed(
                 f"its name {machine.node_name} is already used by this machine, or by another one that you have added. "
@@ -127,6 +137,7 @@ class Addition:
         self._bundles[machine] = machine.bundle_for(self._program)
 
     def _row(self, machine: ManagedMachine) -> list[str]:
+        """The machine's row in the table that shows the plan: see _COLUMNS."""
         facts = machine.facts
         is_clock_right = abs(facts.clock_offset_s) <= CLOCK_OFFSET_S_MAX
         plan = f"{'repair' if machine.roles else 'install'} the {machine.scope} service"
@@ -145,7 +156,11 @@ class Addition:
         ]
 
     def _ask_about_trust(self) -> None:
-        """Without the system's service, a worker that can read a scheduler key refuses tasks of origin `worker`."""
+        """Ask whether machines with both roles in a user's service may run tasks that were submitted on workers.
+
+        Tasks there can read the scheduler key, so by default such a worker refuses them. If the user agrees, these
+        machines get `task_user = "self"`. That includes this machine, when the first other one is added.
+        """
         here = self._here
         machines = [machine for machine in self._fleet.machines if self._gets_both_roles(machine)]
         is_first_time = len({node["name"] for node in self._nodes}) == 1
@@ -170,9 +185,14 @@ class Addition:
         return self._roles_of(machine) == both and machine.roles != both
 
     def _roles_of(self, machine: ManagedMachine) -> list[str]:
+        """The roles that a machine will have: the requested ones, and those that it already has."""
         return [role for role in ROLES if role in self._roles or role in machine.roles]
 
     def _key_role(self, machine: ManagedMachine) -> str:
+        """Which key a machine gets: that of a scheduler only if the user has given it that role, now or earlier.
+
+        The roles that the machine reports do not count, because a task there could forge them.
+        """
         before = self._added_before.get(machine.label)
         was_scheduler = before is not None and before.is_scheduler
         if was_scheduler or "scheduler" in self._roles:
@@ -180,7 +200,10 @@ class Addition:
         return "worker"
 
     def _addresses_for(self, machine: ManagedMachine) -> list[str]:
-        """Where that machine finds this machine's scheduler, if multicast does not pass."""
+        """The addresses at which a machine can reach our scheduler, for networks where mDNS does not work.
+
+        These are our IP address, and before it our host name if that machine resolves it to a non-loopback address.
+        """
         hosts = [_own_address(machine.facts.connection)]
         with suppress(ValueError):
             if not ipaddress.ip_address(machine.facts.caller_address).is_loopback:
@@ -193,6 +216,7 @@ class Addition:
     # -- Changing ------------------------------------------------------------------------------------------------------
 
     def _install(self, machine: ManagedMachine) -> None:
+        """Copy taskd to a machine if necessary, and install and start its service with the cluster key."""
         options = [f"--join={address}" for address in self._join or self._addresses_for(machine)]
         if self._settings["node.cluster"] != settings.Config().node.cluster:
             options.append(f"--cluster={self._settings['node.cluster']}")
@@ -207,8 +231,8 @@ class Addition:
         machines = self._fleet.machines
         return all(connected_node(nodes, it.node_name, role) for it in machines for role in self._roles_of(it))
 
-    def _try(self, machine: ManagedMachine) -> None:
-        """Run a task on the machine, and report the machine as ready."""
+    def _verify(self, machine: ManagedMachine) -> None:
+        """Check that a machine has joined, run a trial task if its worker is idle, and report it as ready."""
         nodes = {role: connected_node(self._nodes, machine.node_name, role) for role in self._roles_of(machine)}
         if not all(nodes.values()):
             addresses = " or ".join(self._join or self._addresses_for(machine))
@@ -218,7 +242,7 @@ class Addition:
             )
         parts = []
         if (worker := nodes.get("worker")) is not None:
-            parts += [_count(worker["capacity"].get(name, 0), what) for name, what in _RESOURCES.items()]
+            parts += [_amount_text(worker["capacity"].get(name, 0), what) for name, what in _RESOURCES.items()]
             if worker["state"] != "up" or worker["running"]:
                 parts.append(f"no task was tried, because it is {'busy' if worker['state'] == 'up' else 'drained'}")
             else:
@@ -239,6 +263,8 @@ class Addition:
         undone: set[str] = set()
 
         def undo(machine: ManagedMachine) -> None:
+            """Remove the new service or the unused copy of taskd from one machine, unless it may be in use."""
+            # Without nodes, the cluster has not answered, so we assume that the machine has joined.
             has_joined = not self._nodes or connected_node(self._nodes, machine.node_name, "worker") is not None
             if machine in self._installed and (machine.roles or has_joined):
                 return  # It may be running tasks.
@@ -266,16 +292,19 @@ def _settings_of(here: ManagedMachine) -> dict[str, Any]:
 
 
 def _own_address(ssh_connection: str) -> str:
-    """Our address on the route to a machine. Behind a jump host, that machine sees another address than ours."""
+    """Our IP address on the route to a machine, given its variable SSH_CONNECTION. Empty if it is unknown.
+
+    The client address in that variable is not used, because it may be that of a jump host.
+    """
     with suppress(OSError, IndexError):
-        theirs = ssh_connection.split()[2]
-        with socket.socket(socket.AF_INET6 if ":" in theirs else socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.connect((theirs, settings.PORT_DEFAULT))  # This chooses a route, and sends nothing.
+        machine_address = ssh_connection.split()[2]
+        with socket.socket(socket.AF_INET6 if ":" in machine_address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((machine_address, settings.PORT_DEFAULT))  # This chooses a route, and sends nothing.
             return str(probe.getsockname()[0])
     return ""
 
 
-def _count(amount: float, what: str) -> str:
+def _amount_text(amount: float, what: str) -> str:
     """An amount with its noun, in the singular or the plural. Empty for 0."""
     if not amount:
         return ""

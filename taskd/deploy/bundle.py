@@ -49,29 +49,35 @@ def assemble(directory: Path, processor: str, pins: Sequence[str]) -> dict[str, 
     return {BUNDLED_PYTHON: python, "bin/uv": packages / "bin/uv", **installed}
 
 
-def _key(processor: str, version: str) -> str:
+def _uv_python_name(processor: str, version: str) -> str:
     """uv's name for a Python, and for its directory."""
     return f"cpython-{version}-linux-{processor}-gnu"
 
 
 def _own_python(processor: str) -> Path | None:
-    """The directory of the running Python, if it runs anywhere on this processor: it is uv's, or that of a bundle."""
+    """The directory of the running Python, if it can go into a bundle for this processor. Otherwise None.
+
+    Only a standalone build can: one that uv has downloaded, or one that came in a bundle.
+    """
     directory = Path(sys.base_prefix).resolve()
     is_bundled = directory == Path(sys.prefix, BUNDLED_PYTHON).resolve() and processor == os.uname().machine
-    return directory if is_bundled or directory.match(_key(processor, f"{PYTHON_VERSION}.*")) else None
+    return directory if is_bundled or directory.match(_uv_python_name(processor, f"{PYTHON_VERSION}.*")) else None
 
 
 def _download_python(directory: Path, processor: str) -> Path:
     _run_uv(
-        ["python", "install", "--no-bin", "--install-dir", str(directory), _key(processor, PYTHON_VERSION)],
+        ["python", "install", "--no-bin", "--install-dir", str(directory), _uv_python_name(processor, PYTHON_VERSION)],
         f"Python {PYTHON_VERSION} for {processor}",
         "python-install-mirror",
     )
-    return next(directory.glob(_key(processor, f"{PYTHON_VERSION}.*")))
+    return next(directory.glob(_uv_python_name(processor, f"{PYTHON_VERSION}.*")))
 
 
 def _run_uv(arguments: Sequence[str], what: str, setting: str) -> None:
-    """uv runs in the root directory, because another user could have put settings into any directory above another."""
+    """Run uv to download `what`. Raises MachineFailed, with the advice to name a mirror in uv's `setting`.
+
+    uv runs in /, because it reads settings from all parent directories, where another user could have put some.
+    """
     try:
         done = subprocess.run(
             [find_uv(), "--quiet", *arguments],

@@ -57,26 +57,29 @@ class Fleet:
         self.here = ManagedMachine(MachineShell(), avoids_sudo=True)
         if _needs_password(self.here):
             self._ask_password([self.here])
-            self.here.run("true")
+            self.here.run("true")  # Raises MachineFailed if sudo rejects the password.
 
     def connect(self, destinations: Iterable[str], *, avoids_sudo: bool = False) -> None:
-        """Log in to machines and survey them. Questions come one after the other. Raises ConfigError."""
-        shells = {name: MachineShell(_checked(name), self._control_directory) for name in destinations}
+        """Log in to machines and survey them in parallel. Each ends up in `machines` or in `failures`.
+
+        Logins that need an answer from the user are then repeated one by one. Raises ConfigError.
+        """
+        shells = {name: MachineShell(_checked_destination(name), self._control_directory) for name in destinations}
         self._shells += shells.values()
         scopes = {name: added.scope for name, added in read_inventory().items()}
         found: dict[str, ManagedMachine] = {}
 
-        def look(name: str) -> None:
+        def survey_machine(name: str) -> None:
             found[name] = ManagedMachine(shells[name], avoids_sudo=avoids_sudo, added_scope=scopes.get(name))
 
-        errors = in_parallel(list(shells), look)
+        errors = in_parallel(list(shells), survey_machine)
         for name, shell in shells.items():
             try:
                 if (error := errors.get(name)) is not None:
                     if not (isinstance(error, Unreachable) and error.needs_user and self.console.is_interactive):
                         raise error
                     shell.log_in()
-                    look(name)
+                    survey_machine(name)
                 self.machines.append(found[name])
             except MachineFailed as failure:
                 self.failures[name] = failure
@@ -90,7 +93,10 @@ class Fleet:
                 self.machines.remove(machine)
 
     def assemble_bundles(self, program: Program, bundles: Mapping[ManagedMachine, str]) -> None:
-        """`bundles` are the results of `bundle_for`. A machine whose bundle cannot be made is left out from now."""
+        """Build one bundle for each processor that is needed. A machine fails if its bundle cannot be built.
+
+        `bundles` maps each machine to its processor, or to "" if it needs no bundle. `program` caches the archives.
+        """
         for processor in sorted(set(filter(None, bundles.values()))):
             machines = [machine for machine, wanted in bundles.items() if wanted == processor]
             self.console.say(f"assembling the bundle for {processor}: Python {PYTHON_VERSION} and taskd's packages")
@@ -105,7 +111,7 @@ class Fleet:
 
     def _get_sudo(self, machines: list[ManagedMachine]) -> None:
         """Ask for one password for all these machines, and then for the password of each machine that refuses it."""
-        if not self.console.is_interactive:
+        if not self.console.is_interactive:  # Nobody can answer, so `_ask_password` fails each machine with advice.
             self.each(lambda machine: self._ask_password([machine]), machines)
             return
         refusing = machines
@@ -117,7 +123,7 @@ class Fleet:
         self.each(lambda machine: machine.run("true"), refusing)
 
     def _ask_password(self, machines: list[ManagedMachine]) -> None:
-        """The question names each machine that gets the password. Raises MachineFailed."""
+        """Ask for one sudo password, naming all machines that will get it. Raises MachineFailed without a terminal."""
         names = ", ".join(machine.label for machine in machines)
         if not self.console.is_interactive:
             advice = "type the command at a terminal" + ("" if machines[0].roles else ", or add --no-sudo")
@@ -129,7 +135,10 @@ class Fleet:
 
 @contextmanager
 def opened_fleet(console: Console) -> Iterator[Fleet]:
-    """Raises MachineFailed if this machine's service needs sudo, and that is not available."""
+    """A Fleet whose ssh connections are closed at the end of the block.
+
+    Raises MachineFailed if this machine's service needs sudo, and that is not available.
+    """
     with TemporaryDirectory(prefix="taskd-ssh-", dir="/tmp") as directory:  # The path of a socket must be short.
         fleet = Fleet(console, Path(directory))
         try:
@@ -154,7 +163,7 @@ def in_parallel(items: list[Item], step: Callable[[Item], object]) -> dict[Item,
     return {item: error for item, error in zip(items, errors, strict=True) if error is not None}
 
 
-def _checked(destination: str) -> str:
+def _checked_destination(destination: str) -> str:
     is_one_word = destination != "" and destination.isprintable() and " " not in destination
     if not is_one_word or destination.startswith("-"):  # ssh would read that as an option.
         raise ConfigError(f"{destination!r} is not the name of a machine: write HOST or USER@HOST, as for ssh")

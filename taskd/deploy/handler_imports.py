@@ -40,6 +40,7 @@ def requirements_of(modules: Iterable[str]) -> list[str]:
 
 
 def _requirement(name: str) -> str:
+    """The argument for `pip install` that gives this package: its local source, `name==version`, or only its name."""
     candidates = importlib.metadata.distributions(name=name)
     distribution = next((candidate for candidate in candidates if candidate.read_text("METADATA")), None)
     if distribution is None:
@@ -90,6 +91,7 @@ def _imports_of(file: Path, package: str) -> Iterator[str]:
 
 
 def _nodes_that_may_run(tree: ast.AST) -> Iterator[ast.AST]:
+    """Like `ast.walk`, but without the bodies of `if TYPE_CHECKING`."""
     pending = [tree]
     while pending:
         yield (node := pending.pop())

@@ -36,7 +36,7 @@ def inventory_path() -> Path:
 
 
 def read_inventory() -> dict[str, AddedMachine]:
-    """Raises ConfigError."""
+    """The added machines by their ssh destination; empty if there is no file yet. Raises ConfigError."""
     try:
         return msgspec.json.decode(read_private(inventory_path()) or "{}", type=dict[str, AddedMachine])
     except msgspec.DecodeError as error:
@@ -44,6 +44,6 @@ def read_inventory() -> dict[str, AddedMachine]:
 
 
 def change_inventory(added: Mapping[str, AddedMachine], removed: Collection[str] = ()) -> None:
-    """Raises ConfigError."""
+    """Add or replace the `added` machines in the file, and drop the `removed` destinations. Raises ConfigError."""
     kept = {destination: it for destination, it in read_inventory().items() if destination not in removed}
     save_private(inventory_path(), msgspec.json.format(msgspec.json.encode({**kept, **added})).decode(), force=True)

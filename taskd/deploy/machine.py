@@ -1,4 +1,8 @@
-"""One machine, and the steps that adding, upgrading and removing have in common."""
+"""One machine, and the steps that adding, upgrading and removing have in common.
+
+A *copy* is a directory with the running taskd that we have unpacked on a machine (program.py). A *bundle* is a copy
+that includes a Python (bundle.py). A machine's *own program* is a taskd that was installed in any other way.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ class ManagedMachine:
     """
 
     def __init__(self, shell: MachineShell, *, avoids_sudo: bool = False, added_scope: Scope | None = None) -> None:
+        """Survey the machine, and work out which kind of service it has or gets, and how taskd is started there."""
         self.shell = shell
         self.facts = facts = survey(shell)
         self.roles = facts.roles.split()
@@ -74,7 +79,10 @@ class ManagedMachine:
 
     @property
     def python(self) -> str:
-        """The Python for a copy, if there is one. The system's service cannot use one in a home directory."""
+        """The Python that would run a copy there; empty if there is none.
+
+        The system's service cannot use one in a home directory. This machine's user service uses the running Python.
+        """
         if self.scope == "system":
             return self.facts.system_python
         if not self.shell.destination:
@@ -143,7 +151,7 @@ class ManagedMachine:
         return self.command_of(program)
 
     def provide(self, program: Program) -> list[str]:
-        """The command that starts this version: the machine's own program, or else a copy."""
+        """Copy taskd to the machine unless it has its own program, and return the command that starts it."""
         return self.program if self.has_own_program else [self.copy(program)]
 
     def install(self, command: list[str], roles: Iterable[str], *options: str, stdin: str = "") -> None:

@@ -61,11 +61,10 @@ class Survey(Struct, frozen=True):
 
 
 def survey(shell: MachineShell) -> Survey:
-    """Raises MachineFailed, Unreachable."""
+    """Run survey.sh on a machine, and return its facts with its clock offset. Raises MachineFailed, Unreachable."""
     script = (resources.files("taskd") / "deploy" / "survey.sh").read_text()
-    shell.run(
-        "true", timeout_s=TIMEOUT_S
-    )  # Connect first, so that the login does not blur the comparison of the clocks.
+    # Connect first, so that the login does not blur the comparison of the clocks.
+    shell.run("true", timeout_s=TIMEOUT_S)
     before_utc = time.time()
     output = shell.run(f"python={PYTHON} caller={shlex.quote(socket.gethostname())}\n{script}", timeout_s=TIMEOUT_S)
     after_utc = time.time()
@@ -73,6 +72,7 @@ def survey(shell: MachineShell) -> Survey:
     facts: dict[str, object] = {name: value.strip() for name, _, value in lines if value.strip()}
     try:
         their_utc = int(str(facts.get("time_s")))  # It is rounded down to a second.
+        # The offset is how far their time lies outside the interval in which the script ran.
         facts["clock_offset_s"] = max(0.0, their_utc - after_utc) + min(0.0, their_utc + 1 - before_utc)
         found = msgspec.convert(facts, Survey, strict=False)
     except (ValueError, OverflowError) as error:

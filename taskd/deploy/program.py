@@ -91,7 +91,9 @@ class Program:
         Raises MachineFailed if it can run neither.
         """
         glibc = platform.libc_ver()[1]
-        is_alike = machine.architecture == platform.machine() and _numbers(machine.glibc) >= _numbers(glibc)
+        is_alike = machine.architecture == platform.machine() and _version_numbers(machine.glibc) >= _version_numbers(
+            glibc
+        )
         if is_alike and (python or is_self_contained()):
             return ""
         if machine.architecture not in bundle.PROCESSORS:
@@ -99,7 +101,7 @@ class Program:
             raise MachineFailed(
                 f"its processor is {machine.architecture}, and there are bundles only for {processors}: {_BY_HAND}"
             )
-        if _numbers(machine.glibc) < _numbers(bundle.GLIBC_MIN):
+        if _version_numbers(machine.glibc) < _version_numbers(bundle.GLIBC_MIN):
             raise MachineFailed(f"its C library is not glibc {bundle.GLIBC_MIN} or newer: {_BY_HAND}")
         if is_self_contained():
             raise MachineFailed(
@@ -131,7 +133,7 @@ class Program:
     def archive(self, bundle_for: str = "") -> bytes:
         """A compressed tar archive with a plain copy, or with the bundle for this processor. Raises MachineFailed.
 
-        Each is tried once, also if several threads ask.
+        Each archive is built only once, even if several threads ask for it. A failure is cached too.
         """
         with self._lock:
             if bundle_for not in self._archives:
@@ -146,6 +148,7 @@ class Program:
             return archive
 
     def _pack_bundle(self, processor: str) -> bytes:
+        """Download a Python and the dependencies for this processor, and pack them with taskd's own files."""
         own = {
             name: path.resolve()
             for name, path in self._files.items()
@@ -169,6 +172,7 @@ def _pack(paths: Mapping[str, Path], *, keeps_links: bool) -> bytes:
 
 
 def _files_of_folder() -> Iterator[tuple[str, Path]]:
+    """The files of the PyInstaller build that is running, each as its name in the archive and its path."""
     folder = Path(sys.executable).resolve().parent
     libraries = Path(getattr(sys, "_MEIPASS", "")).resolve()
     if libraries.parent != folder:
@@ -178,6 +182,7 @@ def _files_of_folder() -> Iterator[tuple[str, Path]]:
 
 
 def _files_of_packages() -> Iterator[tuple[str, Path]]:
+    """The files of taskd, uv and all dependencies, each as its name in the archive and its path."""
     # An editable installation does not list the files of the package, and its other files lead to the checkout.
     yield from _files_below(Path(__file__).parents[1], f"{bundle.SITE_PACKAGES}/taskd")
     yield "bin/uv", Path(find_uv())
@@ -185,6 +190,7 @@ def _files_of_packages() -> Iterator[tuple[str, Path]]:
         if distribution.files is None:
             raise ConfigError(f"the package {name} has no list of files to copy; {USE_THE_EXECUTABLE}")
         for file in distribution.files:
+            # Of taskd itself only the metadata is still missing. ".." leads out of site-packages, as for scripts.
             is_wanted = file.parts[0].endswith(".dist-info") if name == DISTRIBUTION else file.parts[0] != ".."
             path = Path(str(file.locate()))
             if is_wanted and path.is_file() and not _marks_as_editable(path):
@@ -192,7 +198,10 @@ def _files_of_packages() -> Iterator[tuple[str, Path]]:
 
 
 def _marks_as_editable(path: Path) -> bool:
-    """A copy imports nothing from the checkout. With this file, `service install` would assume that it does."""
+    """Whether this file marks a package as installed with `pip install -e`.
+
+    A copy must not have it, or `service install` would assume that the copy imports code from the checkout.
+    """
     return path.name == "direct_url.json" and bool(json.loads(path.read_bytes()).get("dir_info", {}).get("editable"))
 
 
@@ -224,7 +233,10 @@ def _files_below(directory: Path, name: str) -> Iterator[tuple[str, Path]]:
 
 
 def _digest(files: dict[str, Path]) -> str:
-    """Covers the names of all files, and so the versions of all packages, and the content of taskd's own files."""
+    """A short hash that identifies this build.
+
+    It covers the content of taskd's own files, and the names of all files, which include the versions of all packages.
+    """
     digest = hashlib.sha256()
     for name, path in sorted(files.items()):
         # pip and uv each leave files of their own in a .dist-info directory.
@@ -237,10 +249,11 @@ def _digest(files: dict[str, Path]) -> str:
 
 
 def _readable_by_all(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    """A filter for tar that lets all users read a file, whatever its mode here, and drops fractions of its mtime."""
     member.mode = 0o755 if member.mode & 0o100 or member.isdir() else 0o644
     member.mtime = int(member.mtime)
     return member
 
 
-def _numbers(version: str) -> list[int]:
+def _version_numbers(version: str) -> list[int]:
     return [int(part) for part in version.split(".") if part.isdecimal()]

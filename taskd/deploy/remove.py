@@ -27,6 +27,7 @@ def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
     fleet.connect(names)
 
     def uninstall(machine: ManagedMachine) -> None:
+        """Drain the machine's worker, wait for its tasks, and remove the service with all its data."""
         worker = connected_node(nodes, names[machine.label], "worker")
         if "worker" in machine.roles:
             fleet.console.warn(f"{machine.label}: only the last lines of its tasks' output will be kept")
@@ -54,7 +55,7 @@ def abandon_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
         fleet.console.warn(f"{destination} keeps taskd and the key: shut it out with `taskd key rotate`")
         if (worker := connected_node(list_nodes(fleet.here), name, "worker")) is not None:
             fleet.here.taskd("node", "drain", str(worker["node_id"]), _REASON)
-        _forget(fleet, destination, name, 0)
+        _forget(fleet, destination, name, timeout_s=0)
 
 
 def _find(text: str) -> tuple[str, str]:
@@ -68,6 +69,8 @@ def _find(text: str) -> tuple[str, str]:
 
 
 def _forget(fleet: Fleet, destination: str, name: str, timeout_s: float) -> None:
+    """Wait up to `timeout_s` for a machine's nodes to disconnect, and make the cluster forget them."""
+
     def has_left(nodes: list[Node]) -> bool:
         if not nodes:  # The cluster has not answered.
             return False

@@ -27,11 +27,12 @@ def rotate_everywhere(fleet: Fleet, grace_s: float | None) -> None:
         fleet.failures[name] = MachineFailed("it was not added from here: install the key with `taskd key import`")
     if grace_s == 0:
         here.taskd("key", "end-grace")
-    # A rotation that is not complete does not replace this one, because a machine may have left with its key since.
-    elif len(_keys(here).valid(time.time())) > 1 and not _spread(fleet, inventory):
+    # Two valid keys mean that an earlier rotation is incomplete, so complete it first. A new rotation must still
+    # follow, because a machine may have left with that key since.
+    elif len(_keys(here).valid(time.time())) > 1 and not _distribute_key(fleet, inventory):
         return
     here.taskd("key", "rotate", "--only-here", *([] if grace_s is None else [f"--grace={grace_s:f}s"]))
-    if _spread(fleet, inventory):
+    if _distribute_key(fleet, inventory):
         fleet.console.say("the old key is no longer accepted")
 
 
@@ -39,13 +40,14 @@ def _keys(here: ManagedMachine) -> Keys:
     return parse_keys(here.taskd("key", "show", "--role", "scheduler"))
 
 
-def _spread(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
+def _distribute_key(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
     """Bring this machine's key to the others, and end the previous key. Returns whether that has succeeded."""
     here = fleet.here
     keys = _keys(here)
     _reload(here)
 
     def bring_key(machine: ManagedMachine) -> None:
+        """Install the key on one machine: only the worker key, unless the inventory lists it as a scheduler."""
         machine.check_installed()
         its_keys = keys if inventory[machine.label].is_scheduler else keys.of_workers()
         machine.taskd("key", "import", stdin=its_keys.text)
@@ -68,11 +70,15 @@ def _spread(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
 
 
 def _end_grace(machine: ManagedMachine) -> None:
+    """Make a machine stop accepting the previous key."""
     machine.taskd("key", "end-grace")
     _reload(machine)
 
 
 def _reload(machine: ManagedMachine) -> None:
-    """Returns when the daemons of the machine use the key. Daemons that are stopped read it when they start."""
+    """Make the running daemons of a machine read the key again, and wait until they have.
+
+    A stopped service reads it when it starts. Without a service, the daemon is assumed to have been started by hand.
+    """
     if machine.facts.scheduler_command or machine.facts.worker_command or not machine.roles:
         machine.taskd("reload")

@@ -56,6 +56,7 @@ class MachineShell:
             raise Unreachable("ssh cannot log in")
 
     def close(self) -> None:
+        """Close the shared ssh connection, if there is one."""
         if self.destination and shutil.which("ssh"):
             subprocess.run([*self._ssh, "-Oexit", "--", self.destination], capture_output=True, check=False)
 
@@ -96,6 +97,7 @@ def _run(
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
 
     def left_s() -> float | None:
+        """The seconds until the deadline, or None without one. Raises TimeoutExpired once it has passed."""
         if deadline is not None and time.monotonic() >= deadline:
             raise subprocess.TimeoutExpired(words, timeout_s or 0.0)
         return None if deadline is None else deadline - time.monotonic()
@@ -132,7 +134,7 @@ def _run(
 
 
 def _write_some(pipe: int, data: memoryview) -> memoryview:
-    """Returns the rest, which is empty if the other process reads no more."""
+    """Write one part of the data to a pipe, and return the rest. The rest is dropped if the reader is gone."""
     try:
         return data[os.write(pipe, data[:PART_BYTES]) :]
     except BrokenPipeError:
@@ -140,6 +142,7 @@ def _write_some(pipe: int, data: memoryview) -> memoryview:
 
 
 def _unreachable(destination: str, errors: str) -> Unreachable:
+    """Translate the stderr of a failed ssh login into an error with advice."""
     if "IDENTIFICATION HAS CHANGED" in errors:
         return Unreachable(
             "its ssh host key differs from the known one. If the machine was reinstalled, "

@@ -35,7 +35,7 @@ def upgrade_machines(fleet: Fleet) -> None:
     nodes = wait_for_nodes(here, lambda _: True, timeout_s=0)
     inventory = {destination: added.name for destination, added in read_inventory().items()}
     fleet.connect(inventory)
-    _check_complete(fleet, inventory, nodes)
+    _check_none_left_behind(fleet, inventory, nodes)
     failed_before = set(fleet.failures)
     machines = [it for it in (here, *fleet.machines) if not _is_current(it, program, nodes)]
     commands: dict[ManagedMachine, list[str]] = {}
@@ -47,10 +47,12 @@ def upgrade_machines(fleet: Fleet) -> None:
         bundles[machine] = machine.bundle_for(program)
 
     def prepare(machine: ManagedMachine) -> None:
+        """Bring the new version to a machine, and check that it accepts the settings there."""
         commands[machine] = machine.provide(program)
         machine.run(shlex.join([*commands[machine], "config", "check"]))
 
     def stop_at_failure() -> None:
+        """Abort the upgrade, before any restart, if a machine has failed that could be reached at first."""
         if fleet.failures.keys() - failed_before:
             raise ConfigError(NOT_UPGRADED)
 
@@ -66,8 +68,11 @@ def upgrade_machines(fleet: Fleet) -> None:
     _wait_until_back(fleet, machines)
 
 
-def _check_complete(fleet: Fleet, inventory: dict[str, str], nodes: list[Node]) -> None:
-    """Only a machine that is off may miss the upgrade. Raises ConfigError."""
+def _check_none_left_behind(fleet: Fleet, inventory: dict[str, str], nodes: list[Node]) -> None:
+    """Raise ConfigError if a running machine would miss the upgrade, because it is not listed or has failed.
+
+    Only a machine that is off may miss it. Its failure gets the advice to upgrade again later.
+    """
     outdated = {node["name"] for node in nodes if is_connected(node) and node["version"] != VERSION}
     if unknown := outdated - {fleet.here.node_name, *inventory.values()}:
         names = " ".join(sorted(unknown))
@@ -84,6 +89,7 @@ def _check_complete(fleet: Fleet, inventory: dict[str, str], nodes: list[Node]) 
 
 
 def _is_current(machine: ManagedMachine, program: Program, nodes: list[Node]) -> bool:
+    """Whether a machine needs no upgrade: it runs a copy of this build, or its own program has this version."""
     if not machine.has_own_program:
         return bool(machine.roles) and machine.runs(program)
     return _has_joined(machine, nodes)
@@ -96,6 +102,7 @@ def _has_joined(machine: ManagedMachine, nodes: list[Node]) -> bool:
 
 
 def _back_up(fleet: Fleet) -> None:
+    """Back up this machine's scheduler before the upgrade, or warn why not. Raises ConfigError if the backup fails."""
     here = fleet.here
     if not here.facts.scheduler_command:
         fleet.console.warn("no backup is made, because no scheduler runs on this machine")
@@ -126,6 +133,7 @@ def _restart_together(fleet: Fleet, machines: list[ManagedMachine]) -> None:
 
 
 def _wait_until_back(fleet: Fleet, machines: list[ManagedMachine]) -> None:
+    """Wait for the restarted machines to rejoin with the new version. Those that do not count as failed."""
     restarted = [machine for machine in machines if machine.label not in fleet.failures]
     nodes = wait_for_nodes(fleet.here, lambda nodes: all(_has_joined(it, nodes) for it in restarted), RETURN_TIMEOUT_S)
 

@@ -50,8 +50,11 @@ class BatchSizer:
         return max(1, int(bounded))
 
     def pause_s(self) -> float:
-        """How long `submit` may wait for its last task before it makes another. Without these few pauses, a loop would
-        make thousands of tasks before the first one shows that its calls are short."""
+        """Count one more task for `submit`, and return how long it should first wait for the previous task.
+
+        This is 0, except for PAUSES short pauses early on. Without them, a loop of `submit` would create thousands of
+        tasks before the first result shows that the calls are short enough to be batched.
+        """
         if self._fixed_size is not None:
             return 0.0
         self._submit_tasks += 1

@@ -68,6 +68,7 @@ class CallBatch(futures.Future[Outcomes]):
         return True
 
     def _can_take(self, call: PickledCall, size_max: int) -> bool:
+        """Whether a call has the same function and global variables as the others, and fits the batch's limits."""
         first = self._calls[0]
         if call.function != first.function or call.variables is not first.variables:
             return False
@@ -106,7 +107,10 @@ class CallBatch(futures.Future[Outcomes]):
         return is_cancelled
 
     def finish(self, ending: Outcomes | BaseException | None) -> None:
-        """The task has ended: with outcomes, with an error for all calls, or because it was cancelled (None)."""
+        """Resolve this batch and the futures of its calls, and release their pickles.
+
+        `ending` is the outcomes of the calls, one error for all of them, or None if the task was cancelled.
+        """
         with self._lock:
             self._is_closed = True
             if self._calls and isinstance(ending, TaskFailed):
@@ -119,7 +123,7 @@ class CallBatch(futures.Future[Outcomes]):
             self.task_blobs = []
             self.sizer.open_calls -= len(waiting)
         if ending is None:
-            futures.Future.cancel(self)
+            futures.Future.cancel(self)  # Our own `cancel` would try to end the task again.
         elif isinstance(ending, Outcomes):
             self.sizer.on_ended(len(ending), ending.took_s, ending.stderr_bytes)
         if self.set_running_or_notify_cancel():
@@ -131,6 +135,7 @@ class CallBatch(futures.Future[Outcomes]):
             self._finish_call(future)
 
     def _finish_call(self, future: Future[Any]) -> None:
+        """Resolve a call's future with the next outcome of the batch. A cancelled call uses up its outcome too."""
         if self.cancelled():
             futures.Future.cancel(future)
         try:

@@ -12,12 +12,16 @@ from taskd.client.errors import TaskdError
 
 
 def print_stderr(result: Result, client: Client) -> None:
-    """Print what the attempts of a task have written. Only a crash, a timeout or a retry makes a request necessary."""
+    """Print what all attempts of a task have written to stderr.
+
+    A result contains the stderr of its own attempt. After a crash, a timeout or a retry, the rest is requested from the
+    daemon.
+    """
     if result.result is None or result.attempts > 1:
         _print_recorded(result, client)
     if result.result is not None and "stderr" in result.result:
         data = b64decode(result.result["stderr"])
-        _print_end(result.id, data.decode(errors="replace"), result.result["stderr_bytes"] - len(data))
+        _print_tail(result.id, data.decode(errors="replace"), result.result["stderr_bytes"] - len(data))
 
 
 def _print_recorded(result: Result, client: Client) -> None:
@@ -31,10 +35,10 @@ def _print_recorded(result: Result, client: Client) -> None:
         if result.result is None or attempt.number != result.attempts:
             # The daemon has put a character of three bytes in the place of each byte that is not UTF-8.
             kept_bytes = len(attempt.stderr_tail.replace("\N{REPLACEMENT CHARACTER}", "?").encode())
-            _print_end(result.id, attempt.stderr_tail, attempt.stderr_bytes - kept_bytes)
+            _print_tail(result.id, attempt.stderr_tail, attempt.stderr_bytes - kept_bytes)
 
 
-def _print_end(task_id: str, text: str, missing_bytes: int) -> None:
+def _print_tail(task_id: str, text: str, missing_bytes: int) -> None:
     if missing_bytes > 0:
         _write(f"[taskd: the first {missing_bytes} bytes that task {task_id[-8:]} wrote to stderr were not kept]\n")
     if text:

@@ -107,7 +107,7 @@ class Executor(futures.Executor):
         self._max_workers = 1  # Dask reads this attribute.
         self._client = Client(socket, access=access, retry_timeout=RETRY_TIMEOUT_S)
         try:
-            self._count_workers()
+            self._update_max_workers()
             files = upload_files(self._client.files, task_options, self._version)
         except BaseException:
             self._client.close()
@@ -129,7 +129,7 @@ class Executor(futures.Executor):
         self._unsent_initializer = None if initializer is None else (initializer, tuple(initargs))
         self._initializer_lock = threading.Lock()
         self._last_batch: tuple[CallBatch, Pickled] | None = None  # the newest batch from `submit`, and its function
-        self._is_shut = False
+        self._is_shut_down = False
         weakref.finalize(self, self._manager.close, wait=False)
 
     def submit(self, fn: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Future[Value]:
@@ -197,7 +197,7 @@ class Executor(futures.Executor):
             raise ValueError("buffersize must be None or > 0")
         if self._batch_size and chunksize not in (None, self._batch_size):
             raise ValueError("`timeout` and `retries` apply to each call, so calls cannot share a task: drop chunksize")
-        self._count_workers()
+        self._update_max_workers()
         pickle_call = self._prepare(fn, checks_large_variables=True)
         sizer = BatchSizer(self._max_workers, chunksize or self._batch_size)
         calls = MapCalls(zip(*iterables, strict=False), pickle_call, self._manager, sizer, timeout)
@@ -211,13 +211,13 @@ class Executor(futures.Executor):
             wait: Return only when all calls have ended.
             cancel_futures: Cancel the calls that have not started.
         """
-        self._is_shut = True
+        self._is_shut_down = True
         if cancel_futures:
             self._manager.cancel_queued()
         self._manager.close(wait)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._is_shut = True
+        self._is_shut_down = True
         self._manager.close(wait=True, is_interrupted=kind is KeyboardInterrupt)
 
     def _check_usable(self) -> None:
@@ -225,12 +225,16 @@ class Executor(futures.Executor):
             raise RuntimeError("this Executor belongs to the process that forked this one: make another one here")
         if self._manager.broken is not None:
             raise BrokenProcessPool(str(self._manager.broken))
-        if self._is_shut:
+        if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
         if not threading.main_thread().is_alive():
             raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
-    def _count_workers(self) -> None:
+    def _update_max_workers(self) -> None:
+        """Set `_max_workers` to the number of slots that can run our calls, up to the user's limit.
+
+        Raises InvalidRequest if there are workers, but none has our version of Python.
+        """
         workers = [node for node in self._client.nodes() if node.slots]
         able = workers
         if self._label:
@@ -248,14 +252,19 @@ class Executor(futures.Executor):
     # -- From calls to batches -----------------------------------------------------------------------------------------
 
     def _prepare(self, fn: Callable[..., Any], *, checks_large_variables: bool) -> PickleCall:
-        """Pickle a function, and return a function that pickles its calls."""
+        """Pickle a function, and return a function that pickles its calls.
+
+        `checks_large_variables` also looks for in-place changes in large global variables, which means hashing them.
+        """
         self._prepare_initializer()
         self._main_program.look_for_changes(in_large_variables=checks_large_variables)
+        # `func` is the function inside a `functools.partial`. A callable object is named after its class.
         name = str(getattr(getattr(fn, "func", fn), "__name__", type(fn).__name__))
         function, function_names, _ = self._pickle(fn, FUNCTION_BYTES_MAX)
         variables = self._main_program.snapshot_with(function_names)
 
         def pickle_call(args: tuple[Any, ...], kwargs: Mapping[str, Any] | None = None) -> PickledCall:
+            """Pickle the arguments of one call. If they need more global variables, take a larger snapshot."""
             nonlocal variables
             arguments, names, new_bytes = self._pickle((args, kwargs or {}), ARGUMENTS_BYTES_MAX)
             if not names <= variables.names:
@@ -293,7 +302,7 @@ class Executor(futures.Executor):
         else:
             sizer = BatchSizer(self._max_workers, self._batch_size)
         batch = CallBatch(sizer, self._manager.cancel)
-        batch.add(call, 1, future)
+        batch.add(call, size_max=1, future=future)
         self._last_batch = batch, call.function
         self._manager.send(batch)
 

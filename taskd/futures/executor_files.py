@@ -31,12 +31,12 @@ def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> E
     """
     files.choice = EnvironmentChoice(python)
     found: list[TaskInputs] = []
-    named = files.named(options, command=sys.argv[:1], on_inputs=found.append)
+    task_options = files.named(options, command=sys.argv[:1], on_inputs=found.append)
     for inputs in found:
         warn_of_notes(inputs)
-    send = named.pop("send", [])
-    archives = [*send, *(name for parts in named.get("data", {}).values() for name in parts)]
-    project = named.get("project", {})
+    send = task_options.pop("send", [])
+    archives = [*send, *(name for parts in task_options.get("data", {}).values() for name in parts)]
+    project = task_options.get("project", {})
     if project.get("environment"):
         if python not in project["pythons"]:
             raise InvalidRequest(
@@ -49,9 +49,13 @@ def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> E
         files.upload(name)
     root = found[0].root if found else ""
     import_paths = [os.path.abspath(import_path) for import_path in sys.path]
-    own = [import_path for import_path in import_paths if is_in_project(import_path, root)]
+    project_paths = [import_path for import_path in import_paths if is_in_project(import_path, root)]
     return ExecutorFiles(
-        named, send, archives, root, [PurePath(os.path.relpath(import_path)).as_posix() for import_path in own]
+        task_options,
+        send,
+        archives,
+        root,
+        [PurePath(os.path.relpath(import_path)).as_posix() for import_path in project_paths],
     )
 
 

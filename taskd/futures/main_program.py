@@ -5,6 +5,7 @@ that its calls need, and loads it into its own `__main__`. It keeps them from ca
 changes one of them or calls need more.
 
 The variables that the initializer needs are sent once, and never replaced. Otherwise its work would be undone.
+They are called *fixed* here.
 """
 
 from __future__ import annotations
@@ -70,14 +71,18 @@ class MainProgram:
         self._redefined: set[str] = set()  # functions and classes of the initializer that were defined again
 
     def snapshot_for_initializer(self, names: Set[str]) -> VariableSnapshot:
-        """The first snapshot of each process. Raises pickle.PicklingError."""
+        """Take the snapshot that each process loads first, and fix its variables. Raises pickle.PicklingError."""
         with self._lock:
-            snapshot = self._take(names)
+            snapshot = self._take_snapshot(names)
             self._fixed = {name: variable.value for name, variable in snapshot.variables.items()}
             return snapshot
 
     def look_for_changes(self, *, in_large_variables: bool) -> None:
-        """Drop the current snapshot if it is out of date. An assignment is noticed in variables of any size."""
+        """Drop the current snapshot if the main program has changed one of its variables, or a task with it failed.
+
+        A new assignment is always noticed. A change in place is found by hashing, which is done for large variables
+        only if `in_large_variables` is set.
+        """
         with self._lock:
             if self._current.has_failed:
                 self._current = NO_VARIABLES
@@ -98,11 +103,14 @@ class MainProgram:
         """A snapshot for a call that needs these variables. Raises pickle.PicklingError."""
         with self._lock:
             if not names <= self._current.names:
-                self._current = self._take(self._current.names | self._redefined | names)
+                self._current = self._take_snapshot(self._current.names | self._redefined | names)
             return self._current
 
-    def _take(self, names: Set[str]) -> VariableSnapshot:
-        """One pickler writes all variables, so objects that they share stay shared."""
+    def _take_snapshot(self, names: Set[str]) -> VariableSnapshot:
+        """Pickle these global variables and all that they use, except the fixed ones. Raises pickle.PicklingError.
+
+        One pickler writes all variables, so objects that they share stay shared.
+        """
         present = main_globals()
         output = PickleOutput(self._blobs)
         pickler = _VariablePickler(output, self._fixed)
@@ -146,11 +154,17 @@ class _VariablePickler(CallPickler):
         return self._references.get(id(value))
 
     def brings_value_of(self, name: str) -> bool:
-        """Functions bring their globals, because one may run while the snapshot loads, as `__init_subclass__` does."""
+        """Whether a function is pickled together with this global variable: always, unless the variable is fixed.
+
+        The function may run before the snapshot has finished loading, as `__init_subclass__` does.
+        """
         return name not in self._fixed
 
     def reducer_override(self, value: Any) -> Reduced:
-        """A global lock protects the variables of one process, so each process gets a new one."""
+        """Pickle an object by value, even if the main program defines it. A lock becomes a new, unlocked one.
+
+        That is enough, because a global lock only protects the variables of its own process.
+        """
         if type(value) in _LOCKS:
             return getattr(threading, _LOCKS[type(value)]), ()
         if name := name_in_main(value):
@@ -162,7 +176,7 @@ class _DigestPickler(CallPickler):
     """Pickles a variable without the definitions that it refers to, which is quick."""
 
     def reducer_override(self, value: Any) -> Reduced:
-        """Locks have no contents."""
+        """Pickle a lock as an empty tuple, so that a variable with a lock still gets a digest."""
         return (tuple, ()) if type(value) in _LOCKS else super().reducer_override(value)
 
 
@@ -178,6 +192,7 @@ class _Digest:
         self.size += len(data)
 
     def on_buffer(self, buffer: pickle.PickleBuffer) -> bool:
+        """The pickler's `buffer_callback`: hash an array's data. False keeps that data out of the pickle."""
         self.write(buffer.raw())
         return False
 
@@ -196,7 +211,11 @@ def _inspect(value: object) -> Variable:
 
 
 def _contents(value: Any) -> object:
-    """The parts of a value that can change in place. The methods of a class are compared by identity."""
+    """The parts of a value that can change in place, for its digest. None if there are none.
+
+    That is the value itself, except for functions and classes of the main program, of which pickle would write only the
+    name. Methods are compared by identity.
+    """
     if not name_in_main(value):
         return value
     if isinstance(value, FunctionType):
@@ -216,9 +235,10 @@ def _contents(value: Any) -> object:
 
 
 def _imported_objects() -> dict[int, tuple[str, str, object]]:
-    """What the main program has got by `from settings import CONFIG`, by identity: the module, the name and a copy.
+    """Find the objects that the main program shares with the user's modules, as after `from settings import CONFIG`.
 
-    On a worker, these must be the very objects that the module has. They get the contents of the copy.
+    Returns the module, the name and a shallow copy of each, by `id`. On a worker, the module's own object is filled
+    with the contents of the copy, so that it stays shared there too.
     """
     in_main = {id(value) for value in main_globals().values()}
     modules = loaded_own_modules()

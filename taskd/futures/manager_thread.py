@@ -1,4 +1,8 @@
-"""Submits batches and reads their results, in a thread. Batches that arrive together go into one request."""
+"""Submits batches and reads their results, in a thread. Batches that arrive together go into one request.
+
+A *stream* is one HTTP request whose response delivers the results of some tasks. Opening the stream of new tasks is
+what submits them.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +60,7 @@ class ManagerThread:
         self._paused_until = 0.0  # No stream is opened before this monotonic time.
         self._has_explained = False
         self._has_submitted = False
-        self._open: dict[str, CallBatch] = {}  # the batches whose task has not ended, by task id
+        self._in_flight: dict[str, CallBatch] = {}  # the batches whose task has not ended, by task id
         self._closed = threading.Event()
         # This lock guards all attributes below, and each `map`. It is the only lock, and it is reentrant, because the
         # garbage collector can close an Executor or the iterator of a `map` at any moment.
@@ -130,6 +134,7 @@ class ManagerThread:
             raise
 
     def _wake(self) -> None:
+        """Start the thread, or interrupt its sleep, so that it sees new work. The caller holds the lock."""
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="taskd-executor", daemon=False)
             self._thread.start()
@@ -138,6 +143,7 @@ class ManagerThread:
             self._wakeup_socket = None
 
     def _clean_up(self) -> None:
+        """Ask the cluster to end this Executor's processes and release its files. Then close the client."""
         if self._has_submitted and not self._closed.is_set():
             with suppress(TaskdError, TimeoutError):
                 call = endpoints.end_executor(self._executor_id)
@@ -149,21 +155,22 @@ class ManagerThread:
     # -- In the thread -------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Submit batches and read results until none is missing. An unexpected error fails all batches in flight."""
         reader, writer = socket.socketpair()
         with reader, writer:
             while True:
                 try:
-                    while self._work():
+                    while self._handle_requests():
                         self._read(reader, writer)
                     return
                 except Exception as error:  # The daemon does not answer, or not as it should.
                     self._close_streams(self._streams)
-                    self._fail(self._open, error)
+                    self._fail(self._in_flight, error)
 
-    def _work(self) -> bool:
+    def _handle_requests(self) -> bool:
         """Submit and cancel what other threads have requested. Returns whether results are still missing."""
         if self._is_interrupted:
-            for batch in [*self._open.values(), *self._new]:
+            for batch in [*self._in_flight.values(), *self._new]:
                 batch.cancel()
         self._codec.release_unused_files()
         with self.lock:
@@ -173,7 +180,7 @@ class ManagerThread:
             self._cancelled = []
             cancels_queued = self._cancels_queued
             self._cancels_queued = False
-            if not (self._open or new or cancelled):
+            if not (self._in_flight or new or cancelled):
                 self._close_streams(self._streams)  # The remaining streams wait only for cancelled tasks.
                 self._thread = None
                 self._wakeup_socket = None
@@ -186,12 +193,17 @@ class ManagerThread:
         return True
 
     def _submit(self, batches: list[CallBatch]) -> None:
+        """Turn batches into tasks, and group these into requests. `_open_streams` then sends the requests."""
         tasks = {batch.task_id: task for batch in batches if (task := self._encode(batch))}
         ids = iter(tasks)
         self._add_streams(Chunk([*islice(ids, count)], body) for count, body in endpoints.lists_of(tasks.values()))
 
     def _encode(self, batch: CallBatch) -> bytes:
-        """The JSON of the batch's task. Empty if the batch has ended instead."""
+        """Upload the files of a batch, register it as in flight, and return the JSON of its task.
+
+        A batch that is empty, was cancelled before its first submission, or cannot be encoded is finished here instead,
+        and the result is empty.
+        """
         calls = batch.close()
         batch.submissions += 1
         if (batch.cancelled() and not batch.task_id) or not calls:
@@ -206,36 +218,44 @@ class ManagerThread:
             self._finish(batch, error)
             return b""
         batch.task_id = task_id
-        self._open[task_id] = batch
+        self._in_flight[task_id] = batch
         self._has_submitted = True
         if batch.cancelled():  # The cluster may still have the task from the first submission.
             self.cancel(batch)
         return task
 
     def _open_streams(self) -> None:
+        """Send the requests of streams that are not open yet, except during a pause.
+
+        If too many streams are open, they are first merged into a few that ask for the missing results.
+        """
         open_streams = [stream for stream in self._streams if stream.is_open]
         if len(open_streams) > STREAMS_MAX:
             self._close_streams(open_streams)
             self._add_streams(groups_of(chain.from_iterable(stream.missing for stream in open_streams)))
         for stream in [*self._streams]:
             if time.monotonic() >= self._paused_until:
-                self._try(stream, stream.open)
+                self._try_stream(stream, stream.open)
 
     def _cancel_tasks(self, batches: list[CallBatch], cancels_queued: bool) -> None:
-        ended = [batch for batch in batches if self._open.pop(batch.task_id, None) is not None]
+        """Finish these cancelled batches, and cancel their tasks. With `cancels_queued`, also all queued tasks."""
+        ended = [batch for batch in batches if self._in_flight.pop(batch.task_id, None) is not None]
         for batch in ended:
             self._finish(batch, None)
         with suppress(TaskdError):
             self._client.cancel(batch.task_id for batch in ended)
             if cancels_queued:
-                for group in groups_of(self._open):
+                for group in groups_of(self._in_flight):
                     self._client.transport.request(endpoints.cancel({"ids": group.ids, "states": ["queued"]}))
 
     def _read(self, reader: socket.socket, writer: socket.socket) -> None:
-        """Read what has arrived. Sleeps until there is something to read or to do."""
+        """Read what has arrived. Sleeps until there is something to read or to do.
+
+        `reader` and `writer` are the socket pair through which `_wake` interrupts the sleep.
+        """
         with self.lock:
             has_work = self._new or self._cancelled or self._cancels_queued or self._is_interrupted
-            may_sleep = bool(self._open) and not has_work
+            may_sleep = bool(self._in_flight) and not has_work
             self._wakeup_socket = writer if may_sleep else None
         timeout_s = self._sleep_s() if may_sleep else 0.0
         fell_asleep_at = time.monotonic()
@@ -243,12 +263,13 @@ class ManagerThread:
         if timeout_s == SILENCE_S and not ready and time.monotonic() - fell_asleep_at >= SILENCE_S:
             self._explain_waiting()
         for stream in ready:
-            for result in self._try(stream, stream.read) or ():
-                if (batch := self._open.pop(result.id, None)) is not None:
+            for result in self._try_stream(stream, stream.read) or ():
+                if (batch := self._in_flight.pop(result.id, None)) is not None:
                     self._on_result(batch, result)
         self._streams = [stream for stream in self._streams if not stream.is_done]
 
     def _sleep_s(self) -> float | None:
+        """How long to sleep: until a stream is to be opened again, or `_explain_waiting` is due. None: no limit."""
         if not all(stream.is_open for stream in self._streams):
             return FULL_DELAY_S
         return None if self._has_explained else SILENCE_S
@@ -256,7 +277,7 @@ class ManagerThread:
     def _explain_waiting(self) -> None:
         """Warn if no machine can run the tasks. Otherwise the program would wait for ever without a message."""
         self._has_explained = True
-        task_id = next(iter(self._open))
+        task_id = next(iter(self._in_flight))
         with suppress(TaskdError):
             why = decode_explanation(self._client.transport.request(endpoints.explain(task_id)))
             if why.reason in ("NoHandler", "NoMatchingNode"):
@@ -265,6 +286,7 @@ class ManagerThread:
     # -- Results, and what a change of leaders can lose ----------------------------------------------------------------
 
     def _on_result(self, batch: CallBatch, result: Result) -> None:
+        """Finish a batch whose task has ended, or submit it again if the worker could not get its files."""
         # Another program has cancelled the task, or `shutdown` did before the task had started.
         if result.state == "cancelled":
             self._finish(batch, None)
@@ -279,6 +301,7 @@ class ManagerThread:
             self._on_task_error(batch, error_of_task(result))
 
     def _on_outcomes(self, batch: CallBatch, result: Result) -> None:
+        """Finish a batch with the outcomes in its result. If their download fails, run it again where allowed."""
         try:
             outcomes = self._codec.decode(result)
         except Exception as error:
@@ -290,15 +313,16 @@ class ManagerThread:
             self._finish(batch, outcomes)
 
     def _on_task_error(self, batch: CallBatch, error: Exception) -> None:
+        """Fail a batch. An error of the initializer breaks the whole Executor, so all other batches fail too."""
         if isinstance(error, InitializerRaised):
             self.broken = error
-            others = list(self._open)
+            others = list(self._in_flight)
             self._fail(others, error)
             with suppress(TaskdError):
                 self._client.cancel(others)
         self._finish(batch, error)
 
-    def _try(self, stream: ResultStream[Result], call: Callable[[], Value]) -> Value | None:
+    def _try_stream(self, stream: ResultStream[Result], call: Callable[[], Value]) -> Value | None:
         """Open or read a stream. Returns None if the daemon has rejected the request."""
         try:
             return call()
@@ -311,13 +335,14 @@ class ManagerThread:
         return None
 
     def _on_rejected(self, ids: list[str], error: ApiError) -> None:
+        """Submit the tasks of a rejected request again if the cluster has lost them or their files. Else fail them."""
         if error.code == "files_missing":
             self._codec.on_files_lost(error.details["archives"])
         # "not_found" means that a former leader had the only copy of a task.
         elif not (error.code == "not_found" and self._may_run_twice):
-            self._fail(ids, error)
+            self._fail(ids, error)  # This leaves nothing for the loop below.
         for task_id in ids:
-            if (batch := self._open.pop(task_id, None)) is not None:
+            if (batch := self._in_flight.pop(task_id, None)) is not None:
                 self._send_again(batch, error, is_new_task=False)
 
     def _send_again(self, batch: CallBatch, error: Exception, *, is_new_task: bool) -> None:
@@ -331,13 +356,17 @@ class ManagerThread:
         self._enqueue(batch)
 
     def _finish(self, batch: CallBatch, ending: Outcomes | BaseException | None) -> None:
-        """A future wakes its reader before it runs its callbacks. That reader must already find this Executor idle."""
+        """Remove a batch from the unfinished ones, and then resolve its futures.
+
+        The batch's done callback would remove it too late: a future wakes its reader before it runs its callbacks, and
+        that reader must already see `is_idle`.
+        """
         self._on_batch_done(batch)
         batch.finish(ending)
 
     def _fail(self, ids: Iterable[str], error: Exception) -> None:
         for task_id in list(ids):
-            if (batch := self._open.pop(task_id, None)) is not None:
+            if (batch := self._in_flight.pop(task_id, None)) is not None:
                 self._finish(batch, error)
 
     def _add_streams(self, chunks: Iterable[Chunk]) -> None:

@@ -44,7 +44,10 @@ class MapCalls:
         self._is_stopped = False
 
     def read(self, count: float = math.inf) -> None:
-        """Read up to `count` items. Raises what the iterator raises, and TimeoutError."""
+        """Pickle up to `count` more items, and send them in batches. Waits while the pickles take too much memory.
+
+        Raises what the iterator raises, and TimeoutError.
+        """
         self._is_reading = True
         try:
             while count > 0 and not self._is_stopped:
@@ -67,7 +70,10 @@ class MapCalls:
             self._send()
 
     def values(self) -> Iterator[Any]:
-        """The values. Raises the exception of the first call that has raised one, and TimeoutError."""
+        """Yield the values in order, and read one new item for each. An early end cancels the remaining calls.
+
+        Raises the exception of the first call that has raised one, and TimeoutError.
+        """
         try:
             while (batch := self._next_batch()) is not None:
                 outcomes = batch.result(self._time_left_s())
@@ -82,6 +88,7 @@ class MapCalls:
             self._stop()
 
     def _next_call(self) -> PickledCall | None:
+        """Read and pickle the next item. None at the end, or after a pickling error, which `values` raises later."""
         arguments = next(self._items, None)
         if arguments is None:
             self._items = iter(())  # Another `next` on a `zip` would take more items from its longer iterables.
@@ -94,6 +101,7 @@ class MapCalls:
             return None
 
     def _next_batch(self) -> CallBatch | None:
+        """The oldest batch whose values have not been yielded yet, or None if no calls are left."""
         with self._batch_ended:
             # A batch has its result a moment before its callback sends the next one.
             self._batch_ended.wait_for(lambda: self._batches or not self._unsent)
@@ -104,7 +112,7 @@ class MapCalls:
         while self._unsent and self._running < self._sizer.tasks_max:
             size = self._sizer.next_size(len(self._unsent))
             if self._is_reading and len(self._unsent) < size:
-                return
+                return  # More items are coming, so wait for a full batch.
             batch = CallBatch(self._sizer, self._manager.cancel)
             while self._unsent and batch.add(self._unsent[0], size):
                 self._unsent.popleft()
@@ -114,6 +122,7 @@ class MapCalls:
             batch.add_done_callback(self._on_ended)
 
     def _on_ended(self, batch: futures.Future[Outcomes]) -> None:
+        """Send more batches now that one has ended, and wake the reader. A cancelled batch stops the whole `map`."""
         assert isinstance(batch, CallBatch)
         with self._batch_ended:
             self._running -= 1

@@ -54,7 +54,10 @@ class OwnModules:
         self._checked_at = -math.inf
 
     def archive(self) -> Blob:
-        """The current archive. Raises TooLarge, ModuleNotFoundError."""
+        """The zip archive of the modules to send, packed again if they have changed since the last check.
+
+        Raises TooLarge, ModuleNotFoundError.
+        """
         now = time.monotonic()
         if self._archive is None or len(sys.modules) != self._module_count or now - self._checked_at > CHECK_INTERVAL_S:
             self._module_count = len(sys.modules)
@@ -62,6 +65,7 @@ class OwnModules:
             if self._project_root:
                 loaded = self._outside_of_project(loaded)
             if self._archive is None or loaded != self._loaded:
+                # `_ship` is True for all loaded modules, False for none, or the names of modules.
                 data = pack(loaded if self._ship is True else self._ship or ())
                 self._archive = Blob(hashlib.sha256(data).hexdigest(), data)
                 self._loaded = loaded
@@ -69,7 +73,10 @@ class OwnModules:
         return self._archive
 
     def _outside_of_project(self, loaded: dict[str, int]) -> dict[str, int]:
-        """The modules that do not travel with the project. Warns once about each other module that was edited since."""
+        """The modules that are not part of the project, and so need to be in the archive.
+
+        The project is sent only once. So this also warns, once per module, about project modules edited since then.
+        """
         outside = {}
         for name, changed_ns in loaded.items():
             if not is_in_project(_path_of(name, sys.modules), self._project_root):
@@ -109,6 +116,7 @@ def _path_of(name: str, modules: Mapping[str, ModuleType]) -> str:
 
 @lru_cache(maxsize=4096)
 def _imported_by(path: str, _changed_ns: int) -> list[str]:
+    """The top-level names that a source file imports. `_changed_ns` only makes an edited file miss the cache."""
     return _IMPORT.findall(Path(path).read_text(errors="replace")) if path.endswith(".py") else []
 
 
@@ -123,6 +131,7 @@ def loaded_own_modules() -> dict[str, ModuleType]:
 
 
 def _is_own(name: str, path: str) -> bool:
+    """Whether a module is the user's own: not installed, not in the standard library, and not taskd."""
     return not _is_installed(path) and name.partition(".")[0] != "taskd"
 
 
@@ -179,6 +188,7 @@ def _files(location: str, name: str, followed: tuple[str, ...]) -> Iterator[tupl
 
 
 def _check_size(paths: Iterable[str]) -> None:
+    """Raise TooLarge, naming the largest files, if these files together exceed BYTES_MAX."""
     sizes = sorted(((os.path.getsize(path), path) for path in paths), reverse=True)
     if sum(size for size, _ in sizes) > BYTES_MAX:
         largest = ", ".join(f"{path} ({size >> 20} MiB)" for size, path in sizes[:LARGEST_SHOWN])

@@ -66,6 +66,7 @@ class Outcomes:
             raise BrokenProcessPool(f"the result cannot be read here: {error!r}") from error
 
     def _exception(self, pickled: bytes, kind: str, message: str, traceback: str) -> BaseException:
+        """Rebuild a call's exception, with the worker's traceback as its cause. TaskFailed if unpickling fails."""
         traceback = _FRAME_WITHOUT_CODE.sub(_with_source_line, traceback)
         try:
             error: BaseException = _load(pickled)
@@ -117,6 +118,7 @@ class _ResultUnpickler(pickle.Unpickler):
     _known_classes: set[type] | None = None
 
     def find_class(self, module: str, name: str) -> Any:
+        """Look up a global as usual, but wrap cloudpickle's class builders so that they skip existing classes."""
         found = super().find_class(module, name)
         if module != cloudpickle.__name__:
             return found
@@ -130,6 +132,7 @@ class _ResultUnpickler(pickle.Unpickler):
 
 
 def _find_or_make_class(known: set[type], make: Callable[..., type], *arguments: Any) -> type:
+    """Return this program's own class if cloudpickle tracks it, and add it to `known`. Otherwise make a new class."""
     tracking_id = arguments[-2]
     found: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id)
     if found is None:
@@ -139,5 +142,6 @@ def _find_or_make_class(known: set[type], make: Callable[..., type], *arguments:
 
 
 def _fill_new_class(known: set[type], set_state: Callable[..., object], cls: type, state: object) -> None:
+    """Set the attributes of an unpickled class, unless it is one of this program's own `known` classes."""
     if cls not in known:
         set_state(cls, state)

@@ -22,11 +22,12 @@ def make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any
 def make_class(
     metaclass: Any, name: str, bases: tuple[Any, ...], namespace: dict[str, Any], tracking_id: str, _: object
 ) -> Any:
-    """An empty class. The user's own metaclass and `__init_subclass__` are not called.
+    """Create an empty class for unpickling, without running the user's own metaclass or `__init_subclass__`.
 
-    They have run at the client, and what they did arrives with the attributes. A registry would get the class twice.
+    Those have already run at the client, and their effects arrive with the attributes. Running them again would, for
+    example, register the class twice. This replaces cloudpickle's `_make_skeleton_class`.
     """
-    copied = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS
+    copied = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS  # the user's classes, which were pickled by value
     resolved = types.resolve_bases(bases)
     if resolved is not bases:
         namespace["__orig_bases__"] = bases

@@ -116,6 +116,7 @@ def name_in_main(value: object) -> str:
 
 
 def _is_found_by_name(value: Any) -> bool:
+    """Whether looking up the value's module and qualified name, as pickle does, leads to this very object."""
     found: object = sys.modules.get(value.__module__)
     for part in getattr(value, "__qualname__", "").split("."):
         found = getattr(found, part, None)
@@ -154,14 +155,17 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         self.names: set[str] = set()
 
     def reducer_override(self, value: Any) -> Reduced:
-        """Called by pickle for each object that is not of a basic type."""
+        """Pickle a function or class of the main program by name, and add that name to `names`. Copy anything else.
+
+        Pickle calls this for each object that is not of a basic type.
+        """
         if name := name_in_main(value):
             self.names.add(name)
             return NotImplemented
         return self.reduce_by_value(value)
 
     def brings_value_of(self, name: str) -> bool:
-        """Whether a function that uses this variable of the main program has its value in the same pickle."""
+        """Whether a function is pickled together with this global variable. Never here: the snapshot has its value."""
         return False
 
     def reduce_by_value(self, value: Any) -> Reduced:
@@ -174,14 +178,19 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             if module in sys.modules and value is vars(sys.modules[module]).get(name):
                 return getattr, (sys.modules[module], name)
         if _is_warning_of_notebook(value):
-            return type, (value.__name__, (Warning,), {"__module__": value.__module__})  # Nothing raises it there.
+            # An empty class of the same name is enough, because nothing on a worker issues this warning.
+            return type, (value.__name__, (Warning,), {"__module__": value.__module__})
         if _is_shared_array(value):
             return _read_only(value).__reduce_ex__(PROTOCOL)
         reduced = super().reducer_override(value)
         return _reduce_class(value, reduced) if issubclass(type(value), type) else reduced
 
     def _reduce_main_function(self, function: FunctionType) -> Reduced:
-        """In a process, all functions of the main program have the same global variables, as they do here."""
+        """Pickle a function of the main program by value, so that its globals are the worker's `__main__`.
+
+        All such functions then share their global variables, as they do here. The names that the function uses are
+        added to `names`.
+        """
         self.names.update(_global_names(function.__code__))
         self.globals_ref[id(function.__globals__)] = _MainGlobals()
         reduced = self._dynamic_function_reduce(function)
@@ -205,6 +214,7 @@ def _global_names(code: CodeType) -> frozenset[str]:
 
 
 def _find_global_names(code: CodeType) -> Iterator[str]:
+    """Yield the global names in the bytecode. If it uses `eval` or the like, also every word in its constants."""
     for instruction in dis.get_instructions(code):
         if instruction.opname in _GLOBAL_OPERATIONS:
             yield instruction.argval
@@ -216,7 +226,10 @@ def _find_global_names(code: CodeType) -> Iterator[str]:
 
 
 def _reduce_wrapper(value: Any) -> Reduced:
-    """A function behind `functools.cache`, or a NewType. On their own, they can only be pickled by name."""
+    """Pickle a `functools.cache` function or a NewType by value, unless a worker can import it.
+
+    On their own, these objects can only be pickled by name.
+    """
     if value.__module__ != "__main__" and _is_found_by_name(value):
         return NotImplemented
     if isinstance(value, typing.NewType):
@@ -231,13 +244,13 @@ def _reduce_class(cls: Any, reduced: Reduced) -> Reduced:
     make, arguments, *rest = reduced
     if make is cloudpickle.cloudpickle._make_skeleton_class:
         if "__slots__" in vars(cls):
-            arguments[3]["__slots__"] = cls.__slots__
+            arguments[3]["__slots__"] = cls.__slots__  # This argument is the namespace of the class.
         return rebuild.make_class, arguments, *rest
     if make is cloudpickle.cloudpickle._make_skeleton_enum:
         attributes, _ = class_state = rest[0]
         attributes_by_member = {}
         for name, member in cls.__members__.items():
-            arguments[3][name] = member.value
+            arguments[3][name] = member.value  # This argument has the members of the enum.
             attributes.pop(name, None)
             attributes_by_member[name] = {key: item for key, item in vars(member).items() if not is_reserved(key)}
         return make, arguments, (class_state, attributes_by_member), None, None, rebuild.fill_enum

@@ -87,7 +87,7 @@ class TaskCodec:
         blobs = list(dict.fromkeys(blobs))
         names = self._upload(blobs)
         options = {"name": first.name, **self._common.options, "id": task_id, "send": names}
-        return submission.head("python", options, params=params) + b"}", blobs
+        return submission.head("python", options, params=params) + b"}", blobs  # `head` leaves the object open.
 
     def _upload(self, blobs: Iterable[Blob]) -> list[str]:
         """Upload the files that the cluster lacks. Returns the names for the task's field `send`."""
@@ -118,6 +118,7 @@ class TaskCodec:
         return Outcomes(result.id, result.result["took"], calls, result.result.get("stderr_bytes", 0))
 
     def _download(self, name: str, tries: int = DOWNLOADS_MAX) -> bytes:
+        """Download a file of outcomes, with up to `tries` tries, and then let the cluster delete it."""
         file = BytesIO()
         try:
             self._files.get(name, 0, file)

@@ -17,7 +17,7 @@ _SYSTEM_PATH = f"{SYSTEM_COMMAND.parent}:/usr/bin"  # Every user has these direc
 
 
 def installed_command(*, is_system: bool) -> str | None:
-    """The file that a new login starts for `taskd`: a login of any user, or else of this one."""
+    """The file that typing `taskd` starts after a new login: for any user if `is_system`, otherwise for this user."""
     return shutil.which("taskd", path=_SYSTEM_PATH if is_system else f"{user_command().parent}:{_SYSTEM_PATH}")
 
 
@@ -33,16 +33,19 @@ def fault_of_command(command: str, program: Sequence[str]) -> str:
 
 
 def repair_of_system_command(command: str, program: Sequence[str], roles: Sequence[str]) -> str:
-    """What an administrator does about a command that has a fault."""
+    """The advice for an administrator when the system-wide command `taskd` fails or has the wrong version.
+
+    If the service's own program is at fault, it has to be installed again. Otherwise the command is replaced.
+    """
     if os.path.realpath(command) == os.path.realpath(program[0]) or not version_of(program):
         return f"install {program[0]} again, so that all users can run it"
     return f"sudo rm {command} && sudo {shlex.join(program)} service install --role {','.join(roles)} --now"
 
 
 def version_of(command: Sequence[str]) -> str:
-    """Such as "taskd 1.0.0"; empty if the command fails, or is another program.
+    """The output of `COMMAND --version`, such as "taskd 1.0.0". Empty if the command fails or is another program.
 
-    Root asks as the user nobody, because the command may lead to code of any user.
+    Root runs the command as the user `nobody`, because it may lead to code that any user can change.
     """
     is_root = os.geteuid() == 0
     try:

@@ -39,7 +39,7 @@ class ServiceDaemons:
             read_at_start: The files whose change needs a restart. An earlier command may have changed them.
             has_changed: Whether this command has changed one of them.
         """
-        for role in ROLES:  # In one call, the worker would be away for as long as the scheduler restarts.
+        for role in ROLES:  # One by one: restarted together, the worker would be down until the scheduler is back.
             is_running = self.is_running(role)
             if role not in roles and not is_running:
                 continue
@@ -62,11 +62,12 @@ class ServiceDaemons:
         return f"{'sudo journalctl' if self.is_system else 'journalctl --user'} -e -u {self._unit(role)}"
 
     def _is_older_than(self, role: str, files: Sequence[Path]) -> bool:
+        """Whether one of these files has changed since the daemon of this role started."""
         started_us = self._property(role, "ActiveEnterTimestampMonotonic")
         if not started_us.isdecimal():
             return False
         age_s = time.monotonic() - int(started_us) / 1e6
-        # The time of the inode, because tar and rsync keep the old time of the content.
+        # Use ctime, because tar and rsync preserve an old mtime.
         change_times_utc = [max(file.lstat().st_ctime, file.stat().st_ctime) for file in files if os.path.exists(file)]
         return any(0 <= time.time() - changed_utc < age_s for changed_utc in change_times_utc)
 
@@ -84,5 +85,8 @@ class ServiceDaemons:
 
 
 def file_of_program(program: Sequence[str]) -> Path:
-    """A file that is written anew when this program is upgraded in its place."""
+    """A file that an in-place upgrade of this program rewrites, so that its age shows whether a restart is needed.
+
+    That is the executable, or a module of taskd if the command is a Python with arguments.
+    """
     return Path(program[0] if len(program) == 1 else version.__file__)

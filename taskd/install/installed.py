@@ -43,7 +43,10 @@ def user_program(places: paths.Places) -> list[str]:
 
 
 def user_service(places: paths.Places) -> paths.Places | None:
-    """The directories of the service of the user with these usual directories, if it is enabled."""
+    """The directories of a user's service, or None if it is not enabled or cannot be read.
+
+    `places` are that user's default directories. The unit may name another directory for the state.
+    """
     try:
         if not user_roles(places):
             return None

@@ -22,7 +22,7 @@ def check_same_cluster(path: Path, keys: Keys) -> None:
 
 
 def check_scheduler_key(path: Path, keys: Keys | None, *, is_system: bool) -> None:
-    """Raises ConfigError if a scheduler could not start, with the key in this file and the `keys` to be stored."""
+    """Raise ConfigError if a scheduler would have only a worker key, counting both the file and the new `keys`."""
     roles = {found.role for found in (load_keys(path), keys) if found is not None}
     if roles == {"worker"}:
         show = show_command("scheduler", is_system=is_system)

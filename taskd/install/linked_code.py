@@ -1,6 +1,7 @@
 """Finds code outside a Python environment that the environment imports, as after `pip install -e`.
 
-Whoever can write there runs code in each process of that environment: Python looks for some modules that do not exist.
+Whoever can write there can run code in each process of that environment, by adding one of the optional modules that
+Python tries to import.
 """
 
 from __future__ import annotations
@@ -33,12 +34,13 @@ def check_linked_code(program: str) -> None:
 
 
 def _open_to_all(path: Path) -> Path | None:
-    """The directory in which everybody can add a module to this path, or create the path, such as /tmp."""
+    """The path, or its nearest existing parent, if all users can write there and so could add a module. Else None."""
     nearest = next(part for part in (path, *path.parents) if os.path.exists(part))
     return nearest if nearest.stat().st_mode & stat.S_IWOTH else None
 
 
 def _package_directories(program: Path) -> list[Path]:
+    """The site-packages directories of the environment that a Python or script belongs to. Empty if it is unknown."""
     for path in (program, Path(os.path.realpath(program))):  # The script may be a link in /usr/local/bin.
         if (path.parent.parent / "pyvenv.cfg").exists():
             return sorted(path.parent.parent.glob("lib/python*/site-packages"))

@@ -25,7 +25,10 @@ def own_program(programs: Path) -> list[str]:
 
 
 def given_program(path: str, programs: Path) -> str:
-    """The name for a unit of the executable at `path`. It is never a link that an installation changes."""
+    """The path by which a systemd unit should start the executable at `path`.
+
+    Links that an installation repoints, such as `current`, are resolved, so the unit keeps naming the same program.
+    """
     real = Path(os.path.realpath(path))
     current = programs / CURRENT
     if real.is_relative_to(_PACKAGE_DIRECTORY):
@@ -38,7 +41,7 @@ def given_program(path: str, programs: Path) -> str:
 
 
 def executable_of(program: Sequence[str]) -> str | None:
-    """The file to which the command `taskd` has to lead, for a program that one of the functions above has named.
+    """The file that the command `taskd` should link to, given the command line that starts the service.
 
     None for the Debian package, which brings its own command, and for a Python environment without taskd's script.
     """

@@ -31,17 +31,20 @@ def copy_with(path: str, programs: Path) -> Path | None:
 
 
 def link_command(steps: Steps, programs: Path, command: Path, executable: str | None) -> None:
-    """Let the command start this executable. None removes the command. A command of somebody else stays."""
+    """Point the link `command` at this executable, by way of `current`. None removes both links.
+
+    A command that something else has installed is left alone.
+    """
     if steps.is_image:
         return
-    is_ours = command.is_symlink() and command.readlink().is_relative_to(programs)
+    is_our_link = command.is_symlink() and command.readlink().is_relative_to(programs)
     if executable is None:
-        if is_ours:
+        if is_our_link:
             steps.remove(str(command))
         steps.remove(str(programs / CURRENT))
         return
     steps.link(programs / CURRENT, Path(executable))
-    if is_ours or not command.exists():
+    if is_our_link or not command.exists():
         steps.link(command, programs / CURRENT)
 
 
@@ -54,12 +57,13 @@ def remove_unused_copies(steps: Steps, programs: Path, executable: str) -> None:
 
 
 def remove_copies(steps: Steps, programs: Path, command: Path) -> None:
-    """Call this last, because this process may run from a copy."""
+    """Remove all copies, and the links to them. Call this last, because this process may run from a copy."""
     link_command(steps, programs, command, None)
     _remove(steps, programs, _copies_in(programs))
 
 
 def _remove(steps: Steps, programs: Path, copies: list[Path]) -> None:
+    """Remove these copies, and then the directory `programs` if it is empty. Does nothing in a disk image."""
     if steps.is_image:
         return
     for copy in copies:

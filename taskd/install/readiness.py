@@ -89,6 +89,7 @@ class Readiness:
         return None
 
     def _check_command(self) -> Missing | None:
+        """For the system's service: what keeps other users from running the same version as `taskd`, if anything."""
         if not self.daemons.is_system:
             return None  # The only user has just typed a command that works.
         command = installed_command(is_system=True)
@@ -99,6 +100,7 @@ class Readiness:
         return None
 
     def _check_key(self) -> Missing | None:
+        """Report a missing cluster key, with the command that imports it. A scheduler creates its own key."""
         if "scheduler" in self.enabled_roles or load_keys(self.key_path) is not None:
             return None
         command = f"{self.taskd} key import"
@@ -108,6 +110,7 @@ class Readiness:
         return Missing(f"the cluster key is missing, which `{show}` prints on a scheduler", command)
 
     def _check_daemons(self) -> Missing | None:
+        """The first problem of the requested daemons, or of the default socket through which clients reach them."""
         for role in self.request.roles:
             try:
                 with self._connect(role) as daemon:
@@ -119,19 +122,22 @@ class Readiness:
                 )
             if missing is not None:
                 return self._stopped_role() or missing
-        usual = settings.socket_path(self.config.node, ROLES)
-        if not paths.answers(usual):
-            move = f"{'sudo ' if self.daemons.is_system else ''}{shlex.join(['mv', usual, f'{usual}.away'])}"
-            next_step = move if os.path.lexists(usual) else f"{self.taskd} status"
-            return Missing(f"{usual} does not lead to a daemon", next_step, may_pass=os.path.islink(usual))
+        default_socket = settings.socket_path(self.config.node, ROLES)
+        if not paths.answers(default_socket):
+            move = f"{'sudo ' if self.daemons.is_system else ''}{shlex.join(['mv', default_socket, f'{default_socket}.away'])}"
+            next_step = move if os.path.lexists(default_socket) else f"{self.taskd} status"
+            return Missing(
+                f"{default_socket} does not lead to a daemon", next_step, may_pass=os.path.islink(default_socket)
+            )
         return None
 
     def _check_daemon(self, daemon: Transport, role: str) -> Missing | None:
+        """Ask one daemon what still keeps tasks from running: no leader, a leader that refuses them, or no worker."""
         cluster = _ask(daemon, endpoints.cluster(), ClusterView)
         status = f"{self.taskd} status"
         for problem in cluster.problems:
             if problem.kind == NO_LEADER and problem.node_id is None:
-                return Missing(problem.text, self._way_to_a_leader(problem.advice), may_pass=True)
+                return Missing(problem.text, self._advice_without_leader(problem.advice), may_pass=True)
         if not cluster.by_leader:
             return Missing("the leader does not answer", status, may_pass=True)
         if cluster.refuses:
@@ -145,7 +151,8 @@ class Readiness:
             return Missing("no worker takes tasks", next_step, may_return or "worker" in self.enabled_roles)
         return None
 
-    def _way_to_a_leader(self, advice_of_daemon: str) -> str:
+    def _advice_without_leader(self, advice_of_daemon: str) -> str:
+        """The daemon's advice for a missing leader, plus how to add or name a scheduler if this machine has none."""
         if "scheduler" in self.enabled_roles:
             return advice_of_daemon
         keys = load_keys(self.key_path)
@@ -154,6 +161,7 @@ class Readiness:
         return f"{advice_of_daemon}. If mDNS cannot reach it: {self._install_command(['worker'])} --join SCHEDULER"
 
     def _check_worker(self, worker: NodeView) -> Missing | None:
+        """Why this machine's worker takes no tasks, or None if it takes them."""
         if worker.state in ("draining", "drained"):
             return Missing("the worker is drained", f"{self.taskd} node resume {shlex.quote(worker.name)}")
         if worker.state != "up":
@@ -165,7 +173,7 @@ class Readiness:
         return None
 
     def _stopped_role(self) -> Missing | None:
-        """The other role of this machine, if it is enabled and does not run."""
+        """Report this machine's other role if it is enabled but stopped, as the likely cause of a problem."""
         for role in self.enabled_roles:
             if role not in self.request.roles and not self.daemons.is_running(role):
                 return Missing(f"the {role} of this machine is stopped", self._install_command(ROLES), may_pass=True)

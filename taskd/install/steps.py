@@ -34,11 +34,12 @@ class Steps:
         self._is_verbose = is_verbose
 
     def report(self, verb: str, what: str) -> None:
+        """Print one step. Unless verbose, print only "skip" steps, because they leave something for the user to do."""
         if self._is_verbose or verb == "skip":
             self._say(f"{verb:8} {what}")
 
     def check_systemd(self) -> None:
-        """Raises ConfigError."""
+        """Raise ConfigError unless systemd manages this machine. A dry run or a disk image does not need it."""
         if not (self.is_dry or self.is_image or _BOOTED.exists()):
             raise ConfigError("systemd does not manage this machine: start taskd with the service manager that does")
 
@@ -89,7 +90,7 @@ class Steps:
         elif not self.is_dry:
             path.unlink()
             if path.parent.suffix == ".d" and "@" in path.parent.name and not any(path.parent.iterdir()):
-                path.parent.rmdir()
+                path.parent.rmdir()  # the empty drop-in directory of a unit
         self.report("remove", _shown(name))
         return True
 
@@ -114,7 +115,10 @@ def _remove_directory(path: Path) -> None:
 
 
 def _make_writable(top: Path) -> None:
-    """Data in a worker's cache is read-only, and tasks can leave directories with any permissions."""
+    """Give the owner full access to all directories of a tree, so that it can be deleted.
+
+    Data in a worker's cache is read-only, and tasks can leave directories with any permissions.
+    """
     top.chmod(0o700)
     for directory, names, _ in os.walk(top):
         for path in (Path(directory, name) for name in names):
@@ -141,6 +145,7 @@ def is_active(*systemctl_words: str) -> bool:
 
 
 def _replace(path: Path, text: str) -> None:
+    """Write a file atomically. An existing file keeps its owner and mode, and a new one is readable by all."""
     temporary = path.with_name(f".{path.name}.new")
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     temporary.touch(0o600)  # Settings may contain the password of a database.
@@ -155,4 +160,5 @@ def _replace(path: Path, text: str) -> None:
 
 
 def _shown(name: str) -> str:
+    """A file's absolute path as the installed machine sees it, without the root of a disk image."""
     return "/" + name.lstrip("/")

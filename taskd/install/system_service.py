@@ -1,4 +1,9 @@
-"""Installs and removes the system's service, which all users of a machine can share."""
+"""Installs and removes the system's service, which all users of a machine can share.
+
+If the user who has typed sudo already runs taskd, by hand or as a user's service, the system's service *takes over*
+that user's key, tasks and node ids. `user_places` are that user's directories, or None if there is nothing to take
+over. The *package* is the Debian package, and the *template* is the unit file taskd@.service.
+"""
 
 from __future__ import annotations
 
@@ -69,12 +74,12 @@ class SystemService:
         self._check_permitted()
         self.daemons.check_unmasked(self._steps, request.roles)
         refuse_obsolete_state(self._steps.root / STATE[0])
-        by_hand = self._cluster_to_take_over(request)
-        keys = self._checked_keys(request, by_hand)
+        user_places = self._cluster_to_take_over(request)
+        keys = self._checked_keys(request, user_places)
         if request.is_now and "scheduler" in request.roles:
             check_scheduler_key(self.key_path(), keys, is_system=True)
         user_roles = self._roles_of_user_service()
-        if user_roles and by_hand is None:
+        if user_roles and user_places is None:
             raise ConfigError(
                 "your own service cannot be taken over: root does not find its key in ~/.config/taskd, or the system "
                 "service exists too. To continue without its tasks, first type without sudo: "
@@ -84,34 +89,37 @@ class SystemService:
             raise ConfigError(
                 f"your own service has the role {missing[0]}, and would be stopped: use --role scheduler,worker"
             )
-        if by_hand is not None:
-            refuse_obsolete_state(Path(by_hand.state))
-            takeover.check_idle(by_hand)
-            old, new = (Path(places.state, "scheduler") for places in (by_hand, paths.SYSTEM))
+        if user_places is not None:
+            refuse_obsolete_state(Path(user_places.state))
+            takeover.check_idle(user_places)
+            old, new = (Path(places.state, "scheduler") for places in (user_places, paths.SYSTEM))
             if os.path.isdir(old) and os.path.isdir(new):
                 raise ConfigError(f"both {old} and {new} have tasks: move away the one that you do not want")
-        self._check_cluster_name(request, by_hand)
+        self._check_cluster_name(request, user_places)
 
     def install(self, request: InstallRequest) -> None:
-        """Start roles with the machine. Raises TaskdError."""
+        """Write the units, settings and key, and enable the roles at boot. With `is_now`, also start them.
+
+        A cluster of the user who has typed sudo is taken over. Raises TaskdError.
+        """
         self.check(request)
         steps = self._steps
         os.umask(0o022)  # sudo keeps a stricter umask of its user, and the service must read what is made here.
-        by_hand = self._cluster_to_take_over(request)
-        keys = self._checked_keys(request, by_hand)
-        is_key_of_root = request.keys is None and by_hand is None and keys is not None
+        user_places = self._cluster_to_take_over(request)
+        keys = self._checked_keys(request, user_places)
+        is_key_of_root = request.keys is None and user_places is None and keys is not None
         if user_roles := self._roles_of_user_service():  # After an interruption, a reboot must not start it again.
             units = [user_unit(paths.host_name(), role) for role in STOP_ORDER if role in user_roles]
             self._run_as_user("systemctl", "--user", "disable", "--now", "--quiet", *units)
-        if by_hand is not None:
-            takeover.stop_daemons(steps, by_hand)
-        has_new_units = self._put_units(request.program)
-        self._put_settings()
+        if user_places is not None:
+            takeover.stop_daemons(steps, user_places)
+        has_new_units = self._write_units(request.program)
+        self._write_default_settings()
         root = [f"--root={steps.root}"] if steps.is_image else []
         steps.run("systemd-sysusers", *root, "taskd.conf")
         steps.run("systemd-tmpfiles", *root, "--create", "taskd.conf")
-        if by_hand is not None:
-            self._take_over(by_hand, request.roles)
+        if user_places is not None:
+            self._take_over(user_places, request.roles)
         has_changed = change_settings(steps, CONFIG, {**self._missing_settings(), **request.settings}) or has_new_units
         if keys is not None:
             steps.report("store", f"the key of cluster {keys.current.fingerprint} in {self.key_path()}")
@@ -124,15 +132,15 @@ class SystemService:
         link_command(steps, self.programs, SYSTEM_COMMAND, executable_of(request.program))
         if not steps.is_image:
             steps.run("systemctl", "daemon-reload")
-        if has_new_units and self._is_package() and (enabled := self.enabled_roles()):
+        if has_new_units and self._is_package_installed() and (enabled := self.enabled_roles()):
             steps.run("systemctl", *root, "reenable", "--quiet", *map(unit, enabled))  # The template may have moved.
-        links = list((steps.root / _UNITS).glob("*.wants/taskd@*.service")) if self._is_package() else []
+        links = list((steps.root / _UNITS).glob("*.wants/taskd@*.service")) if self._is_package_installed() else []
         units = [unit(role) for role in request.roles]
         steps.run("systemctl", *root, "enable", "--quiet", *units)
-        if by_hand is not None and self._sudo_user is not None and not steps.is_image:
+        if user_places is not None and self._sudo_user is not None and not steps.is_image:
             takeover.delete_key(steps, self._sudo_user, self.key_path())
         if request.is_now and not steps.is_image:
-            read = [
+            read_at_start = [
                 steps.root / _TEMPLATE,
                 *links,
                 steps.root / CONFIG,
@@ -141,7 +149,7 @@ class SystemService:
             ]
             if has_new_units:
                 steps.run("systemctl", "try-restart", "--no-block", "taskd-forward@*.service")
-            self.daemons.start(steps, request.roles, read, has_changed=has_changed)
+            self.daemons.start(steps, request.roles, read_at_start, has_changed=has_changed)
 
     def clean_up(self, request: InstallRequest) -> None:
         """Remove what the installation has replaced. Call this last, because this process may run from such a copy."""
@@ -153,30 +161,32 @@ class SystemService:
         """Remove the service. State, settings and key stay, unless `is_purge`. Raises StepFailed, ConfigError."""
         self._check_permitted()
         steps = self._steps
-        rest = [role for role in ROLES if role not in roles]
-        others = [other for other in rest if other in self.enabled_roles() or self._is_active(other)]
-        if others and is_purge:
+        other_roles = [role for role in ROLES if role not in roles]
+        in_use = [other for other in other_roles if other in self.enabled_roles() or self._is_active(other)]
+        if in_use and is_purge:
             raise ConfigError(
-                f"{unit(others[0])} is installed or runs too, and uses the same settings and key: remove it first, "
-                f"with `taskd service remove --role {others[0]}`"
+                f"{unit(in_use[0])} is installed or runs too, and uses the same settings and key: remove it first, "
+                f"with `taskd service remove --role {in_use[0]}`"
             )
-        kept = [other for other in rest if (steps.root / STATE[0] / other).exists()]
+        roles_with_state = [other for other in other_roles if (steps.root / STATE[0] / other).exists()]
         has_units = (steps.root / _TEMPLATE).exists()
-        if has_units or self._is_package():
+        if has_units or self._is_package_installed():
             self._disable(*(unit(role) for role in STOP_ORDER if role in roles))
         else:
             steps.report("keep", "nothing: the service is not installed")
-        if others:
-            steps.report("keep", f"the units, which {unit(others[0])} needs")
+        if in_use:
+            steps.report("keep", f"the units, which {unit(in_use[0])} needs")
             return
-        if has_units or self._is_package():
+        if has_units or self._is_package_installed():
             forwards = (steps.root / _UNITS).glob("*.wants/taskd-forward@*.service")
             self._disable(*_TASKS, "taskd_daemons.slice", *(path.name for path in forwards))
         self._remove_unit_files()
-        if is_purge and kept:
+        if is_purge and roles_with_state:
             for role in roles:
                 steps.remove(f"{STATE[0]}/{role}")
-            steps.report("keep", f"/{STATE[0]} and /{CONFIG}, with the state of a {kept[0]}: purge that role too")
+            steps.report(
+                "keep", f"/{STATE[0]} and /{CONFIG}, with the state of a {roles_with_state[0]}: purge that role too"
+            )
         elif is_purge:
             for path in (str(Path(CONFIG).parent), *STATE, "run/taskd"):
                 steps.remove(path)
@@ -189,7 +199,7 @@ class SystemService:
         """Remove the units and the files that were installed with them, except one that belongs to the package."""
         has_removed = False
         for file in files(["/usr/bin/taskd"], is_package=False):
-            if file.path == NEEDRESTART and self._is_package():
+            if file.path == NEEDRESTART and self._is_package_installed():
                 continue
             if self._steps.remove(file.path):
                 has_removed = True
@@ -230,22 +240,27 @@ class SystemService:
         return places
 
     def _roles_of_user_service(self) -> list[str]:
+        """The enabled roles in the personal service of the user who has typed sudo. Empty if root cannot read them."""
         if self._sudo_user is None:
             return []
         xdg_config = Path(takeover.places_of(self._sudo_user).config).parent
         return enabled_roles(xdg_config) if os.access(xdg_config / "systemd/user", os.R_OK) else []
 
     def _run_as_user(self, *command: str) -> None:
+        """Run a command as the user who has typed sudo, in a clean environment that reaches that user's systemd."""
         user = self._sudo_user
         assert user is not None
         variables = (f"HOME={user.pw_dir}", f"XDG_RUNTIME_DIR=/run/user/{user.pw_uid}", f"PATH={os.defpath}")
         self._steps.run("runuser", "--user", user.pw_name, "--", "env", "--ignore-environment", *variables, *command)
 
-    def _checked_keys(self, request: InstallRequest, by_hand: paths.Places | None) -> Keys | None:
-        """The key to store, if any. Raises ConfigError if this machine belongs to another cluster."""
+    def _checked_keys(self, request: InstallRequest, user_places: paths.Places | None) -> Keys | None:
+        """Choose the key to store: from the request, else from the user, else one that root has imported, else None.
+
+        Raises ConfigError if this machine belongs to another cluster.
+        """
         keys = request.keys
-        if by_hand is not None:
-            own = Path(by_hand.config, paths.KEY_NAME)
+        if user_places is not None:
+            own = Path(user_places.config, paths.KEY_NAME)
             if keys is not None:
                 check_same_cluster(own, keys)
             keys = keys or load_keys(own)
@@ -256,24 +271,31 @@ class SystemService:
         return keys
 
     def _key_of_root(self) -> Path | None:
-        """The file that `sudo taskd key import` has written before the service had settings, if it lacks a key."""
+        """The key file that `sudo taskd key import` wrote into /etc/taskd before the service was installed.
+
+        None if there is no such file, or if the service already has a key.
+        """
         path = self._steps.root / _KEY_OF_ROOT
         if not os.access(path, os.R_OK) or os.path.exists(self.key_path()):
             return None
         return path
 
-    def _take_over(self, by_hand: paths.Places, roles: Sequence[str]) -> None:
+    def _take_over(self, user_places: paths.Places, roles: Sequence[str]) -> None:
+        """Move the user's tasks and worker id to the service, and copy the settings that identify the cluster.
+
+        Tokens, secrets and other settings are only reported, for the user to carry over.
+        """
         steps = self._steps
         owner = None if steps.is_dry else pwd.getpwnam("taskd")
         if "scheduler" in roles:
-            takeover.move_scheduler(steps, Path(by_hand.state), Path(paths.SYSTEM.state), owner)
+            takeover.move_scheduler(steps, Path(user_places.state), Path(paths.SYSTEM.state), owner)
         if "worker" in roles:
             users = (self._sudo_user, owner) if self._sudo_user is not None and owner is not None else None
-            takeover.move_worker_identity(steps, Path(by_hand.state), Path(paths.SYSTEM.state), users)
+            takeover.move_worker_identity(steps, Path(user_places.state), Path(paths.SYSTEM.state), users)
         for name in (settings.TOKENS_NAME, "secrets"):
-            if Path(by_hand.config, name).exists():
-                steps.report("skip", f"{by_hand.config}/{name}: create these again for the service")
-        path = Path(by_hand.config, paths.CONFIG_NAME)
+            if Path(user_places.config, name).exists():
+                steps.report("skip", f"{user_places.config}/{name}: create these again for the service")
+        path = Path(user_places.config, paths.CONFIG_NAME)
         if path.exists():
             own = settings.load(path, {})
             changed = {key for keys in settings.changes(settings.Config(), own) for key in keys}
@@ -284,22 +306,29 @@ class SystemService:
 
     # -- Steps and checks ----------------------------------------------------------------------------------------------
 
-    def _check_cluster_name(self, request: InstallRequest, by_hand: paths.Places | None) -> None:
-        """Raise ConfigError if the daemons would refuse their state under the name that they are going to have."""
+    def _check_cluster_name(self, request: InstallRequest, user_places: paths.Places | None) -> None:
+        """Raise ConfigError if the stored state belongs to a cluster with another name than the service will use.
+
+        That name comes from the request, else from the settings that are taken over, else from the service's settings.
+        """
         usual = settings.Config().node
         node = self.config().node if (self._steps.root / CONFIG).exists() else usual
         cluster = node.cluster
-        if by_hand is not None and (config := Path(by_hand.config, paths.CONFIG_NAME)).exists():
+        if user_places is not None and (config := Path(user_places.config, paths.CONFIG_NAME)).exists():
             taken_over = settings.load(config, {}).node.cluster
             if taken_over != usual.cluster:
                 cluster = taken_over
         cluster = str(request.settings.get("node.cluster", cluster))
         refuse_other_cluster(self._steps.root / (node.state_dir.lstrip("/") or STATE[0]), cluster)
-        if by_hand is not None:
-            refuse_other_cluster(Path(by_hand.state), cluster)
+        if user_places is not None:
+            refuse_other_cluster(Path(user_places.state), cluster)
 
     def _missing_settings(self) -> dict[str, str]:
-        """What a file lacks that the user has written. The service cannot write a key next to its settings."""
+        """The setting `node.key_file`, if a hand-written settings file needs it. Otherwise empty.
+
+        By default the key lies next to the settings, where the service cannot write. So unless a readable key is
+        already there, the setting has to point into the state directory.
+        """
         config = self._steps.root / CONFIG
         key = config.with_name(paths.KEY_NAME)
         has_usable_key = key.exists() and not _is_private_to_root(key)
@@ -307,19 +336,22 @@ class SystemService:
             return {}
         return {} if settings.load(config, {}).node.key_file else {"node.key_file": f"/{KEY}"}
 
-    def _put_units(self, program: Sequence[str]) -> bool:
+    def _write_units(self, program: Sequence[str]) -> bool:
         """Write the files of the service, unless the program's package has them. Returns whether any has changed."""
         steps = self._steps
         wanted = files(program, is_package=False)
-        if self._is_package() and list(program) == [PROGRAM]:
+        if self._is_package_installed() and list(program) == [PROGRAM]:
             return self._use_units_of_package([file for file in wanted if file.path != NEEDRESTART])
-        if self._is_package():
+        if self._is_package_installed():
             steps.report("skip", f"the Debian package. To run the service from it, type this command with {PROGRAM}")
         written = [steps.write(file.path, file.text) for file in wanted]
         return any(written)
 
     def _use_units_of_package(self, own: list[File]) -> bool:
-        """Remove the files of an installation from another program, which hide those of the package."""
+        """Remove the files in /etc that an installation of another taskd has left, which override the package's.
+
+        Returns whether there was such an installation.
+        """
         steps = self._steps
         is_hidden = program_in_unit(steps.read(_TEMPLATE) or "") not in ([], [PROGRAM])
         # The template goes last, so that a command that was interrupted here can be repeated.
@@ -330,7 +362,7 @@ class SystemService:
                 steps.report("keep", f"/{file.path}: it belongs to the system's package")
         return is_hidden
 
-    def _put_settings(self) -> None:
+    def _write_default_settings(self) -> None:
         if (self._steps.root / CONFIG).exists():
             self._steps.report("keep", f"/{CONFIG}: these are your settings")
         else:
@@ -343,7 +375,7 @@ class SystemService:
     def _is_active(self, role: str) -> bool:
         return not self._steps.is_image and self.daemons.is_running(role)
 
-    def _is_package(self) -> bool:
+    def _is_package_installed(self) -> bool:
         return (self._steps.root / _VENDOR_UNITS / "taskd@.service").exists()
 
 

@@ -30,7 +30,7 @@ def places_of(user: pwd.struct_passwd) -> paths.Places:
 
 
 def has_other_machines(places: paths.Places) -> bool:
-    """Whether other machines use this home directory too, as those do that mount it from this one."""
+    """Whether other machines share this home directory, as units or state directories of other hosts show."""
     own_state = Path(places.state)
     units = Path(places.config).parent.glob("systemd/user/taskd-*@.service")
     if any(unit.name != user_unit(paths.host_name(), "") for unit in units):
@@ -45,7 +45,11 @@ def user_template(places: paths.Places) -> Path:
 
 
 def state_with_tasks(places: paths.Places, uid: int) -> Path:
-    """The state directory of a user: that of the user's service, also of a removed one that had a shared home."""
+    """Find the state directory that holds a user's tasks.
+
+    First comes the one that the user's unit names, then the one in /var/tmp that a service with a shared home has left.
+    Both count only if the user owns them. Otherwise it is the default directory.
+    """
     candidates = []
     if unit_text := _text_of(user_template(places)):
         candidates.append(Path(state_in_user_unit(unit_text) or places.state))
@@ -62,21 +66,21 @@ def _text_of(path: Path) -> str:
 
 def check_idle(places: paths.Places) -> None:
     """Raise Conflict if the daemons that use this state directory run tasks."""
-    if _daemons(places) and (running := _running_tasks(places)):
+    if _daemon_pids(places) and (running := _running_tasks(places)):
         raise Conflict(
             f"your current daemon is running tasks on this machine: {running}. Try again when they have ended, or stop "
             "that daemon, which starts them again later: with Ctrl-C, or `systemctl --user stop 'taskd*'`"
         )
 
 
-def _daemons(places: paths.Places) -> set[int]:
+def _daemon_pids(places: paths.Places) -> set[int]:
     return {pid for role in ROLES if (pid := _lock_holder(Path(places.state, role, "lock"))) is not None}
 
 
 def stop_daemons(steps: Steps, places: paths.Places) -> None:
     """Stop the daemons that use this state directory. Raises Conflict if they run tasks, StepFailed."""
     check_idle(places)
-    for pid in _daemons(places):
+    for pid in _daemon_pids(places):
         steps.report("stop", f"the daemon that was started by hand (process {pid})")
         if not steps.is_dry:
             _stop(pid)
@@ -114,10 +118,10 @@ def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_p
 def move_worker_identity(
     steps: Steps, source: Path, target: Path, users: tuple[pwd.struct_passwd, pwd.struct_passwd] | None = None
 ) -> None:
-    """Let the worker of another state directory keep its node id. Otherwise the cluster would miss the old worker.
+    """Move a worker's node id to another state directory, so that the cluster does not see the old worker as lost.
 
-    Root gives the `users` of both directories, and acts as them, because they could have put links there.
-    Raises StepFailed, ConfigError.
+    A caller that is root passes the owners of both directories as `users`. The files are accessed with their rights,
+    because they could have put symbolic links there. Raises StepFailed, ConfigError.
     """
     old = source / "worker" / paths.IDENTITY_NAME
     new = target / "worker" / paths.IDENTITY_NAME
@@ -191,7 +195,7 @@ def _lock_holder(lock: Path) -> int | None:
 
 
 def _running_tasks(places: paths.Places) -> int:
-    """How many tasks run below the daemons of these directories. 0 if no leader knows."""
+    """How many tasks the daemons of these directories are running. A daemon that cannot answer counts as 0."""
     running = {}
     for directory in (places.runtime, f"{places.state}/run"):
         for socket in filter(os.path.exists, (f"{directory}/{name}" for name in paths.SOCKET_NAMES)):
@@ -207,6 +211,7 @@ def _running_tasks(places: paths.Places) -> int:
 
 
 def _stop(pid: int) -> None:
+    """Send TERM to a daemon, and wait for its exit. Raises StepFailed after STOP_TIMEOUT_S."""
     try:
         process = linux.pidfd_open(pid)
     except ProcessLookupError:

@@ -42,7 +42,7 @@ def free_user(name: str) -> None:
     if objects := _ipc_objects_of(uid):
         subprocess.run(["ipcrm", *objects], check=False)  # noqa: S607
     remove = ["rm", "-rf", "--one-file-system"]
-    kept = [
+    remove_kept_directories = [
         "find",
         "-H",
         TASKS,
@@ -56,7 +56,7 @@ def free_user(name: str) -> None:
         "{}",
         "+",
     ]
-    if os.path.isdir(TASKS) and subprocess.run(kept, check=False).returncode:
+    if os.path.isdir(TASKS) and subprocess.run(remove_kept_directories, check=False).returncode:
         raise Conflict(f"{name} stays out of use, because its directories in {TASKS} cannot be removed")
     if subprocess.run([*remove, leases.directory_of(name)], check=False).returncode:
         raise Conflict(f"{name} stays out of use until {leases.directory_of(name)} is removed")

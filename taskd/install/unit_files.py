@@ -94,6 +94,7 @@ def user_unit_text(program: Sequence[str], host: str, directory: Path, state: Pa
 def state_in_user_unit(text: str) -> str:
     """The state directory that `user_unit_text` has written into a template; empty if it names none."""
     found = re.search(r'^Environment="?STATE_DIRECTORY=(.*?)"?$', text, re.MULTILINE)
+    # The substitution undoes the escapes of `_quoted`.
     return re.sub(r"\\(.)|%(%)|\$(\$)", r"\1\2\3", found[1]) if found else ""
 
 
@@ -143,8 +144,11 @@ def untrusted_part(path: Path) -> Path | None:
 
 
 def _isolated(program: Sequence[str]) -> Sequence[str]:
-    """The command in the units. It is isolated if an administrator can add packages to taskd's environment, so that
-    an editable installation made after this one reaches neither root nor the cluster key."""
+    """The command for the units: `program`, or its isolated form if it runs from this ordinary Python environment.
+
+    An administrator may later add an editable package to such an environment. Isolation keeps that code from running as
+    root or reading the cluster key. The executable and the copies of taskd do not need it.
+    """
     path = Path(program[0])
     directories = (path.parent, path.resolve().parent)  # The script may be a link in /usr/local/bin.
     is_in_own_venv = sys.prefix != sys.base_prefix and Path(sys.executable).parent in directories
@@ -155,6 +159,7 @@ def _isolated(program: Sequence[str]) -> Sequence[str]:
 
 
 def _units(source: Traversable) -> list[tuple[str, str]]:
+    """The relative path and the text of each unit file and drop-in in `source`, sorted."""
     found = []
     for child in source.iterdir():
         if child.is_dir() and child.name.endswith(".d"):
@@ -165,7 +170,7 @@ def _units(source: Traversable) -> list[tuple[str, str]]:
 
 
 def _quoted(word: str) -> str:
-    """A word of ExecStart."""
+    """Quote one word for a systemd unit file, escaping specifiers (%) and variables ($)."""
     escaped = word.replace("\\", "\\\\").replace("%", "%%").replace("$", "$$").replace('"', '\\"')
     is_plain = word != "" and escaped == word and set(word).isdisjoint(" \t'")
     return word if is_plain else f'"{escaped}"'

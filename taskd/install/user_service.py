@@ -62,7 +62,7 @@ class UserService:
     def check(self, request: InstallRequest) -> None:
         """Raise the TaskdError that `install` would raise before its first change. The program need not exist yet.
 
-        This turns lingering on, because nothing else shows whether the user may have it.
+        As a side effect, this enables lingering (see `_enable_lingering`): only trying shows whether it is permitted.
         """
         self._steps.check_systemd()
         cluster = str(request.settings.get("node.cluster", self.config().node.cluster))
@@ -86,7 +86,10 @@ class UserService:
             takeover.check_idle(self._places)
 
     def install(self, request: InstallRequest) -> None:
-        """Start roles with the machine. Raises TaskdError."""
+        """Write the unit, settings and key, and enable the roles at boot. With `is_now`, also start them.
+
+        Daemons that the user has started by hand are taken over. Raises TaskdError.
+        """
         self.check(request)
         steps = self._steps
         key_path = self.key_path()
@@ -106,8 +109,13 @@ class UserService:
         steps.run("systemctl", "--user", "daemon-reload")
         steps.run("systemctl", "--user", "enable", "--quiet", *units)
         if request.is_now:
-            read = [Path(self._template), Path(paths.config_file()), key_path, file_of_program(request.program)]
-            self.daemons.start(steps, request.roles, read, has_changed=has_changed)
+            read_at_start = [
+                Path(self._template),
+                Path(paths.config_file()),
+                key_path,
+                file_of_program(request.program),
+            ]
+            self.daemons.start(steps, request.roles, read_at_start, has_changed=has_changed)
 
     def clean_up(self, request: InstallRequest) -> None:
         """Remove what the installation has replaced."""
@@ -150,6 +158,7 @@ class UserService:
         return settings.key_path(self.config())
 
     def _purge(self, roles: Sequence[str]) -> None:
+        """Delete the state of these roles, and the settings and secrets unless another role or machine uses them."""
         steps = self._steps
         takeover.stop_daemons(steps, self._places)
         for role in roles:
@@ -164,14 +173,17 @@ class UserService:
                 steps.remove(str(path))
 
     def _make_directory(self) -> None:
-        """Raises ConfigError if another user has made it first, which is possible in /var/tmp."""
+        """Create the service's directory. Raises ConfigError if another user owns it, as can happen in /var/tmp."""
         if not self._steps.is_dry:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             if self._directory.lstat().st_uid != os.geteuid():
                 raise ConfigError(f"{self._directory} belongs to another user: ask an administrator to remove it")
 
     def _enable_lingering(self) -> None:
-        """Without lingering, systemd stops the service when the user logs out. Raises ConfigError."""
+        """Enable lingering, and wait until this user's systemd answers. Raises ConfigError.
+
+        Without lingering, systemd stops the service when the user logs out.
+        """
         user = pwd.getpwuid(os.geteuid()).pw_name
         if self._steps.is_dry:
             return
@@ -192,6 +204,7 @@ class UserService:
         return any(self.daemons.is_running(role) for role in ROLES)
 
     def _take_over(self) -> None:
+        """Stop the daemons that were started by hand, and move their state if the service keeps it elsewhere."""
         by_hand = Path(self._places.state)
         takeover.stop_daemons(self._steps, self._places)
         takeover.move_scheduler(self._steps, by_hand, self._state)
