@@ -122,13 +122,11 @@ class Readiness:
                 )
             if missing is not None:
                 return self._stopped_role() or missing
-        default_socket = settings.socket_path(self.config.node, ROLES)
-        if not paths.answers(default_socket):
-            move = f"{'sudo ' if self.daemons.is_system else ''}{shlex.join(['mv', default_socket, f'{default_socket}.away'])}"
-            next_step = move if os.path.lexists(default_socket) else f"{self.taskd} status"
-            return Missing(
-                f"{default_socket} does not lead to a daemon", next_step, may_pass=os.path.islink(default_socket)
-            )
+        socket = settings.socket_path(self.config.node, ROLES)
+        if not paths.answers(socket):
+            move = f"{'sudo ' if self.daemons.is_system else ''}{shlex.join(['mv', socket, f'{socket}.away'])}"
+            next_step = move if os.path.lexists(socket) else f"{self.taskd} status"
+            return Missing(f"{socket} does not lead to a daemon", next_step, may_pass=os.path.islink(socket))
         return None
 
     def _check_daemon(self, daemon: Transport, role: str) -> Missing | None:
