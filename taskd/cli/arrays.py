@@ -32,7 +32,7 @@ def grid_array(task: TaskDraft, each: Sequence[str], directory: str = "", *, is_
                 f"a schedule would expand {grid.pattern} only once, and never see a new file. {FOR_NEW_FILES}. "
                 f"If the value is plain text, write \"NAME='{grid.pattern}'\""
             )
-        _note_once(check_use(grid.names, task) or grid.note)
+        _warn_of_mistake(check_use(grid.names, task) or grid.note)
         return {"names": grid.names, "packed": packed(grid.rows(), json_of)}
     except ValueError as error:
         raise click.UsageError(f"--each: {error}") from None
@@ -61,7 +61,7 @@ def array_of(task: TaskDraft, work: WorkOptions, *, is_scheduled: bool = False) 
         raise click.UsageError("--array and --each-line cannot be combined: {#} is the number of a line")
     if numbers and "%" in numbers:
         raise click.UsageError(f"--array {numbers}: write --array {numbers.replace('%', ' --at-once ')}")
-    _note_once(_note_on_items(task, numbers))
+    _warn_of_mistake(_likely_mistake(task, numbers))
     if each_line is None:
         return ArrayField(numbers=numbers or "") | limits
     items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if task.type else _items(each_line, work.null)
@@ -74,6 +74,7 @@ def array_of(task: TaskDraft, work: WorkOptions, *, is_scheduled: bool = False) 
 
 
 def _limits(work: WorkOptions) -> ArrayField:
+    """The part of the field `array` that --at-once and --max-failures set. Empty if neither is given."""
     limits = ArrayField()
     if work.at_once is not None:
         limits["at_once"] = work.at_once
@@ -82,8 +83,8 @@ def _limits(work: WorkOptions) -> ArrayField:
     return limits
 
 
-def _note_on_items(task: TaskDraft, numbers: str | None) -> str:
-    """What looks most like a mistake in a command with --array or --each-line. Empty if nothing does."""
+def _likely_mistake(task: TaskDraft, numbers: str | None) -> str:
+    """A warning about the most likely mistake in a command with --array or --each-line. Empty if none is found."""
     command = task.argv or ["{}"]  # A shell line or a handler gets its item without a placeholder.
     uses = [*command, *(task.send or ())]
     is_used = any(item_placeholders(word) or re.search(r"\{#\}|TASKD_(ITEM|INDEX)", word) for word in uses)
@@ -100,8 +101,11 @@ def _note_on_items(task: TaskDraft, numbers: str | None) -> str:
     return ""
 
 
-def _note_once(text: str) -> None:
-    """A possible mistake does not stop a submission. It gets one such note at most, and none with --quiet."""
+def _warn_of_mistake(text: str) -> None:
+    """Print a warning about a likely mistake, unless the text is empty.
+
+    A submission prints at most one such warning, and none with --quiet.
+    """
     context = click.get_current_context()
     if text and not context.params.get("quiet") and not context.meta.get(_NOTED):
         context.meta[_NOTED] = True
@@ -109,6 +113,7 @@ def _note_once(text: str) -> None:
 
 
 def _block_json(items: list[Any]) -> bytes:
+    """Encode a block of consecutive items of --each-line as JSON. Raises UsageError for a value such as NaN."""
     try:
         return json_of(items)
     except click.UsageError:
@@ -122,18 +127,18 @@ def _items(source: str, null: bool) -> Iterator[str]:
     with click.open_file(source, "rb") as file:
         if file.isatty():
             note("type one line for each task, then Ctrl-D")
-        empty = 0
+        first_empty_line = 0  # 0: none so far
         for number, raw in enumerate(file.read().split(b"\0") if null else _lines(file), 1):
-            if raw and empty:
+            if raw and first_empty_line:
                 # The pattern \S also drops lines that have only a CR.
                 text = "to leave it out: grep '\\S' FILE | taskd submit --each-line - ..."
-                raise ValueError(f"line {empty} is empty; {text}")
+                raise ValueError(f"line {first_empty_line} is empty; {text}")
             if b"\0" in raw:
                 raise ValueError(f"line {number} contains a NUL character: for the output of find -print0, add -0")
             if raw:
                 yield raw.decode()
             else:
-                empty = empty or number
+                first_empty_line = first_empty_line or number
 
 
 def _lines(file: Iterable[bytes]) -> Iterator[bytes]:

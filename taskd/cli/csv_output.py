@@ -14,10 +14,11 @@ _FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")
 
 def print_csv(rows: Iterable[Iterable[object]]) -> None:
     """Print these rows. Tasks and other users choose the text, so text that looks like a formula gets a leading '."""
-    csv.writer(_UnixLines()).writerows(map(_cell, row) for row in rows)
+    csv.writer(_UnixLines()).writerows(map(_escape_formula, row) for row in rows)
 
 
-def _cell(value: object) -> object:
+def _escape_formula(value: object) -> object:
+    """Prefix text with ' if a spreadsheet would run it as a formula. Numbers such as -1 stay as they are."""
     is_formula = isinstance(value, str) and _FORMULA.match(value) and number_of(value) is None
     return f"'{value}" if is_formula else value
 

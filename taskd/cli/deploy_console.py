@@ -40,7 +40,10 @@ class Terminal:
 
 @contextmanager
 def fleet_at_terminal() -> Iterator[Fleet]:
-    """A fleet whose failures are printed at the end, and then set the exit code to 1."""
+    """Open the Fleet, which manages machines over ssh, with this terminal for its messages and questions.
+
+    When the block ends, the failures of machines are printed. If there are any, the command exits with 1.
+    """
     if sys.platform != "linux":
         raise click.ClickException("type this command on a machine of the cluster")
     from taskd.deploy.fleet import opened_fleet

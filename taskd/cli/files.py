@@ -115,7 +115,7 @@ def open_input(path: str, directory: str = "") -> BinaryIO | None:
         if not _can_seek(file):
             from tempfile import SpooledTemporaryFile
 
-            file = _fill(keep(SpooledTemporaryFile(IN_MEMORY_BYTES)), file, path)  # noqa: SIM115  # closed by `keep`
+            file = _spool(keep(SpooledTemporaryFile(IN_MEMORY_BYTES)), file, path)  # noqa: SIM115  # closed by `keep`
         start = file.tell()
         is_empty = not file.read(1)
         file.seek(start)
@@ -134,8 +134,11 @@ def _can_seek(file: BinaryIO) -> bool:
     return file.seekable()
 
 
-def _fill(file: Any, pipe: BinaryIO, path: str) -> BinaryIO:
-    """Copy a pipe to a file. The pipe may never end: some services and CI jobs have an unused pipe as their input."""
+def _spool(file: Any, pipe: BinaryIO, path: str) -> BinaryIO:
+    """Copy a pipe to a file, and return that file rewound. Warn if the copy takes longer than SILENCE_S.
+
+    The pipe may never end: some services and CI jobs have an unused pipe as their input.
+    """
     text = f"waiting for the end of {path}"
     if path == "-":
         text = f"waiting for the end of standard input. If the task needs none, add < {os.devnull}"
@@ -151,7 +154,7 @@ def _fill(file: Any, pipe: BinaryIO, path: str) -> BinaryIO:
 
 
 def report_left(session: Session, results: Sequence[Result]) -> None:
-    """Print the line about the files that these tasks have left on their workers, if it is due."""
+    """Tell the user about files that these tasks have left on their workers, if any are worth mentioning."""
     from taskd.client.left_files import left_files_line
 
     if line := left_files_line(session.transport, results):
@@ -179,7 +182,11 @@ class MissingFile(NamedTuple):
 def check_command(
     session: Session, task: TaskDraft, inputs: TaskInputs | None = None, directory: str = ""
 ) -> list[MissingFile]:
-    """The files that a command may miss, for `hint_at_missing`. Raises UsageError if it cannot run its script."""
+    """Check a command for common mistakes, and return the local files that it may need but will not get.
+
+    Obvious mistakes are reported at once: as a warning, or as UsageError if the command's script cannot run. The
+    returned files are only suspects, for `hint_at_missing`. `inputs` is None if the task sends no files.
+    """
     words = task.words
     if not words:
         return []
@@ -201,7 +208,10 @@ def check_command(
 
 
 def hint_at_missing(missing: Sequence[MissingFile], reason: str | None = None) -> None:
-    """Print one hint: after a failure with this `reason`, or without a reason if nobody waits for the task."""
+    """Warn about the unsent files that the command most likely needs, with the options that send them.
+
+    `reason` is why the task has failed, and a file that it names comes first. It is None for a hint at submission.
+    """
     likely = [file for file in missing if not file.may_be_output]
     if reason is not None:
         named = [file for file in missing if _is_named_in(reason, file.path)]
@@ -222,7 +232,11 @@ def warn_once(text: str) -> None:
 
 
 def _missing_without_sent_files(session: Session, missing: list[MissingFile]) -> list[MissingFile]:
-    """The files that a task lacks if it sends none. It lacks nothing if it may start in the current directory."""
+    """For a task that sends no files: those of `missing` that it will really lack.
+
+    Such a task starts in the current directory if its worker can. Where that is possible the result is empty, and at
+    most a hint is printed.
+    """
     here = current_directory()
     if here is None:
         return missing
@@ -240,11 +254,13 @@ def _missing_without_sent_files(session: Session, missing: list[MissingFile]) ->
 
 
 def _is_named_in(reason: str, path: str) -> bool:
+    """Whether the reason of a failure mentions this path as a whole word. A leading ../ is ignored."""
     name = path.rpartition("../")[2]  # The error of git names .git, also in a subdirectory.
     return re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", reason) is not None
 
 
 def _hint(files: Sequence[MissingFile]) -> str:
+    """A message with the problem of the first file, and the options that would send all these files."""
     first = files[0]
     options = " ".join(dict.fromkeys(file.option for file in files if file.option))
     add = ": add" if first.is_script else ". If the command reads it, add"
@@ -254,29 +270,34 @@ def _hint(files: Sequence[MissingFile]) -> str:
 def _missing_arguments(
     task: TaskDraft, words: list[str], inputs: TaskInputs | None, directory: str
 ) -> Iterator[MissingFile]:
-    """Look at each word of a command, or at its part after `=`. The first entry of an array stands for all."""
+    """Yield the files that a command's arguments name, that exist here, and that the task will not find.
+
+    A path is a whole word, or its part after `=`. Of an array, only the first entry is checked.
+    """
     filled = _for_first_entry(task, words)
     fetch = task.fetch_patterns
     if _has_braces(words):  # Otherwise no word can name the result of a single entry.
         fetch = _for_first_entry(task, fetch)
-    script_places = (0, 1) if INTERPRETER.match(words[0]) else (0,)
-    for place, (word, value) in enumerate(zip(words, filled, strict=True)):
+    script_positions = (0, 1) if INTERPRETER.match(words[0]) else (0,)
+    for position, (word, value) in enumerate(zip(words, filled, strict=True)):
         if os.path.exists(os.path.join(directory, value)):
             path = value
             typed = word
-            is_run = place in script_places
+            is_run = position in script_positions
         else:
             path = value.partition("=")[2]
             typed = word.partition("=")[2] or path
             is_run = False
-        here = os.path.join(directory, path)
-        if _needs_no_sending(task, path, is_program=place == 0) or not os.path.exists(here):
+        local_path = os.path.join(directory, path)
+        if _needs_no_sending(task, path, is_program=position == 0) or not os.path.exists(local_path):
             continue
-        is_script = is_run and os.path.isfile(here) and not path.startswith("/")  # Workers may have an absolute path.
+        is_script = (
+            is_run and os.path.isfile(local_path) and not path.startswith("/")
+        )  # Workers may have an absolute path.
         if not is_script and inputs is not None and inputs.returns(path, fetch):
             continue  # The command writes this file.
-        if file := _why_missing(path, typed, here, inputs):
-            yield file._replace(is_script=is_script, may_be_output=file.may_be_output or os.path.isdir(here))
+        if file := _why_missing(path, typed, local_path, inputs):
+            yield file._replace(is_script=is_script, may_be_output=file.may_be_output or os.path.isdir(local_path))
 
 
 def _needs_no_sending(task: TaskDraft, path: str, *, is_program: bool) -> bool:
@@ -302,13 +323,17 @@ def _has_braces(texts: list[str]) -> bool:
     return any("{" in text for text in texts)
 
 
-def _why_missing(path: str, typed: str, here: str, inputs: TaskInputs | None) -> MissingFile | None:
+def _why_missing(path: str, typed: str, local_path: str, inputs: TaskInputs | None) -> MissingFile | None:
+    """Why a task will not find the file that its command names as `path`; None if it may find the file.
+
+    `typed` is the path before its placeholders were filled, and `local_path` is where the file is on this machine.
+    """
     if IS_WINDOWS and path.find("\\") > 0:  # A word that begins with a backslash is more likely a regular expression.
         better = os.path.basename(path) if os.path.isabs(path) else path.replace("\\", "/")
         return MissingFile(path, f"is a Windows path, but workers run Linux: send the file, and write {better}")
     if inputs is not None and inputs.has(path):
         return None
-    if inputs is not None and (name := inputs.arrival_of(here)):
+    if inputs is not None and (name := inputs.arrival_of(local_path)):
         return MissingFile(path, f"arrives as {name}: write that name in the command")
     if os.path.isabs(path):
         return None
@@ -320,6 +345,7 @@ def _why_missing(path: str, typed: str, here: str, inputs: TaskInputs | None) ->
 
 
 def _unsent(path: str, typed: str, *, is_ignored: bool) -> MissingFile:
+    """Describe a file that is not sent, with the option --send for it. `typed` is its path as the user wrote it."""
     problem = "is not sent, because it is ignored" if is_ignored else "is not sent"
     value = shlex.quote(typed.removeprefix("./"))
     for_output = f"; or --fetch {value} if it writes there" if is_ignored and os.path.isdir(path) else ""
@@ -387,7 +413,10 @@ def _is_program(path: str) -> bool:
 
 
 def _may_run_as_submitter(session: Session) -> bool:
-    """False only if all workers are known to run this user's commands as another user."""
+    """Whether some worker may run this user's commands under the user's own account. True if that is unknown.
+
+    The answer comes from the dry run of a trivial task.
+    """
     plan = session.ask(endpoints.plan(endpoints.encode({"argv": ["true"]})))
     nodes = (plan.get("explanation") or {}).get("nodes", ())
     return not nodes or any(node.get("runs_as_owner") is not False for node in nodes)

@@ -67,7 +67,10 @@ class _Waiting:
         self._notes = WaitNotes(f"task {short(task_id)}")
 
     def report(self) -> None:
-        """Call this after each second without output. Raises NoDaemon."""
+        """Ask the daemon what the task is waiting for, and print the answer if it is news. Raises NoDaemon.
+
+        Call this after each second without output. Once the task runs, only the delivery of its files is reported.
+        """
         now = time.monotonic()
         has_started = self._seen_running >= SEEN_RUNNING_MAX
         if (has_started and not self._returns_files) or now < self._ask_at:
@@ -82,7 +85,7 @@ class _Waiting:
         is_setup = why["reason"] == "Setup"
         if why["state"] in ("running", "cancelling") and not is_setup:
             self._seen_running += 1
-        if why["reason"] not in BRIEF_REASONS | USUAL_STEPS:  # The next step follows these soon.
+        if why["reason"] not in BRIEF_REASONS | USUAL_STEPS:  # Brief steps are checked again each second.
             self._ask_at = now + ASK_AGAIN_S
         if line := self._notes.line_for(why, now):
             warn(clean(line))
@@ -109,6 +112,7 @@ def save_output(session: Session, tasks: Mapping[str, str], streams: Collection[
     incomplete: list[str] = []
 
     def save(task_id: str) -> None:
+        """Write each stream of one task to its file, and note the files that lack output in `incomplete`."""
         for name in streams:
             path = f"{tasks[task_id]}.{name}"
             try:
@@ -146,25 +150,25 @@ class Printer:
     is_incomplete = False
 
     def __init__(self, *, is_raw: bool = False, is_kept: bool = True) -> None:
-        """`is_kept`: whether the output is that of the task itself, which its worker keeps."""
+        """`is_kept` is whether `taskd logs` can print this output again, which is suggested if a write fails."""
         self._advice = ". The task keeps running, and `taskd logs` has its output" if is_kept else ""
-        self._in_line: set[str] = set()  # streams in the middle of a line
+        self._mid_line: set[str] = set()  # streams in the middle of a line
         self._files = {"stdout": sys.stdout, "stderr": sys.stderr}
         self._filters: dict[str, TerminalFilter] = {}
         if not is_raw:
             self._filters = {name: TerminalFilter() for name, file in self._files.items() if file.isatty()}
 
     def write(self, stream: str, data: bytes) -> None:
-        """Write bytes to stdout or stderr."""
+        """Write bytes to stdout or stderr, with `tag` before each line, and filtered if the stream is a terminal."""
         if not data:
             return
         self.has_written = True
         if self.tag:
-            start = b"" if stream in self._in_line else self.tag
-            (self._in_line.discard if data.endswith(b"\n") else self._in_line.add)(stream)
+            start = b"" if stream in self._mid_line else self.tag
+            (self._mid_line.discard if data.endswith(b"\n") else self._mid_line.add)(stream)
             data = start + data[:-1].replace(b"\n", b"\n" + self.tag) + data[-1:]
         filter = self._filters.get(stream)
-        self._put(stream, data if filter is None else filter.feed(data))
+        self._write_unfiltered(stream, data if filter is None else filter.feed(data))
 
     def report_missing(self, stream: str, count: int) -> None:
         """Warn on stderr that this many bytes of a stream cannot be printed. Does nothing for 0."""
@@ -173,17 +177,18 @@ class Printer:
             warn(_missing_text(stream, count))
 
     def exit_code(self, of_task: int = 0) -> int:
-        """The exit code of a command that has printed this: never 0 if output is missing."""
+        """The exit code `of_task`, or OUTPUT_MISSING if the task has succeeded but some output was not printed."""
         return of_task or (OUTPUT_MISSING if self.is_incomplete else 0)
 
     def end(self) -> None:
         """Write the bytes that were held back, such as half a character at the end."""
         for stream, filter in self._filters.items():
-            self._put(stream, filter.end())
-        while self._in_line:
-            self._put(self._in_line.pop(), b"\n")
+            self._write_unfiltered(stream, filter.end())
+        while self._mid_line:
+            self._write_unfiltered(self._mid_line.pop(), b"\n")
 
-    def _put(self, stream: str, data: bytes) -> None:
+    def _write_unfiltered(self, stream: str, data: bytes) -> None:
+        """Write and flush bytes. After an error such as a full disk, warn once and discard the rest of the stream."""
         file = self._files[stream]
         try:
             file.flush()

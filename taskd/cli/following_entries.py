@@ -36,9 +36,10 @@ def follow_entries(
     """
     waiting = deque(entries)
     lock = threading.Lock()
-    ends = SimpleQueue[bool | BaseException]()
+    outcomes = SimpleQueue[bool | BaseException]()
 
     def follow_one(entry: Result) -> bool:
+        """Print the output of one entry until it ends, and return whether that output was complete."""
         printer = _WholeLinePrinter(tag_of(entry), lock, is_raw=is_raw)
         try:
             follow(session, entry.id, printer, streams, attempt, is_quiet=True)
@@ -50,25 +51,26 @@ def follow_entries(
         return not printer.is_incomplete
 
     def follow_some() -> None:
+        """The loop of each thread: follow waiting entries until none is left, and queue the outcome of each."""
         while True:
             try:
                 entry = waiting.popleft()
             except IndexError:
                 return
             try:
-                ends.put(follow_one(entry))
+                outcomes.put(follow_one(entry))
             except Exception as error:  # The main thread raises it.
-                ends.put(error)
+                outcomes.put(error)
 
     for _ in range(min(FOLLOWED_MAX, len(entries))):
         threading.Thread(target=follow_some, daemon=True).start()  # Ctrl-C must not wait for these threads.
     is_complete = True
     try:
         for _ in entries:
-            end = ends.get()
-            if isinstance(end, BaseException):
-                raise end
-            is_complete &= end
+            outcome = outcomes.get()
+            if isinstance(outcome, BaseException):
+                raise outcome
+            is_complete &= outcome
     finally:
         waiting.clear()
     return is_complete
@@ -84,6 +86,7 @@ class _WholeLinePrinter(Printer):
         self._held = defaultdict[str, bytes](bytes)  # the beginning of a line, by stream
 
     def write(self, stream: str, data: bytes) -> None:
+        """Print the lines that `data` completes, and hold back the rest unless it exceeds HELD_BYTES_MAX."""
         *lines, self._held[stream] = _LINE_END.split(self._held[stream] + data)
         if len(self._held[stream]) > HELD_BYTES_MAX:
             lines.append(self._held.pop(stream))
@@ -91,6 +94,7 @@ class _WholeLinePrinter(Printer):
             super().write(stream, b"".join(line + b"\n" for line in lines))
 
     def end(self) -> None:
+        """Print the incomplete last line of each stream."""
         for stream in [stream for stream, held in self._held.items() if held]:
             self.write(stream, b"\n")
         with self._lock:

@@ -78,24 +78,29 @@ class GroupedCommand(click.Command):
     }
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse as click does, with better errors for options of other systems and for stray words before `--`."""
         typed = list(args)  # The parser empties `args`.
         try:
             rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             advice = next((text for name, text in ELSEWHERE.items() if name.startswith(error.option_name)), None)
-            if advice is None or not self._can_follow(advice):
+            if advice is None or not self._supports_advice(advice):
                 raise
             raise click.UsageError(f"`{ctx.command_path}` has no {error.option_name}; {advice}", ctx) from None
         command = list(ctx.params.get("command") or ())
         _check_stray_words(ctx, typed[: len(typed) - len(command)], command)
         return rest
 
-    def _can_follow(self, text: str) -> bool:
-        """Whether this command has each option that a text of ELSEWHERE names, apart from those of a whole example."""
+    def _supports_advice(self, text: str) -> bool:
+        """Whether this command has all options that a piece of advice recommends.
+
+        Options in a complete example, which begins with `taskd`, do not count: that may be another command.
+        """
         named = re.findall(r"--[a-z-]+", text.partition("  taskd ")[0])
         return all(any(name in param.opts for param in self.params) for name in named)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        """The parameters of the command, with --help-all inserted before --help."""
         show_all = click.Option(
             ["--help-all"],
             is_flag=True,
@@ -108,6 +113,7 @@ class GroupedCommand(click.Command):
         return [*params, show_all, show_help]
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the options into the help: the common ones, or for --help-all every option under its heading."""
         options = {
             max(param.opts, key=len).lstrip("-").replace("-", "_"): param
             for param in self.get_params(ctx)
@@ -134,7 +140,11 @@ def print_whole_help(ctx: click.Context, param: click.Parameter, value: Any) -> 
 
 
 def _check_stray_words(ctx: click.Context, before: list[str], command: list[str]) -> None:
-    """Refuse a word between an option and `--`, as in `--fetch a b -- sim`. But `git log -- file` is a command."""
+    """Refuse a surplus value of an option that would be taken for the program, like `b` in `--fetch a b -- sim`.
+
+    `before` has the words that were parsed as options, and `command` the rest. A command that begins with a real
+    program may contain `--`, as in `git log -- file`.
+    """
     options = [word.partition("=")[0] for word in before if word.startswith("-")]
     if not options or "--" in before or "--" not in command:
         return

@@ -172,17 +172,21 @@ class Commands(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command that the arguments name, after expanding aliases and default subcommands.
+
+        Refuses unknown commands, commands that need Linux on other systems, and repeated options that take one value.
+        """
         if args and args[0] in ALIASES:
             args = [ALIASES[args[0]], *args[1:]]
         if len(args) == 1 and args[0] in ALONE:
             args = [args[0], ALONE[args[0]]]
-        _check_word(ctx, "taskd", args, (*COMMANDS, *HIDDEN))
+        _check_command_name(ctx, "taskd", args, (*COMMANDS, *HIDDEN))
         needs_linux = bool(args) and args[0] in LINUX_ONLY
         if needs_linux and sys.platform != "linux" and not ctx.resilient_parsing:
             raise TaskdError(f"`taskd {args[0]}` runs on Linux only: type it on a machine of the cluster")
         name, command, rest = super().resolve_command(ctx, args)
         if isinstance(command, click.Group):
-            _check_word(ctx, f"taskd {name}", rest, command.commands)
+            _check_command_name(ctx, f"taskd {name}", rest, command.commands)
         elif command is not None and name in ABOUT_TASKS and not ctx.resilient_parsing:
             _check_repeated(click.Context(command, ctx, name, **command.context_settings), rest)
         return name, command, rest
@@ -198,7 +202,7 @@ class Commands(click.Group):
             formatter.write_text("`taskd --help-all` lists the other commands, such as wait, show and schedule.")
 
 
-def _check_word(ctx: click.Context, path: str, args: list[str], commands: Collection[str]) -> None:
+def _check_command_name(ctx: click.Context, path: str, args: list[str], commands: Collection[str]) -> None:
     """Raises UsageError if the first word is not one of these commands."""
     if not args:
         return
@@ -306,20 +310,23 @@ def _print_error(error: Exception) -> int:
     return 1
 
 
-def _give_back_bytecode() -> None:
-    """Under sudo, Python makes directories for root in a user's installation. Then uv cannot upgrade or remove it."""
+def _chown_bytecode_caches() -> None:
+    """Give root's __pycache__ directories of the loaded modules to the user who owns the directory around them.
+
+    Under sudo, Python creates them as root inside a user's installation, which uv then cannot upgrade or remove.
+    """
     files = (getattr(module, "__dict__", {}).get("__cached__") for module in list(sys.modules.values()))
     for directory in {os.path.dirname(file) for file in files if isinstance(file, str)}:
         with contextlib.suppress(OSError):
-            above = os.stat(os.path.dirname(directory))
-            if above.st_uid != 0 and os.lstat(directory).st_uid == 0:
-                os.lchown(directory, above.st_uid, above.st_gid)
+            parent = os.stat(os.path.dirname(directory))
+            if parent.st_uid != 0 and os.lstat(directory).st_uid == 0:
+                os.lchown(directory, parent.st_uid, parent.st_gid)
 
 
 def main() -> None:
     """Run the command line and end the process."""
     args = sys.argv[1:]
-    if args[:1] in (["start"], ["supervisor"]):
+    if args[:1] in (["start"], ["supervisor"]):  # Daemons keep their streams as they are, and exit in order.
         code = run(args)
         try:
             sys.stderr.flush()
@@ -329,7 +336,7 @@ def main() -> None:
     prepare_standard_streams()
     code = run(args)
     if "SUDO_UID" in os.environ:
-        _give_back_bytecode()
+        _chown_bytecode_caches()
     # An orderly exit of the interpreter would take a tenth of the time of `taskd submit`.
     sys.stderr.flush()
     os._exit(code)

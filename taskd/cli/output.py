@@ -101,7 +101,7 @@ short = short_id
 def name_of(task: TaskView) -> str:
     """A short id that all commands accept."""
     if task.array and task.retried_as:
-        return task.id  # Its number names its retry.
+        return task.id  # SWEEP.NUMBER would name the retry of this entry.
     return short(task.id, task.sweep or task.array, task.index)
 
 
@@ -203,6 +203,7 @@ def print_table(
 
 
 def print_text_lines(lines: Sequence[str]) -> None:
+    """Print lines in batches, because click flushes after each call."""
     for start in range(0, len(lines), LINES_AT_ONCE):
         click.echo("\n".join(lines[start : start + LINES_AT_ONCE]))
 
@@ -212,24 +213,24 @@ def table_lines(
 ) -> tuple[list[str], list[str]]:
     """The lines that `print_table` prints, and the columns that it leaves out."""
     table = [columns, *rows]
-    widths = {place: max(cells(_plain(row[place])) for row in table) for place in range(len(columns))}
+    widths = {index: max(cells(_without_colours(row[index])) for row in table) for index in range(len(columns))}
     shown = widths
     if sys.stdout.isatty():
         widths = _without_empty_columns(widths, table[1:])
-        places = {column: place for place, column in enumerate(columns)}
-        flexible_places = {places[column] for column in flexible or ()}
-        optional_places = [places[column] for column in optional if column in places]
-        shown = _fitted(widths, flexible_places, optional_places)
+        indexes = {column: index for index, column in enumerate(columns)}
+        flexible_indexes = {indexes[column] for column in flexible or ()}
+        optional_indexes = [indexes[column] for column in optional if column in indexes]
+        shown = _fitted(widths, flexible_indexes, optional_indexes)
     lines = [click.style(_table_line(columns, shown), dim=True), *(_table_line(row, shown) for row in table[1:])]
-    return lines, [columns[place] for place in widths if place not in shown]
+    return lines, [columns[index] for index in widths if index not in shown]
 
 
 def _without_empty_columns(widths: dict[int, int], rows: Sequence[Sequence[str]]) -> dict[int, int]:
     """The widths of the columns that have text in some row. A table without any text keeps all its columns."""
     filled = {}
-    for place, width in widths.items():
-        if any(row[place] for row in rows):
-            filled[place] = width
+    for index, width in widths.items():
+        if any(row[index] for row in rows):
+            filled[index] = width
     return filled or widths
 
 
@@ -243,7 +244,7 @@ def cells(text: str) -> int:
 
 
 def cut(text: str, width: int) -> str:
-    """Text without colours on at most so many columns."""
+    """Shorten uncoloured text to at most `width` terminal columns, with an ellipsis at the end."""
     if cells(text) <= width:
         return text
     from rich.cells import set_cell_size
@@ -252,7 +253,7 @@ def cut(text: str, width: int) -> str:
 
 
 def _fitted(widths: dict[int, int], flexible: set[int], optional: list[int]) -> dict[int, int]:
-    """The widths of the columns that a terminal shows, by their places.
+    """Fit a table into the terminal: return the width of each column that is shown, by the column's index.
 
     The flexible columns and the last column start at their least width. While the table is too wide, optional columns
     are left out, and then the widest column shrinks. Room that remains is shared among the columns that were cut.
@@ -260,26 +261,27 @@ def _fitted(widths: dict[int, int], flexible: set[int], optional: list[int]) -> 
     import shutil
 
     def free(widths: dict[int, int]) -> int:
+        """How many characters of the terminal's width these columns leave unused; negative if they do not fit."""
         return terminal_chars - sum(widths.values()) - GAP_CHARS * (len(widths) - 1)
 
     terminal_chars = shutil.get_terminal_size().columns
-    fitted = {place: min(width, FLEXIBLE_CHARS_MIN) if place in flexible else width for place, width in widths.items()}
+    fitted = {index: min(width, FLEXIBLE_CHARS_MIN) if index in flexible else width for index, width in widths.items()}
     last = max(widths)
     fitted[last] = min(widths[last], WRAPPED_CHARS_MIN)
-    for place in optional:
+    for index in optional:
         if free(fitted) < 0:
-            fitted.pop(place, None)
+            fitted.pop(index, None)
     while free(fitted) < 0:
-        widest = max(fitted, key=lambda place: fitted[place])
+        widest = max(fitted, key=lambda index: fitted[index])
         if fitted[widest] <= NARROW_CHARS:
             break
         fitted[widest] -= 1
     while free(fitted) > 0:
-        too_narrow = [place for place in reversed(fitted) if fitted[place] < widths[place]]
+        too_narrow = [index for index in reversed(fitted) if fitted[index] < widths[index]]
         if not too_narrow:
             break
-        for place in too_narrow[: free(fitted)]:
-            fitted[place] += 1
+        for index in too_narrow[: free(fitted)]:
+            fitted[index] += 1
     return fitted
 
 
@@ -287,10 +289,10 @@ def _table_line(row: Sequence[str], widths: dict[int, int]) -> str:
     """One row. A cell that is too wide is cut; in the table's last column, it continues on further lines."""
     line = ""
     indent = 0
-    for place, width in widths.items():
-        text = row[place]
-        plain = _plain(text)
-        if cells(plain) > width and place == len(row) - 1:
+    for index, width in widths.items():
+        text = row[index]
+        plain = _without_colours(text)
+        if cells(plain) > width and index == len(row) - 1:
             import textwrap
 
             chars = max(1, width * len(plain) // cells(plain))
@@ -306,10 +308,10 @@ def _table_line(row: Sequence[str], widths: dict[int, int]) -> str:
 
 
 def _without_middle(text: str, width: int) -> str:
-    """Names often differ only at their end."""
+    """Shorten text to `width` with an ellipsis in the middle, because names often differ only at their end."""
     end = text[len(text) - width // 3 :]
     return cut(text, width - cells(end)) + end
 
 
-def _plain(text: str) -> str:
+def _without_colours(text: str) -> str:
     return click.unstyle(text) if "\x1b" in text else text

@@ -77,6 +77,7 @@ def _amount(text: str) -> tuple[str, float]:
 
 
 def _variable(text: str) -> tuple[str, str]:
+    """Parse KEY=VALUE of --env. KEY alone takes its value from the caller's environment."""
     if "=" in text:
         return _pair(text)
     if text not in os.environ:
@@ -85,10 +86,12 @@ def _variable(text: str) -> tuple[str, str]:
 
 
 def _secret(text: str) -> tuple[str, str]:
+    """Parse VARIABLE=NAME of --secret. NAME alone puts the secret into a variable of the same name."""
     return _pair(text) if "=" in text else (text, text)
 
 
 def _document(text: str) -> Any:
+    """Parse JSON that is given directly, as @FILE, or as - for standard input."""
     if text == "-":
         text = sys.stdin.read()
     elif text.startswith("@"):
@@ -104,6 +107,7 @@ def _document(text: str) -> Any:
 
 
 def _backoff(text: str) -> dict[str, float]:
+    """Parse --backoff: the first delay, such as 5s, or parts such as initial=1s,factor=2,max=5m,jitter=0.1."""
     if "=" not in text:
         return {"initial": _duration(text)}
     parts: dict[str, float] = {}
@@ -138,7 +142,7 @@ def count(most: int, least: int = 0) -> Parsed:
 def without_conflicts(
     _context: click.Context, _option: click.Parameter, pairs: tuple[tuple[str, str], ...]
 ) -> tuple[tuple[str, str], ...]:
-    """The callback of an option that takes KEY=VALUE several times, and can keep only one value for each key."""
+    """Refuse a key that has two different values. This is the callback of options that take KEY=VALUE repeatedly."""
     last_values = dict(pairs)
     for key, value in pairs:
         if value != last_values[key]:

@@ -8,7 +8,10 @@ from taskd.client.interactive.port import PortForwarder
 
 
 def forward_port(session: Session, task_id: str, port: int = 0, *, has_terminal: bool = False) -> PortForwarder:
-    """Start to forward in the background, and print the address. Port 0 is the one that the task was given."""
+    """Start forwarding a local port to the task's machine in the background, and print the local address.
+
+    `port` is the port on that machine. 0 means the port that was assigned to the task for `taskd run --port`.
+    """
 
     def say(text: str) -> None:
         warn(clean(text) + ("\r" if has_terminal else ""))  # A raw terminal needs both line ends.

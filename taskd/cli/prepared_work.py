@@ -34,7 +34,7 @@ class PreparedWork(NamedTuple):
 
     @property
     def task(self) -> TaskDraft:
-        """The task of the command line."""
+        """The only task. Not for a TOML file, which may have several."""
         (task,) = self.tasks
         return task
 

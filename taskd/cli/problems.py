@@ -25,7 +25,7 @@ class ProblemText(NamedTuple):
 
 
 def problem_texts(problems: Iterable[ProblemView], now_utc: float) -> list[ProblemText]:
-    """The problems of an answer of the API, in their order. `now_utc` is UTC."""
+    """The problems as texts, in their order. Problems that differ only in their machine are merged."""
     groups: dict[tuple[str, ...], list[ProblemView]] = {}
     for problem in problems:
         groups.setdefault((problem.kind, problem.text, problem.detail, problem.advice), []).append(problem)
@@ -40,6 +40,7 @@ def print_problems(problems: Iterable[ProblemView], now_utc: float) -> None:
 
 
 def _text_of(group: list[ProblemView], now_utc: float) -> ProblemText:
+    """One text for a problem that several machines may share: their names, the problem, and how long it has lasted."""
     first = group[0]
     names = sorted({problem.node for problem in group if problem.node}, key=natural_key)
     text = ": ".join(filter(None, (_names_text(names), first.text, first.detail)))

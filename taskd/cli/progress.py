@@ -36,13 +36,18 @@ def progress_text(task: TaskView) -> str:
 
 
 def _attempt_text(progress: ProgressView) -> str:
+    """The progress of a running task: its percentage, its text, and for how long it has been stalled."""
     done = "" if progress.fraction is None else f"{progress.fraction:.0%} "
     idle = f": no progress for {progress.idle_s} s" if progress.idle_s else ""
     return (done + clean(progress.text)).rstrip() + idle
 
 
 class ProgressLine:
-    """The sums of all tasks of one command. An array counts with all of its entries."""
+    """The line that shows the combined progress of the tasks that a command waits for.
+
+    An array counts with all of its entries. A *phase* is work of a worker that holds a task up, such as moving its
+    files. An *origin* is a sentence that says what an attempt of a task with --resume has started from.
+    """
 
     def __init__(self, ids: list[str], is_quiet: bool) -> None:
         self._is_terminal = sys.stderr.isatty()
@@ -53,19 +58,23 @@ class ProgressLine:
         self.is_shown = not is_quiet and (has_array or has_several_at_terminal)
         self._counts: dict[str, Mapping[str, int]] = {}  # the entries of each array by state, keyed by the array's id
         self._is_single = len(ids) == 1 and not is_array(ids[0])
-        self._without_copies: set[str] = set()  # the ids of the tasks that have got a warning
-        self._origins: dict[str, str] = {}  # the last such line that was printed, by task
+        self._warned_of_copy: set[str] = set()  # the ids of tasks whose checkpoint problem was printed
+        self._origins: dict[str, str] = {}  # the last origin that was printed, by task
         self._phases: dict[str, str] = {}  # what the worker does for each task that is held up
         self._has_shown_phase = False
-        self._sum = Counter(total=len(ids))
-        self._before = 0  # the number of tasks that had run before the first count of their sweep
+        self._totals = Counter(total=len(ids))
+        self._ended_before_wait = 0  # the number of tasks that had run before the first count of their sweep
         self._began_at = time.monotonic()
         self._shown_at = -inf if self._is_terminal else self._began_at
 
     def on_news(self, task_id: str, news: Mapping[str, Any]) -> None:
-        """Take in the progress of an array, of the only task, or of a task that is held up."""
-        if news.get("copy_problem") and task_id not in self._without_copies:
-            self._without_copies.add(task_id)
+        """Update the line with a progress report from the daemon, and print a new origin or checkpoint problem.
+
+        A report without `fraction` has the counts of an array. Any other is about one task: it is shown in full at a
+        terminal if that is the only task, and otherwise only by its phase.
+        """
+        if news.get("copy_problem") and task_id not in self._warned_of_copy:
+            self._warned_of_copy.add(task_id)
             self.clear()
             warn(f"task {short(task_id)}: {clean(news['copy_problem'])}")
         self.on_origins(task_id, [news.get("origin", "")])
@@ -82,7 +91,7 @@ class ProgressLine:
             self._show(is_due=self._is_terminal)
 
     def on_origins(self, task_id: str, lines: Sequence[str]) -> None:
-        """Print what the attempts of a task with `resume` have started from, each once."""
+        """Print those of a task's origins, given oldest first, that come after the last one printed."""
         last = self._origins.get(task_id, "")
         first_new = lines.index(last) + 1 if last in lines else 0
         for line in lines[first_new:]:
@@ -92,16 +101,16 @@ class ProgressLine:
                 warn(f"task {short(task_id)}: {clean(line)}")
 
     def on_count(self, array_id: str, count: Mapping[str, int]) -> None:
-        """An array has this many entries in each state."""
+        """Replace an array's counts by state in the totals. Until its first report, an array counts as one task."""
         if array_id not in self._counts and is_array(array_id):
-            self._before += _ended(count) - count.get("cancelled", 0)
-        self._sum.subtract(self._counts.get(array_id, {"total": 1}))
-        self._sum.update(count)
+            self._ended_before_wait += _ended(count) - count.get("cancelled", 0)
+        self._totals.subtract(self._counts.get(array_id, {"total": 1}))
+        self._totals.update(count)
         self._counts[array_id] = count
         self._show()
 
     def on_end(self, task_id: str, state: str) -> None:
-        """A task has ended."""
+        """Count an ended task like an array of one entry. Real arrays report through `on_count`."""
         if not is_array(task_id):
             self.on_count(task_id, {"total": 1, state if state in ENDED else "failed": 1})
 
@@ -117,6 +126,7 @@ class ProgressLine:
         click.echo(self._text(), err=True)
 
     def _show(self, *, is_due: bool = False) -> None:
+        """Draw the totals and one task's phase, at most once per interval unless `is_due`."""
         now = time.monotonic()
         interval_s = REDRAW_S if self._is_terminal else LINE_S
         is_stale = now - self._shown_at >= interval_s
@@ -128,15 +138,17 @@ class ProgressLine:
             self._write(text)
 
     def _write(self, text: str) -> None:
+        """Overwrite the progress line at a terminal, or append a line to a file or pipe."""
         self.clear()
         columns = shutil.get_terminal_size().columns - 1 if self._is_terminal else None
         click.echo(text[:columns], nl=not self._is_terminal, err=True)
         self._has_line = self._is_terminal
 
     def _text(self) -> str:
+        """The totals, and how many tasks per second have run to their end during this wait."""
         waited_s = time.monotonic() - self._began_at
-        rate = (_ended(self._sum) - self._sum["cancelled"] - self._before) / waited_s
-        text = count_text(self._sum)
+        rate = (_ended(self._totals) - self._totals["cancelled"] - self._ended_before_wait) / waited_s
+        text = count_text(self._totals)
         if waited_s > 1 and rate >= 0.1:
             text += f"  {rate:,.1f}/s"
         return text

@@ -37,13 +37,14 @@ RECENT_TASKS = 50  # How many recent tasks shell completion offers.
 Function = Callable[..., Any]
 
 
-def _newest(session: Session) -> Iterator[tuple[str, str]]:
+def _recent_ids(session: Session) -> Iterator[tuple[str, str]]:
+    """Candidates for the shell completion of an id, each with its description."""
     yield "last", "the newest"
     for task in islice(session.tasks({}, RECENT_TASKS), RECENT_TASKS):
         yield short(task.id), f"{task.state}: {task.name or task.command}"
 
 
-complete_id = completion(_newest)
+complete_id = completion(_recent_ids)
 
 
 def _complete_state(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
@@ -51,7 +52,10 @@ def _complete_state(ctx: click.Context, param: click.Parameter, incomplete: str)
 
 
 def _filter_value(text: str) -> str:
-    """An empty value is usually an unset variable. If it were ignored, `cancel` would end unrelated tasks."""
+    """Return the value of a filter option, and refuse an empty one.
+
+    An empty value usually comes from an unset shell variable. If it were ignored, `cancel` would end unrelated tasks.
+    """
     if not text.strip(","):
         raise click.BadParameter("it is empty: give a value, or leave the option out")
     return text
@@ -62,6 +66,7 @@ def filters(function: Function) -> Function:
 
     @functools.wraps(function)
     def command(*args: Any, **options: Any) -> Any:
+        """Collect the filter options that were given into the one argument `filters`, and call the command."""
         found = {name: options.pop(name) for name in ("states", "queues", "types", "labels", "name", "owner", "array")}
         found["states"] = [word for text in found["states"] for word in text.split(",") if word]
         found["labels"] = dict(found["labels"])
@@ -149,6 +154,7 @@ def id_argument(function: Function) -> Function:
 
 
 def _one_reference(ctx: click.Context, _: click.Parameter, words: tuple[str, ...]) -> str:
+    """The callback of `id_argument`: join its words into one reference, and refuse none or several."""
     found = references(words)
     if len(found) > 1:
         ctx.fail(f"name one task or sweep: {found[1]} is another one")
@@ -156,12 +162,12 @@ def _one_reference(ctx: click.Context, _: click.Parameter, words: tuple[str, ...
 
 
 def given_id(ctx: click.Context, _: click.Parameter, text: str | None) -> str:
-    """The callback of an argument ID."""
+    """The callback of a required argument ID: return the id as the API takes it, or fail with a hint at `last`."""
     return _task_id(text) if text else ctx.fail(f"name the task. For your newest: {ctx.command_path} last")
 
 
 def for_each(function: Function) -> Function:
-    """Run a command, which gets a session, for each task of a choice such as `last.1-20`."""
+    """Decorate a command for one task, so that it runs once for each task of a choice such as `last.1-20`."""
 
     @functools.wraps(function)
     def command(session: Session, task_id: str, **options: Any) -> None:

@@ -30,14 +30,18 @@ NAMED_MAX = 4
 def with_files(
     session: Session, tasks: Sequence[TaskDraft], to: str, directory: str, stdin: BinaryIO | None
 ) -> PreparedWork:
-    """Do the work of `prepare` for tasks with files or an input. That function describes the arguments."""
+    """Pack the files and inputs of tasks into archives, check their commands, and print what will be sent.
+
+    `to` is the value of --to, and `directory` is where the tasks' paths start. `stdin` is the input for all tasks; if
+    it is None, each task may name its own.
+    """
     if to:
         _check_to(to, tasks)
     files = TaskFiles(session.transport, show_bytes)
     common_input = files.packer.name_input(stdin, is_array=any(task.array is not None for task in tasks))
     start = directory or "."
     now_ns = time.time_ns()
-    place = Destination((), to or start, start, waits_since_ns=now_ns, submitted_ns=now_ns)
+    base_destination = Destination((), to or start, start, waits_since_ns=now_ns, submitted_ns=now_ns)
     packed = []
     destinations = []
     missing = []
@@ -63,7 +67,7 @@ def with_files(
         _report(inputs, task)
         notes.append(inputs.notes)
         if task.fetch:
-            destinations.append(place._replace(patterns=task.fetch_patterns, checkpoint=inputs.checkpoint))
+            destinations.append(base_destination._replace(patterns=task.fetch_patterns, checkpoint=inputs.checkpoint))
     destination = Destination.joined(destinations) if destinations else None
     return PreparedWork(packed, files, destination, missing, notes)
 
@@ -81,7 +85,7 @@ def _check_to(to: str, tasks: Sequence[TaskDraft]) -> None:
 
 
 def _report(inputs: TaskInputs, task: TaskDraft) -> None:
-    """Print what goes with a task."""
+    """Print a summary of the files that are sent with a task, and the warnings about them."""
     if inputs.sent.has_directory or inputs.data or inputs.entries.wanted.paths:
         warn_once(summary(inputs))
     for note in inputs.notes.take_due():
@@ -110,11 +114,11 @@ def summary(inputs: TaskInputs) -> str:
     """One line, such as "sending 14 files (120 KiB); packages: 41 from uv.lock; left out 2: .env, runs/"."""
     parts = []
     if "send" in inputs.fields and (inputs.sent.has_directory or inputs.sent.files):
-        parts.append(_count(len(inputs.sent.files), size_of(inputs.sent.files)))
+        parts.append(_files_text(len(inputs.sent.files), size_of(inputs.sent.files)))
     if shared := [file for files in inputs.data.values() for file in files.files]:
-        parts.append(f"{_count(len(shared), size_of(shared))} of data")
+        parts.append(f"{_files_text(len(shared), size_of(shared))} of data")
     if own := inputs.entries.files:
-        parts.append(f"{_count(len(own), size_of(own))}, each only to its own task")
+        parts.append(f"{_files_text(len(own), size_of(own))}, each only to its own task")
     text = f"sending {' and '.join(parts) or '0 files'}"
     if inputs.environment is not None:
         text += f"; {plural(inputs.environment.packages, 'package')} from {inputs.environment.listed_in}"
@@ -125,12 +129,15 @@ def summary(inputs: TaskInputs) -> str:
     return clean(text)
 
 
-def _count(files: int, size_bytes: int) -> str:
+def _files_text(files: int, size_bytes: int) -> str:
     return f"{plural(files, 'file')} ({size_text(size_bytes)})"
 
 
 def _check_program(words: Sequence[str]) -> None:
-    """Refuse commands that would use an environment that only this machine has."""
+    """With --project, refuse commands such as `uv run` or .venv/bin/python, and suggest the plain command.
+
+    They would use an environment that only this machine has.
+    """
     if list(words[:2]) in (["uv", "run"], ["poetry", "run"], ["pipenv", "run"]):
         rest = words[2:]
         program = rest[0] if rest else ""

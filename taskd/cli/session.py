@@ -84,11 +84,13 @@ class Session:
         return list(dict.fromkeys(task_id for text in texts for task_id in self._ids_of(text, deadline)))
 
     def _ids_of(self, text: str, deadline: Deadline) -> list[str]:
+        """Resolve one reference to whole ids. Any array of a sweep, such as a retry, resolves to the sweep itself."""
         if may_name_several(text):
             ids = [
                 json.loads(line)["id"]
                 for line in self.transport.lines(endpoints.results(text, with_array=True), deadline)
             ]
+            # If the text names a whole sweep after all, the sweep's own line comes first.
             return ids[:1] if is_array(ids[0]) else ids
         if _WHOLE_ID.fullmatch(text) and not is_array(text):
             return [text]
@@ -115,6 +117,7 @@ class Session:
         self.transport.close()
 
     def _on_trouble(self, error: TaskdError) -> None:
+        """Warn, only once, that a request has failed and is being repeated."""
         if not self._has_warned:
             self._has_warned = True
             self.before_warning()
@@ -134,7 +137,10 @@ def as_answer(document: object, kind: type[Kind]) -> Kind:
 
 
 def daemon_beside(path: str, role: str) -> Session | None:
-    """A session with this machine's daemon of a role, if that is a second daemon next to the one with this socket."""
+    """A session with the separate daemon for `role` on this machine, whose socket is next to the socket `path`.
+
+    None if there is no such socket, or if it belongs to the same daemon.
+    """
     socket = os.path.join(os.path.dirname(path), ROLE_SOCKET_NAMES[role])
     is_other = os.path.realpath(socket) != os.path.realpath(path)
     return Session(socket) if is_other and os.path.exists(socket) else None

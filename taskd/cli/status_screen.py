@@ -46,8 +46,8 @@ def frame(live: Live, failures: list[Failure], width: int, height: int | None) -
     lines = _head(live, len(machines), width) + _problems(live, width, max(listed, 1))
     if live.health == "down":
         return lines[:height]
-    lines += _load(live, width)
-    for block in (_waits(live.waits[:listed], width), _failures(failures[:listed], live.at, width)):
+    lines += _load_lines(live, width)
+    for block in (_wait_lines(live.waits[:listed], width), _failure_lines(failures[:listed], live.at, width)):
         lines += ["", *block] if block else []
     used_lines = len(lines) + 1
     rows = max(SCREEN_LINES - used_lines, MACHINE_LINES_MIN) if height is None else max(1, height - used_lines)
@@ -72,12 +72,16 @@ def _head(live: Live, machine_count: int, width: int) -> list[str]:
 
 
 def _machines(live: Live) -> list[_Machine]:
-    """A scheduler and a worker of one name are one machine. A stopped worker that has a successor is left out."""
+    """The machines to show, sorted by name. A scheduler and a worker of the same name are one machine.
+
+    A stopped worker is left out if a connected worker has its name.
+    """
     connected = {node.name for node in live.nodes if node.state not in ("stopped", "lost")}
     workers = [node for node in live.nodes if node.state != "stopped" or node.name not in connected]
     machines = [_Machine(node, "scheduler, worker" if node.name in live.schedulers else "worker") for node in workers]
     for name in live.schedulers.keys() - {node.name for node in live.nodes}:
-        machines.append(_Machine(LiveNode(0, name, "up" if live.schedulers[name] else "lost", 0, 0, ""), "scheduler"))
+        state = "up" if live.schedulers[name] else "lost"
+        machines.append(_Machine(LiveNode(node_id=0, name=name, state=state, slots=0, running=0, note=""), "scheduler"))
     return sorted(machines, key=lambda machine: natural_key(machine.node.name))
 
 
@@ -97,7 +101,7 @@ def _wrapped(text: str, width: int, indent: str) -> list[str]:
     return textwrap.wrap(text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
 
 
-def _load(live: Live, width: int) -> list[str]:
+def _load_lines(live: Live, width: int) -> list[str]:
     """The numbers of tasks, and the resources that they use."""
     counts = Counter[str]()
     for state, count in live.tasks.items():
@@ -107,11 +111,11 @@ def _load(live: Live, width: int) -> list[str]:
         return ["no tasks are running or waiting"]
     if live.ended >= SPEED_MIN:
         texts.append(f"{live.ended:,.0f} ending per second")
-    return [_line([(f"tasks: {', '.join(texts)}", None)], width), *_amounts(live, width)]
+    return [_line([(f"tasks: {', '.join(texts)}", None)], width), *_resource_lines(live, width)]
 
 
-def _amounts(live: Live, width: int) -> list[str]:
-    """What tasks have reserved, and below it what is really used."""
+def _resource_lines(live: Live, width: int) -> list[str]:
+    """Two lines with a bar for each resource: what tasks have reserved, and below it what is really used."""
     reserved = live.reserved
     measured = [name for name in ("cpus", "memory", "gpus") if name in reserved]
     names = []
@@ -120,39 +124,44 @@ def _amounts(live: Live, width: int) -> list[str]:
         if capacity and name != "pids":
             names.append(name)
     needed = len("reserved") + sum(len(f"  {name}  100%") + BAR_CHARS for name in names)
-    chars = BAR_CHARS if needed <= width else SHORT_BAR_CHARS
+    bar_chars = BAR_CHARS if needed <= width else SHORT_BAR_CHARS
     lines = []
     for title, amounts in (("reserved", reserved), ("used", live.used)):
         if amounts.keys() & names:
-            bars = [part for name in names for part in _amount(name, amounts.get(name), chars)]
+            bars = [part for name in names for part in _resource_gauge(name, amounts.get(name), bar_chars)]
             lines.append(_line([(f"{title:<8}", None), *bars], width))
     return lines
 
 
-def _amount(name: str, amount: Sequence[float] | None, chars: int) -> Iterable[Part]:
-    """A name, a bar and a percentage; or as much empty space."""
+def _resource_gauge(name: str, amount: Sequence[float] | None, chars: int) -> Iterable[Part]:
+    """A resource's name, bar and percentage. `amount` is (taken, capacity); None gives blanks of the same width."""
     label = f"  {clean(name)} "
     if amount is None:
         return [(" " * (cells(label) + chars + len(" 100%")), None)]
-    taken, has = amount
-    return [(label, None), *_bar(taken, has, chars, "█░"), (f" {taken / has:<4.0%}", None)]
+    taken, capacity = amount
+    return [(label, None), *_bar(taken, capacity, chars, "█░"), (f" {taken / capacity:<4.0%}", None)]
 
 
-def _bar(taken: float, has: float, chars: int, signs: str) -> Iterable[Part]:
-    """A bar that shows `taken` of `has`. Any amount above zero fills at least one character."""
-    full = min(chars, max(round(chars * taken / has), int(taken > 0))) if has else 0
+def _bar(taken: float, capacity: float, chars: int, signs: str) -> Iterable[Part]:
+    """A bar of `chars` characters that shows `taken` of `capacity`. `signs` has the full and the empty character.
+
+    Any amount above zero fills at least one character.
+    """
+    full = min(chars, max(round(chars * taken / capacity), int(taken > 0))) if capacity else 0
     return (signs[0] * full, "cyan"), (signs[1] * (chars - full), "bright_black")
 
 
-def _waits(waits: list[LiveWait], width: int) -> list[str]:
+def _wait_lines(waits: list[LiveWait], width: int) -> list[str]:
+    """The lines about groups of waiting tasks, with their reasons. Tasks that can never start are "stuck"."""
     rows = []
     for wait in waits:
         word: Part = ("stuck", "red") if wait.never else ("waiting", "yellow")
         rows.append((word, f"{wait.count:,}", _subject(wait), wait.text))
-    return _listed(rows, width)
+    return _aligned_rows(rows, width)
 
 
 def _subject(wait: LiveWait) -> str:
+    """What to call a group of waiting tasks after their number: their type, their queue, or just "tasks"."""
     if wait.type not in ("", "command"):
         return wait.type
     if wait.queue not in ("", "default"):
@@ -160,7 +169,8 @@ def _subject(wait: LiveWait) -> str:
     return "task" if wait.count == 1 else "tasks"
 
 
-def _failures(failures: list[Failure], now_utc: float, width: int) -> list[str]:
+def _failure_lines(failures: list[Failure], now_utc: float, width: int) -> list[str]:
+    """The lines about groups of failed tasks: when the newest one failed, where, and why."""
     rows = []
     for failure in failures:
         nodes = failure.nodes
@@ -171,20 +181,23 @@ def _failures(failures: list[Failure], now_utc: float, width: int) -> list[str]:
         name = failure.name or failure.command or failure.type
         name += f" and {failure.count - 1:,} more" if failure.count > 1 else ""
         rows.append((("failed", "red"), f"{failure.count:,}", name, text))
-    return _listed(rows, width)
+    return _aligned_rows(rows, width)
 
 
-def _listed(rows: Sequence[tuple[Part, str, str, str]], width: int) -> list[str]:
-    """For each row a word, a number, what it is about, and the reason. A long reason gets lines of its own."""
-    counts = max((len(count) for _, count, _, _ in rows), default=0)
-    names = _widest((name for _, _, name, _ in rows), width * 3 // 2)
+def _aligned_rows(rows: Sequence[tuple[Part, str, str, str]], width: int) -> list[str]:
+    """Lay out rows of a coloured state, a count, a name and a reason in columns.
+
+    A reason that does not fit moves to at most two lines below its row.
+    """
+    count_chars = max((len(count) for _, count, _, _ in rows), default=0)
+    name_chars = _widest((name for _, _, name, _ in rows), width * 3 // 2)
     lines = []
     for (word, colour), count, name, text in rows:
         head = f"{word:<7} "
-        rest = f"{count:>{counts}} {_cell(name, names)}  {clean(text)}"
+        rest = f"{count:>{count_chars}} {_cell(name, name_chars)}  {clean(text)}"
         below = []
         if cells(head + rest) > width:
-            rest = f"{count:>{counts}} {clean(name)}"
+            rest = f"{count:>{count_chars}} {clean(name)}"
             first, *others = _wrapped(clean(text), max(width, 3), "  ") or [""]
             below = [first, "  " + " ".join(map(str.strip, others))] if others else [first]
         lines += [_line([(head, colour), (rest, None)], width), *(cut(line, width) for line in below)]
@@ -192,16 +205,19 @@ def _listed(rows: Sequence[tuple[Part, str, str, str]], width: int) -> list[str]
 
 
 def _machine_lines(machines: list[_Machine], width: int, rows: int) -> list[str]:
-    """One machine on each line if there is space, otherwise several. If not all fit, unhealthy ones come first."""
+    """Lay out the machines on at most `rows` lines: as a table if that fits, otherwise several on each line.
+
+    If some machines must still be left out, those with a note are shown first.
+    """
     nodes = [machine.node for machine in machines]
-    names = _widest((node.name for node in nodes), width)
+    name_chars = _widest((node.name for node in nodes), width)
     if not nodes:
         return ["no machine runs tasks"]
     if len(nodes) < rows:
-        return _machine_table(machines, max(names, len("MACHINE")), width)
+        return _machine_table(machines, max(name_chars, len("MACHINE")), width)
     digits = max(len(str(node.running)) for node in nodes)
-    chars = names + digits + BAR_CHARS + 4
-    columns = max(1, (min(width, SCREEN_CHARS_MAX) + GAP_CHARS) // (chars + GAP_CHARS))
+    machine_chars = name_chars + digits + BAR_CHARS + 4
+    columns = max(1, (min(width, SCREEN_CHARS_MAX) + GAP_CHARS) // (machine_chars + GAP_CHARS))
     head = [_line([("MACHINES AND THEIR RUNNING TASKS", "bright_black")], width)] if rows > 2 else []
     rows -= len(head)
     more = []
@@ -209,23 +225,29 @@ def _machine_lines(machines: list[_Machine], width: int, rows: int) -> list[str]
         shown = (rows - 1) * columns
         more = [f"and {len(nodes) - shown:,} more: taskd node list"]
         nodes = sorted(nodes, key=lambda node: not _notes(node))[:shown]
-    found = [_line(_node(node, names, digits), min(chars, width), is_padded=True) for node in nodes]
-    return head + [(" " * GAP_CHARS).join(found[at : at + columns]) for at in range(0, len(found), columns)] + more
+    texts = [
+        _line(_compact_machine(node, name_chars, digits), min(machine_chars, width), is_padded=True) for node in nodes
+    ]
+    return head + [(" " * GAP_CHARS).join(texts[at : at + columns]) for at in range(0, len(texts), columns)] + more
 
 
-def _machine_table(machines: list[_Machine], names: int, width: int) -> list[str]:
+def _machine_table(machines: list[_Machine], name_chars: int, width: int) -> list[str]:
     """A header, and a line for each machine with its roles, its tasks, its measured load, its notes and its users."""
-    roles = max(len(machine.roles) for machine in machines) + 2
-    notes = max(sum(cells(text) + 2 for text, _ in _notes(node)) for node, _ in machines)
-    numbers = "RUNNING   CPU  MEMORY"
-    if names + 2 + roles + len(numbers) + notes > width:
-        roles = 0  # A note matters more.
+    role_chars = max(len(machine.roles) for machine in machines) + 2
+    note_chars = max(sum(cells(text) + 2 for text, _ in _notes(node)) for node, _ in machines)
+    number_headings = "RUNNING   CPU  MEMORY"
+    if name_chars + 2 + role_chars + len(number_headings) + note_chars > width:
+        role_chars = 0  # Leave out the column ROLES to make room for the notes.
     has_users = len({owner for node, _ in machines for owner in node.owners}) > 1
-    lines = [_line([(f"{'MACHINE':<{names}}  {_cell('ROLES', roles)}{numbers}", "bright_black")], width)]
+    lines = [
+        _line([(f"{'MACHINE':<{name_chars}}  {_cell('ROLES', role_chars)}{number_headings}", "bright_black")], width)
+    ]
     for node, its_roles in machines:
         running = "-" if its_roles == "scheduler" else f"{node.running:,}"
         load = f"{_percent(node.used.get('cpus')):>4}  {_percent(node.used.get('memory')):>6}"
-        parts: list[Part] = [(f"{_cell(node.name, names)}  {_cell(its_roles, roles)}{running:>7}  {load}", None)]
+        parts: list[Part] = [
+            (f"{_cell(node.name, name_chars)}  {_cell(its_roles, role_chars)}{running:>7}  {load}", None)
+        ]
         for text, colour in _notes(node):
             parts += [("  ", None), (text, colour)]
         if has_users and node.owners:
@@ -251,9 +273,9 @@ def _notes(node: LiveNode) -> list[Part]:
     return notes
 
 
-def _node(node: LiveNode, names: int, digits: int) -> Iterable[Part]:
-    """The short form, for several machines on a line."""
-    yield f"{_cell(node.name, names)}  {node.running:>{digits}}  ", None
+def _compact_machine(node: LiveNode, name_chars: int, digits: int) -> Iterable[Part]:
+    """A machine in short form: its name, its number of running tasks, and its first note or else a bar of its slots."""
+    yield f"{_cell(node.name, name_chars)}  {node.running:>{digits}}  ", None
     yield from _notes(node)[:1] or _bar(node.running, node.slots, min(node.slots, BAR_CHARS), "■□")
 
 
@@ -263,6 +285,7 @@ def _widest(texts: Iterable[str], width: int) -> int:
 
 
 def _cell(text: str, width: int) -> str:
+    """Text that is escaped, and cut or padded to exactly `width` columns."""
     text = cut(clean(text), width)
     return text + " " * (width - cells(text))
 

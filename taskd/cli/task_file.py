@@ -76,6 +76,7 @@ def _is_table_of_tables(value: object) -> TypeGuard[dict[str, dict[str, Any]]]:
 
 
 def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> PipelineStep:
+    """Build the step for the table [task.NAME]. It overrides `defaults`, and the command line's `overrides` win."""
     fields = _merged({"name": name}, defaults, _checked(table, f"[task.{name}]"))
     _check_names(fields, FIELDS - ARRAY_FIELDS, f"[task.{name}]")  # In quotes, a dotted name is not part of `array`.
     each = _as_texts(fields.pop("each")) if "each" in fields else None
@@ -112,6 +113,7 @@ def _linked(step: PipelineStep, steps: dict[str, PipelineStep], more_conditions:
 
 
 def _check_names(found: Iterable[str], known: Collection[str], where: str) -> None:
+    """Raise UsageError for the first name that is not `known`, with a suggestion. `where` is its place in the file."""
     for name in found:
         if name not in known:
             close = ["argv"] if name == "command" else get_close_matches(name, known, 1, 0.5)

@@ -72,7 +72,7 @@ class Waiting:
         session.before_warning = self._progress.clear
         self.results: dict[str, Result] = {}
         self._sweeps: dict[str, TaskDetail] = {}  # those that have ended, by their ids in `ids`
-        self._causes: dict[str, list[str]] = {}  # the lines about the failures of each sweep
+        self._causes: dict[str, list[str]] = {}  # the summary's lines about the failures of each sweep
         self._advice: list[str] = []
         self._with_files: list[str] = []  # the tasks and sweeps that have returned files
         self._returned = returned
@@ -141,6 +141,7 @@ class Waiting:
     # -- When a task ends ----------------------------------------------------------------------------------------------
 
     def _take_files(self, result: Result) -> None:
+        """Collect an ended task's warnings and left files for the summary, and download its --fetch files if wanted."""
         self._warnings.update(result.warnings)
         if has_left_files(result):
             self._with_left_files[result.id] = result
@@ -154,7 +155,11 @@ class Waiting:
                 self._returned.compare(result)
 
     def _take_files_of_retries(self) -> None:
-        """A task that was retried during the wait takes the place of the first one, so their names do not collide."""
+        """Download the files of the entries that were retried during the wait.
+
+        Each retry is passed on under the id of the original entry. Otherwise the two would look like different tasks
+        that return the same file names.
+        """
         if not self._returned:
             return
         for sweep in self._sweeps.values():
@@ -169,6 +174,7 @@ class Waiting:
                         self._with_left_files[entry.id] = entry
 
     def _on_end(self, result: Result) -> None:
+        """Record the result of an awaited task or sweep, and update the progress. A pipeline also prints a line."""
         self.results[result.id] = result
         self._progress.on_origins(result.id, result.origins)
         self._progress.on_end(result.id, result.state)
@@ -179,13 +185,16 @@ class Waiting:
             self._sweeps[result.id] = sweep
             self._progress.on_count(result.id, sweep.count or {})
             if not self._is_quiet and result.reason_code != "dependency":
-                self._study(sweep)
+                self._prepare_sweep_summary(sweep)
         if self._run and not self._is_quiet and result.reason_code != "dependency":
             self._progress.clear()
             click.echo(sentence(to_builtins(result)).partition("\n")[0], err=True)
 
-    def _study(self, sweep: TaskDetail) -> None:
-        """Note what the summary says about the tasks of a sweep."""
+    def _prepare_sweep_summary(self, sweep: TaskDetail) -> None:
+        """Collect an ended sweep's causes of failure, warnings and advice for the summary, and print its restarts.
+
+        A sweep may be large, so its entries are read only if they can add something.
+        """
         reserved_bytes = sweep.resources.get("memory")
         may_have_left_files = sweep.type == "command" and self._returned is None  # Otherwise we have seen each task.
         is_needed = sweep.state != "succeeded" or reserved_bytes or may_have_left_files or sweep.resume
@@ -209,6 +218,7 @@ class Waiting:
         """With `resume`: what the tasks of a sweep have started from, if they were started more than once."""
 
         def was_restarted(entry: Result) -> bool:
+            """Whether an attempt of this entry followed an earlier one. `origins` has a sentence for each attempt."""
             is_retry = entry.array != first_array
             return bool(entry.origins) if is_retry else len(entry.origins) > 1
 
@@ -233,14 +243,18 @@ class Waiting:
         return map(decode_result, self._session.transport.lines(endpoints.results(array_id)))
 
     def _cause_lines(self, entries: Sequence[Result]) -> list[str]:
+        """The summary's lines about why entries have failed, with the details of each failed package installation."""
         lines = [f"  {wrapped(clean(line), '    ')}" for line in failure_lines(entries, FAILURES_SHOWN_MAX)]
         for entry in entries:
             if entry.error is not None and entry.error.type == BUILD_ERROR:
-                lines += self._if_new(clean(entry.error.message, "\n").partition("\n")[2])
+                lines += self._take_unprinted_lines(clean(entry.error.message, "\n").partition("\n")[2])
         return lines
 
-    def _if_new(self, details: str) -> list[str]:
-        """The lines of an error that follow its first one. All tasks of a project have the same message of uv."""
+    def _take_unprinted_lines(self, details: str) -> list[str]:
+        """The lines of an error's details the first time that they are passed, and no lines after that.
+
+        If the packages of a project cannot be installed, all its tasks have the same long message.
+        """
         if details in self._printed_details:
             return []
         self._printed_details.add(details)
@@ -250,20 +264,28 @@ class Waiting:
 
     @cached_property
     def _failures(self) -> list[Result]:
-        """The tasks that count as failed, once the wait is over. Finding them may need requests."""
+        """The tasks that count as failed, once the wait is over. Finding them may need requests.
+
+        A pipeline has no failures if it has only skipped the steps that were meant for the case of a failure.
+        """
         failures = [result for result in self.results.values() if result.state != "succeeded"]
-        is_well = self._run and all(result.reason_code == "dependency" for result in failures)
-        return [] if is_well and all(map(self._was_not_needed, failures)) else failures
+        only_skipped_steps = self._run and all(result.reason_code == "dependency" for result in failures)
+        return [] if only_skipped_steps and all(map(self._was_not_needed, failures)) else failures
 
     def _was_not_needed(self, result: Result) -> bool:
-        """Whether a task that a dependency has cancelled waited only for tasks of this run, of which none has failed.
-        Then it was for the case of a failure."""
+        """Whether all dependencies of a skipped task are among the awaited tasks.
+
+        The caller has checked that none of those has failed. So the task was meant to run only after a failure.
+        """
         after = self._session.read(endpoints.task(result.id), TaskDetail).after
         known = {*self.results, *(sweep.newest_retry for sweep in self._sweeps.values())}
         return all(text.rpartition(":")[2] in known for text in after)
 
     def _summarise(self) -> None:
-        """Print the count, the advice and the effects. The causes come last, where the user looks first."""
+        """Print the final counts, the advice, the tasks that a dependency has cancelled, and the failures.
+
+        The failures come last, because the user looks there first.
+        """
         if self._is_timed_out:
             left = len(self._ids) - len(self.results)
             warn(f"{plural(left, 'task')} of {len(self._ids):,} had not ended in time")
@@ -303,14 +325,15 @@ class Waiting:
         return causes, effects
 
     def _failure_lines(self, failures: list[Result]) -> Iterator[str]:
-        others = [result for result in failures if result.index is None]
-        if len(others) > FAILURES_SHOWN_MAX:
-            yield f"taskd: {len(others):,} tasks have not succeeded. These are the first {FAILURES_SHOWN_MAX}:"
-        for result in others[:FAILURES_SHOWN_MAX]:
+        """The summary's lines about failures: first of whole tasks and sweeps, then of entries awaited one by one."""
+        top_level = [result for result in failures if result.index is None]
+        if len(top_level) > FAILURES_SHOWN_MAX:
+            yield f"taskd: {len(top_level):,} tasks have not succeeded. These are the first {FAILURES_SHOWN_MAX}:"
+        for result in top_level[:FAILURES_SHOWN_MAX]:
             first_line, _, details = sentence(to_builtins(result)).partition("\n")
             if len(self._ids) > 1 or result.reason_code in ("dependency", "administrator"):
                 yield first_line if self._run else f"taskd: {first_line}"
-            yield from self._if_new(details)
+            yield from self._take_unprinted_lines(details)
             yield from self._causes.get(result.id, ())
             if len(self._ids) == 1 and result.reason_code == "broken_workers":
                 yield f"taskd: {clean(result.reason)}"

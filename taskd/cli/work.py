@@ -214,6 +214,7 @@ def task_options(function: Function) -> Function:
 
     @functools.wraps(function)
     def command(*args: Any, **given: Any) -> Any:
+        """Turn the options of a task into a TaskDraft, add what it inherits from this process, and call the command."""
         task = _take_options(given)
         task = with_address(_with_worker_paths(task))
         _suggest_secrets(task.env or {})
@@ -256,6 +257,7 @@ def _with_worker_paths(task: TaskDraft) -> TaskDraft:
 
 
 def _warn_of_no_effect(task: TaskDraft, *, is_command: bool) -> None:
+    """Warn about options that are valid, but will not do what the user probably expects."""
     if task.backoff is not None and is_command and not task.retries:
         warn("--backoff has no effect without --retries")
     if task.name == "last":
@@ -265,6 +267,7 @@ def _warn_of_no_effect(task: TaskDraft, *, is_command: bool) -> None:
 
 
 def _suggest_secrets(variables: Mapping[str, str]) -> None:
+    """Recommend --secret for each variable of --env whose name or value looks like a password."""
     if not variables:
         return
     from taskd.formats.urls import without_password  # Its patterns take time to compile.
@@ -275,7 +278,7 @@ def _suggest_secrets(variables: Mapping[str, str]) -> None:
 
 
 def with_address(task: TaskDraft) -> TaskDraft:
-    """The task with the user's address in place of `notify = true`. Raises UsageError."""
+    """The task with the user's configured notification address in place of `notify = true`. Raises UsageError."""
     if task.notify is None:
         return task
     from taskd.client.user_settings import notify_address
@@ -382,6 +385,7 @@ def lists_of(tasks: Iterable[Json]) -> Iterator[bytes]:
     is_linked = False
 
     def encoded() -> Iterator[bytes]:
+        """Encode the tasks one by one, and set `is_linked` as soon as a task depends on another task of the list."""
         nonlocal is_linked
         for task in tasks:
             is_linked = is_linked or _waits_within_list(task)
@@ -395,6 +399,7 @@ def lists_of(tasks: Iterable[Json]) -> Iterator[bytes]:
 
 
 def _waits_within_list(task: Json) -> bool:
+    """Whether a task depends on another task of the same request, which `after` names with @."""
     after = task.get("after")
     return isinstance(after, list | tuple) and any(str(text).startswith(("@", "any:@", "failed:@")) for text in after)
 

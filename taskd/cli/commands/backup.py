@@ -121,7 +121,11 @@ def restore(
 
 
 def _receive_from_scheduler(session: Session, partial: Path) -> None:
-    """On a machine with both services, the worker has the usual socket if it has started first."""
+    """Download the backup to `partial` from this machine's scheduler.
+
+    If the scheduler and the worker are separate daemons, the first to start has the usual socket. A worker refuses the
+    request, which is then repeated on the scheduler's own socket.
+    """
     try:
         _receive(session, partial)
     except ApiError as error:

@@ -45,27 +45,27 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
     chosen = selection(ids, filters)
     if "last" in ids:  # If the request is sent again, `last` may mean another task.
         chosen["ids"][ids.index("last")] = session.whole_ids(["last"])[0]
-    acted = _cancel(session, chosen)
+    cancelled_ids = _cancel(session, chosen)
     if as_json:
-        print_json({"ids": acted})
+        print_json({"ids": cancelled_ids})
     elif not quiet:
-        ended = len(set(ids)) - len(acted) if not any(map(may_name_several, ids)) else 0
-        what = plural(len(acted), "task") + ("" if acted else of_yours(chosen))
-        if len(acted) == 1:
-            task = session.read(endpoints.task(acted[0]), TaskView)
+        already_ended = len(set(ids)) - len(cancelled_ids) if not any(map(may_name_several, ids)) else 0
+        what = plural(len(cancelled_ids), "task") + ("" if cancelled_ids else of_yours(chosen))
+        if len(cancelled_ids) == 1:
+            task = session.read(endpoints.task(cancelled_ids[0]), TaskView)
             what = "the whole sweep " if is_array(task.id) else ""
             what += f"{clean(task.name or task.command)} ({name_of(task)})"
             if task.progress is not None and task.progress.phase == "sending_results":
                 what += ". Its command has ended, so it can still succeed, unless a second cancel discards its files"
-        click.echo(f"cancelled {what}" + (f", {ended:,} had already ended" if ended > 0 else ""))
+        click.echo(f"cancelled {what}" + (f", {already_ended:,} had already ended" if already_ended > 0 else ""))
 
 
 def _cancel(session: Session, chosen: dict[str, Any]) -> list[str]:
     """Cancel all tasks of a selection, with as many requests as needed; returns their ids."""
-    acted: list[str] = []
+    cancelled_ids: list[str] = []
     while True:
         answer = session.ask(endpoints.cancel(chosen))
-        acted += answer["ids"]
+        cancelled_ids += answer["ids"]
         if not answer["cursor"]:
-            return acted
+            return cancelled_ids
         chosen = {**chosen, "cursor": answer["cursor"]}

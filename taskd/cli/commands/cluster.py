@@ -82,34 +82,35 @@ def files(session: Session, as_json: bool) -> None:
         print_table(["OWNER", "SIZE", "LIMIT", "OLD"], rows, flexible=["OWNER"])
 
 
-def _print_status(found: ClusterView) -> None:
-    click.echo(f"cluster {click.style(clean(found.cluster), bold=True)} is {state_text(found.health)}")
-    print_problems(found.problems, time.time())
-    leader = "nobody" if found.leader is None else f"{clean(found.leader_name or '')} (id {found.leader})"
-    tasks = ", ".join(f"{count:,} {state.replace('_', ' ')}" for state, count in found.tasks.items())
-    nodes = [plural(found.schedulers, "scheduler")]
-    is_from_leader = found.by_leader  # Only the leader knows the numbers of workers and tasks.
-    slots = alone = ""
+def _print_status(view: ClusterView) -> None:
+    """Print the health, problems and key figures of the cluster, and then a table of its schedulers."""
+    click.echo(f"cluster {click.style(clean(view.cluster), bold=True)} is {state_text(view.health)}")
+    print_problems(view.problems, time.time())
+    leader = "nobody" if view.leader is None else f"{clean(view.leader_name or '')} (id {view.leader})"
+    tasks = ", ".join(f"{count:,} {state.replace('_', ' ')}" for state, count in view.tasks.items())
+    nodes = [plural(view.schedulers, "scheduler")]
+    is_from_leader = view.by_leader  # Only the leader knows the numbers of workers and tasks.
+    slots = caveat = ""
     if is_from_leader:
-        drained = found.workers_drained
-        drained_slots = found.slots_drained
-        nodes.append(plural(found.workers, "worker") + (f" ({drained:,} drained)" if drained else ""))
-        slots = f"{found.slots:,}, {found.running:,} busy"
+        drained = view.workers_drained
+        drained_slots = view.slots_drained
+        nodes.append(plural(view.workers, "worker") + (f" ({drained:,} drained)" if drained else ""))
+        slots = f"{view.slots:,}, {view.running:,} busy"
         slots += f", {drained_slots:,} drained" if drained_slots else ""
     else:
-        alone = ", which needs a leader to know more"
+        caveat = ", which needs a leader to know more"
     print_fields(
         [
-            ("leader", leader + (f", term {found.term}" if found.term is not None else "")),
+            ("leader", leader + (f", term {view.term}" if view.term is not None else "")),
             ("nodes", ", ".join(nodes)),
             ("slots", slots),
             ("unfinished", (tasks or "no tasks") if is_from_leader else ""),
-            ("durability", _durability_text(found) if is_from_leader else ""),
-            ("asked", f"{clean(found.name)} (id {found.node_id}, {'+'.join(found.roles)}){alone}"),
-            ("version", found.version),
+            ("durability", _durability_text(view) if is_from_leader else ""),
+            ("asked", f"{clean(view.name)} (id {view.node_id}, {'+'.join(view.roles)}){caveat}"),
+            ("version", view.version),
         ]
     )
-    if found.replicas:
+    if view.replicas:
         click.echo()
         now_utc = time.time()
         rows = [
@@ -118,9 +119,9 @@ def _print_status(found: ClusterView) -> None:
                 clean(replica.name),
                 _stage_text(replica),
                 _lag_text(replica),
-                _note(replica, found, now_utc),
+                _note(replica, view, now_utc),
             ]
-            for replica in found.replicas
+            for replica in view.replicas
         ]
         columns = ["ID", "SCHEDULER", "STATE", "BEHIND", "NOTE"]
         if not any(row[-1] for row in rows):
@@ -129,21 +130,23 @@ def _print_status(found: ClusterView) -> None:
         print_table(columns, rows, flexible=[columns[-1]])
 
 
-def _durability_text(found: ClusterView) -> str:
-    state = state_text(found.durability)
-    if found.shares_database:
-        count = "two or more servers" if found.durability == "replicated" else "one server"
+def _durability_text(view: ClusterView) -> str:
+    """The cluster's durability, with an explanation of where accepted tasks are stored."""
+    state = state_text(view.durability)
+    if view.shares_database:
+        count = "two or more servers" if view.durability == "replicated" else "one server"
         return f"{state}: accepted tasks are in PostgreSQL, on {count}"
-    if found.durability == "replicated":
+    if view.durability == "replicated":
         return f"{state}: accepted tasks are on the disks of two or more schedulers"
-    if found.refuses:
+    if view.refuses:
         return f"{state}: no standby is in sync"
-    if len(found.replicas) > 1:
+    if len(view.replicas) > 1:
         return f"{state}: accepted tasks are on one disk until a standby is in sync"
     return f"{state}: accepted tasks are on one disk; a second scheduler would keep a copy"
 
 
 def _stage_text(replica: SchedulerView) -> str:
+    """The column STATE of a scheduler: its part in replication, such as "standby, in sync"."""
     stage = replica.replication
     if stage in ("in_sync", "catching_up"):
         return f"standby, {state_text(stage)}"
@@ -151,6 +154,7 @@ def _stage_text(replica: SchedulerView) -> str:
 
 
 def _lag_text(replica: SchedulerView) -> str:
+    """The column BEHIND of a scheduler: how far its copy lags behind the leader."""
     if replica.lag_commits is None or replica.replication == "leading":
         return "-"
     if not replica.lag_commits:
@@ -158,14 +162,14 @@ def _lag_text(replica: SchedulerView) -> str:
     return f"{plural(replica.lag_commits, 'commit')}, for {duration_text(replica.lag_s)}"
 
 
-def _note(replica: SchedulerView, found: ClusterView, now_utc: float) -> str:
-    """Remarks about a scheduler."""
+def _note(replica: SchedulerView, view: ClusterView, now_utc: float) -> str:
+    """The column NOTE of a scheduler: when it was last seen, how far its copy has come, or that it will lead soon."""
     stage = replica.replication
     if stage == "away":
         return f"last seen {duration_text(now_utc - replica.seen)} ago" if replica.seen is not None else ""
     if replica.copied is not None:
         return f"{plural(replica.copied, 'task')} copied so far"
-    is_next = stage == "in_sync" and replica.may_lead
-    if is_next and found.leader is not None and replica.node_id < found.leader:
+    can_take_over = stage == "in_sync" and replica.may_lead
+    if can_take_over and view.leader is not None and replica.node_id < view.leader:
         return "will lead soon, because its id is lower"
     return ""

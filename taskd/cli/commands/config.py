@@ -40,7 +40,7 @@ def check(argument: str | None, file: str | None, as_json: bool) -> None:
     where = str(path) if path.exists() else f"{path} (does not exist)"
     differ = "differs from the default" if len(changed) == 1 else "differ from the defaults"
     click.echo(f"{where}: no mistakes; {plural(len(changed), 'setting')} {differ}")
-    print_fields([(key, _text(key, value)) for key, value in changed.items()], indent="  ")
+    print_fields([(key, _setting_text(key, value)) for key, value in changed.items()], indent="  ")
 
 
 @config.command("show")
@@ -59,7 +59,7 @@ def show(file: str | None, as_json: bool) -> None:
         print_json(values)
     else:
         for key, value in values.items():
-            click.echo(f"{key} = {_text(key, value)}".rstrip())
+            click.echo(f"{key} = {_setting_text(key, value)}".rstrip())
 
 
 def _load(file: str | None) -> dict[str, Any]:
@@ -73,7 +73,8 @@ def _load(file: str | None) -> dict[str, Any]:
     return {**values, "store.url": without_password(found.store.url), "worker.services": services}
 
 
-def _text(key: str, value: object) -> str:
+def _setting_text(key: str, value: object) -> str:
+    """The value of a setting on one line, for people."""
     if key == "api.socket_mode":
         return f"{value:04o}"
     if isinstance(value, bool):

@@ -44,6 +44,7 @@ def dashboard(session: Session, port: int | None, no_open: bool) -> None:
 
 
 async def _serve(session: Session, port: int, may_open: bool) -> None:
+    """Serve the dashboard until SIGINT or SIGTERM arrives, or stdout loses its reader. Port 0 means any free port."""
     from taskd.client.files.task_files import TaskFiles
     from taskd.web.gateway import Gateway
     from taskd.web.session import CODE_S
@@ -64,7 +65,7 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
             click.echo(f"To see it on another computer, run this there, then open the address:\n  {command}", err=True)
         click.echo(f"The address works for {CODE_S:.0f} s. If you open it later, a new one appears here.", err=True)
         click.echo("Ctrl-C stops the dashboard.", err=True)
-        while not end.is_set() and not _is_unread():
+        while not end.is_set() and not _is_stdout_reader_gone():
             with suppress(TimeoutError):
                 await asyncio.wait_for(end.wait(), READER_CHECK_S)
     finally:
@@ -74,8 +75,11 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
 
 
 async def _open_browser(address: str, files: ExitStack) -> bool:
-    """Start a browser, and return whether that worked. The address is passed in a file, because all users can read the
-    arguments of a process."""
+    """Open the address in a browser, and return whether that worked.
+
+    The address contains a login code, and all users can read the arguments of a process. So the browser receives a
+    private file that redirects to the address. Closing `files` deletes that file.
+    """
     from taskd.web.session import CODE_S
 
     try:
@@ -89,7 +93,7 @@ async def _open_browser(address: str, files: ExitStack) -> bool:
 
 @contextmanager
 def _redirecting_page(address: str) -> Iterator[Path]:
-    """A temporary file that only this user can read. Raises OSError."""
+    """A temporary HTML file that redirects to the address, and that only this user can read. Raises OSError."""
     # Browsers from Snap packages can read neither /tmp nor hidden directories.
     home = os.path.expanduser("~")
     directory = home if os.access(home, os.W_OK) else None
@@ -117,8 +121,8 @@ def _ssh_command(port: int) -> str:
     return f"ssh -N {option}-L {port}:127.0.0.1:{port} {user_name(os.geteuid())}@{host}"
 
 
-def _is_unread() -> bool:
-    """Whether the reader of our output is gone. The end of `ssh HOST taskd dashboard` sends no signal."""
+def _is_stdout_reader_gone() -> bool:
+    """Whether the other end of stdout is closed. When `ssh HOST taskd dashboard` ends, no signal arrives here."""
     output = select.poll()
-    output.register(sys.stdout.fileno(), 0)
+    output.register(sys.stdout.fileno(), 0)  # Even with no events chosen, poll reports errors and hang-ups.
     return bool(output.poll(0))

@@ -27,7 +27,10 @@ from taskd.system import paths
 from taskd.version import VERSION
 
 LEVEL_CHARS = 4  # as in "warn"
-_GUARDS = {"taskd.origin": "tasks submitted on a scheduler's machine", "taskd.commands": "commands of root"}
+_ALLOWED_TASKS_BY_LABEL = {
+    "taskd.origin": "tasks submitted on a scheduler's machine",
+    "taskd.commands": "commands of root",
+}
 
 
 @click.command(
@@ -54,18 +57,18 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
         raise click.UsageError(
             "--config and --state-dir are for a daemon on this machine, but --access names another machine"
         )
-    found, trouble = _ask(session)
+    cluster, trouble = _read_cluster(session)
     findings: list[Finding] = []
     # A laptop that uses the daemon of another machine need not be a node.
     if not is_remote and sys.platform == "linux":
-        known_state_dir = state_dir or (found.state_dir if found else "")
+        known_state_dir = state_dir or (cluster.state_dir if cluster else "")
         if config or state_dir:
             own = Installation(paths.places(), os.environ)
             findings += look_at_machine(config, known_state_dir, own, has_daemon=not trouble)
         else:
             is_system = None if trouble else os.path.dirname(session.transport.path) == paths.SYSTEM.runtime
             findings += look_at_installation(known_state_dir, is_system=is_system)
-    findings += [Finding(FAIL, "daemon", trouble)] if found is None else _daemon(session, found)
+    findings += [Finding(FAIL, "daemon", trouble)] if cluster is None else _check_cluster(session, cluster)
     if as_json:
         print_json([finding._asdict() for finding in findings])
     else:
@@ -74,7 +77,7 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
 
 
 def _print(findings: list[Finding]) -> None:
-    """Print what is not in order and what the GPUs have answered, and count the rest."""
+    """Print all notes, warnings, failures and GPU findings. The other checks that have passed are only counted."""
     shown = [finding for finding in findings if finding.level != OK or finding.what == doctor_gpus.WHAT]
     width = max((len(finding.what) for finding in shown), default=0)
     for finding in shown:
@@ -91,7 +94,7 @@ def _print(findings: list[Finding]) -> None:
 # -- The daemon and its cluster ----------------------------------------------------------------------------------------
 
 
-def _ask(session: Session) -> tuple[ClusterView | None, str]:
+def _read_cluster(session: Session) -> tuple[ClusterView | None, str]:
     """The state of the cluster, or why the daemon does not answer."""
     try:
         return session.read(endpoints.cluster(), ClusterView), ""
@@ -99,44 +102,47 @@ def _ask(session: Session) -> tuple[ClusterView | None, str]:
         return None, error.message
 
 
-def _daemon(session: Session, found: ClusterView) -> Iterator[Finding]:
+def _check_cluster(session: Session, cluster: ClusterView) -> Iterator[Finding]:
+    """Check the daemon that has answered, and then, if there is a leader, all nodes. This runs test tasks."""
     path = session.transport.path
-    yield Finding(OK, "daemon", f"{found.name} ({'+'.join(found.roles)}) answers on {path}")
+    yield Finding(OK, "daemon", f"{cluster.name} ({'+'.join(cluster.roles)}) answers on {path}")
     if not session.transport.is_remote:
-        yield _socket(path)
-        worker: ClusterView | None = found
-        if "worker" not in found.roles and (other := daemon_beside(path, "worker")):
+        yield _check_socket(path)
+        worker: ClusterView | None = cluster
+        if "worker" not in cluster.roles and (other := daemon_beside(path, "worker")):
             with other:
-                worker, _ = _ask(other)
+                worker, _ = _read_cluster(other)
         if worker is not None and worker.supervisor is not None:
-            yield from _supervisor(worker, worker.supervisor)
-    if found.version != VERSION:
+            yield from _check_supervisor(worker, worker.supervisor)
+    if cluster.version != VERSION:
         advice = "restart the daemon after an upgrade"
-        yield Finding(WARN, "version", f"the daemon is version {found.version}, but this command is {VERSION}", advice)
-    for problem in problem_texts(found.problems, time.time()):
+        yield Finding(
+            WARN, "version", f"the daemon is version {cluster.version}, but this command is {VERSION}", advice
+        )
+    for problem in problem_texts(cluster.problems, time.time()):
         yield Finding(FAIL, problem.kind.replace("_", " "), problem.text, problem.advice)
-    if found.health == "down":
+    if cluster.health == "down":
         return
-    yield Finding(OK, "leader", f"{found.leader_name} leads cluster {found.cluster}")
+    yield Finding(OK, "leader", f"{cluster.leader_name} leads cluster {cluster.cluster}")
     try:
         nodes = present(session.read(endpoints.nodes(), Nodes).nodes)
     except ApiError as error:
         yield Finding(FAIL, "nodes", f"the leader does not answer: {error.message}", "see the logs of both daemons")
         return
-    yield from _workers(nodes)
+    yield from _check_workers(nodes)
     yield from run_tasks(session, nodes)
     yield from doctor_gpus.run_gpu_tasks(session, nodes)
-    yield from _kept_away(nodes)
-    yield _keys(nodes)
-    if len(read := found.read) > 1:
+    yield from _check_task_users(nodes)
+    yield _check_keys(nodes)
+    if len(read := cluster.read) > 1:
         text = (
             f"[api] read is {read[0]!r} on the leader, {read[1]!r} here: what users see depends on which node answers"
         )
         yield Finding(WARN, "privacy", text, "set the same value on each scheduler, and restart taskd there")
 
 
-def _supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Finding]:
-    """The process that runs the tasks of this machine."""
+def _check_supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Finding]:
+    """Check the process that runs this machine's tasks: its version, and whether it isolates users and sets limits."""
     if supervisor.version not in ("", worker.version):
         text = f"version {supervisor.version} still runs tasks. It is replaced when they have ended"
         drain = f"so that no new ones start: taskd node drain {worker.name}"
@@ -156,35 +162,38 @@ def _supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Fin
         yield Finding(OK, "limits", "tasks cannot take more memory and CPU time than they reserve")
 
 
-def _workers(nodes: list[NodeView]) -> Iterator[Finding]:
-    """Findings on workers that take tasks, or that were stopped, drained or paused. Faults are reported as problems."""
+def _check_workers(nodes: list[NodeView]) -> Iterator[Finding]:
+    """Report how many workers are up and which take no tasks, with a warning if none takes tasks.
+
+    Yields nothing if no worker is up. Faults are reported with the problems of the cluster.
+    """
     workers = [node for node in nodes if "worker" in node.roles]
     up = [node for node in workers if node.state == "up"]
-    others = [f"{node.name} is {clean(node.closed)}" for node in up if node.closed]
-    is_any_open = len(others) < len(up)
-    others += [f"{node.name} is {node.state}" for node in workers if node.state != "up"]
+    unavailable = [f"{node.name} is {clean(node.closed)}" for node in up if node.closed]
+    is_any_open = len(unavailable) < len(up)
+    unavailable += [f"{node.name} is {node.state}" for node in workers if node.state != "up"]
     if is_any_open:
-        yield Finding(NOTE if others else OK, "workers", "; ".join([f"{len(up)} up", *others]))
+        yield Finding(NOTE if unavailable else OK, "workers", "; ".join([f"{len(up)} up", *unavailable]))
     elif up:
         is_paused = any(node.closed_by == "pause" for node in up)
         advice = "to end a pause, type there: taskd resume" if is_paused else ""
-        yield Finding(WARN, "workers", "; ".join(others), advice)
+        yield Finding(WARN, "workers", "; ".join(unavailable), advice)
 
 
-def _kept_away(nodes: list[NodeView]) -> Iterator[Finding]:
-    """Workers without a task user, and which tasks they do not run for that reason."""
+def _check_task_users(nodes: list[NodeView]) -> Iterator[Finding]:
+    """Report the workers that run only certain tasks, because they have no separate system user for tasks."""
     names: dict[str, list[str]] = {}
     for node in nodes:
-        runs = " and ".join(text for label, text in _GUARDS.items() if label in node.labels)
-        if runs:
-            names.setdefault(runs, []).append(node.name)
-    for runs, those in names.items():
+        allowed = " and ".join(text for label, text in _ALLOWED_TASKS_BY_LABEL.items() if label in node.labels)
+        if allowed:
+            names.setdefault(allowed, []).append(node.name)
+    for allowed, workers in names.items():
         advice = "to change that, set [worker] task_user there: docs/how-to/configuration.md, As which user tasks run"
-        yield Finding(NOTE, "task user", f"{', '.join(those)}: only {runs} run there", advice)
+        yield Finding(NOTE, "task user", f"{', '.join(workers)}: only {allowed} run there", advice)
 
 
-def _keys(nodes: list[NodeView]) -> Finding:
-    """The newest key that each connected node reports."""
+def _check_keys(nodes: list[NodeView]) -> Finding:
+    """Check that all connected nodes have the same newest cluster key. They differ during a key rotation."""
     names_by_key: dict[str, set[str]] = {}
     for node in nodes:
         if node.fingerprint:
@@ -199,7 +208,8 @@ def _keys(nodes: list[NodeView]) -> Finding:
     return Finding(OK, "keys", text)
 
 
-def _socket(path: str) -> Finding:
+def _check_socket(path: str) -> Finding:
+    """Warn if every user of this machine may connect to the daemon's socket."""
     mode = os.stat(path).st_mode
     if mode & stat.S_IWOTH:
         advice = "every user may submit: see [api] socket_mode and socket_group"

@@ -65,15 +65,17 @@ def run_gpu_tasks(session: Session, nodes: list[NodeView]) -> list[Finding]:
 
 
 class _CudaCheck:
-    """See TrialCheck."""
+    """The TrialCheck for GPUs: its task starts the CUDA driver, and returns the GPU's model or the error."""
 
     what = WHAT
 
     def tasks(self, workers: list[NodeView]) -> list[Json]:
+        """A task for each worker that runs `_PROGRAM` with one GPU, or with the fraction that the worker offers."""
         argv = ["sh", "-c", _SCRIPT, "sh", _PROGRAM]
         return [{"argv": argv, "gpus": min(1, worker.capacity["gpus"])} for worker in workers]
 
     def judge(self, result: Result, worker: NodeView) -> TaskVerdict:
+        """Pass a worker on which CUDA started. A worker without python3 or an NVIDIA GPU counts as not tested."""
         if result.result is None:
             return TaskVerdict(NOTE, "the test needs python3 on the worker")
         try:

@@ -49,7 +49,7 @@ class Finding(NamedTuple):
 
 
 class Installation(NamedTuple):
-    """Where a daemon finds what its settings do not name."""
+    """The default directories and the environment of the daemon that is checked."""
 
     places: paths.Places
     environ: Mapping[str, str]
@@ -65,7 +65,7 @@ def look_at_machine(
     `file` is the settings file, or None for the default. An empty `state_dir` means the directory in the settings.
     `has_daemon` is whether the daemon of this machine answers.
     """
-    settings, finding = _settings(file, state_dir, installation)
+    settings, finding = _load_settings(file, state_dir, installation)
     yield finding
     checks = [_state, _disk, _interfaces, _discovery]
     if installation.needs_sudo:
@@ -82,8 +82,11 @@ def look_at_machine(
         yield _port(settings)
 
 
-def _settings(file: str | None, state_dir: str, installation: Installation) -> tuple[Config, Finding]:
-    """The settings, with all paths filled in. They are the defaults if the file has a mistake."""
+def _load_settings(file: str | None, state_dir: str, installation: Installation) -> tuple[Config, Finding]:
+    """Return the settings with all paths filled in, and a finding about their file.
+
+    If the file cannot be read or has a mistake, the defaults are returned, so that the other checks can still run.
+    """
     from msgspec.structs import replace
 
     from taskd.config import settings as config
@@ -112,6 +115,7 @@ def _settings(file: str | None, state_dir: str, installation: Installation) -> t
 
 
 def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Finding:
+    """Check that the cluster key exists and can be loaded."""
     from taskd.config.settings import key_path
     from taskd.net.keyring import load_keys
 
@@ -131,13 +135,15 @@ def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Find
 
 
 def shared_memory(root: Path = Path("/")) -> Iterator[Finding]:
-    """Whether people who log out lose the shared memory of their tasks. Tests pass another `root` of the file
-    system."""
+    """Warn if systemd-logind deletes the shared memory of a user's tasks when that user logs out.
+
+    That is its setting RemoveIPC, which is on by default. Tests pass another `root` of the file system.
+    """
     if not (root / "run/systemd/users").exists():
         return  # systemd-logind is not running.
     places = (root / place / "systemd/logind.conf.d" for place in ("usr/lib", "run", "etc"))
-    parts = sorted((part for place in places for part in place.glob("*.conf")), key=lambda part: part.name)
-    files = [file for file in (root / "etc/systemd/logind.conf", *parts) if file.exists()]
+    drop_ins = sorted((part for place in places for part in place.glob("*.conf")), key=lambda part: part.name)
+    files = [file for file in (root / "etc/systemd/logind.conf", *drop_ins) if file.exists()]
     values = re.findall(r"^\s*RemoveIPC\s*=\s*(\w+)", "\n".join(file.read_text() for file in files), re.MULTILINE)
     if not values or values[-1].lower() in ("yes", "true", "on", "1"):
         text = "tasks lose their shared memory when the person who submitted them logs out of this machine"
@@ -149,18 +155,22 @@ def _state_dir(settings: Config) -> Path:
     return Path(settings.node.state_dir)
 
 
-def _existing(path: Path) -> Path:
+def _nearest_existing(path: Path) -> Path:
     """The path, or its nearest parent that exists and that this user can reach."""
     return next(there for there in (path, *path.parents) if os.path.exists(there))
 
 
 def _state(settings: Config) -> Finding:
+    """Check the state directory, and report the first problem.
+
+    It should have a supported format, be writable only by its owner, be on a local disk, and belong to this cluster.
+    """
     from taskd.store.cluster_name import StateOfOtherCluster, refuse_other_cluster
     from taskd.store.obsolete_state import refuse_obsolete_state
 
     directory = _state_dir(settings)
     if not os.path.exists(directory):
-        if not os.access(_existing(directory), os.X_OK, effective_ids=True):
+        if not os.access(_nearest_existing(directory), os.X_OK, effective_ids=True):
             return Finding(WARN, "state", f"{directory} cannot be reached by this user", SUDO_ADVICE)
         return Finding(OK, "state", f"{directory} will be created at the first start")
     try:
@@ -216,7 +226,7 @@ def _secrets(settings: Config) -> Finding:
 
 def _sync(settings: Config) -> Finding:
     """How long a small write to disk takes in the state directory."""
-    directory = _existing(_state_dir(settings))
+    directory = _nearest_existing(_state_dir(settings))
     took_s = []
     try:
         with tempfile.NamedTemporaryFile(dir=directory, prefix=".taskd-doctor-") as file:
@@ -237,8 +247,9 @@ def _sync(settings: Config) -> Finding:
 
 
 def _disk(settings: Config) -> Finding:
+    """Check the free space of the state directory against the limit below which a scheduler refuses tasks."""
     directory = _state_dir(settings)
-    disk = os.statvfs(_existing(directory))
+    disk = os.statvfs(_nearest_existing(directory))
     free_bytes = disk.f_bavail * disk.f_frsize
     least_bytes = settings.scheduler.free_disk_min_bytes
     text = f"{size_text(free_bytes)} free for {directory}"
@@ -252,6 +263,7 @@ def _disk(settings: Config) -> Finding:
 
 
 def _interfaces(settings: Config) -> Finding:
+    """Check that the configured network interfaces have an address that other machines can reach."""
     from ipaddress import ip_address
 
     from taskd.net.discovery import lan_addresses
@@ -291,11 +303,12 @@ def _discovery(settings: Config) -> Finding:
 
 
 def _port(settings: Config) -> Finding:
-    """Which program uses the port for peers."""
+    """Check that the port on which a scheduler accepts nodes is free, or is used by taskd itself."""
     import socket
 
     from taskd.config.settings import PORT_DEFAULT
 
+    # The first configured address, or else the default port.
     host, _, number = (*settings.network.listen, f":{PORT_DEFAULT}")[0].rpartition(":")
     host = host.strip("[]")
     port = int(number)

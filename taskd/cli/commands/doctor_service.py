@@ -28,9 +28,9 @@ def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path =
         service = Installation(system, {}, key_file=str(root / unit_files.KEY), needs_sudo=os.geteuid() != 0)
         yield from look_at_machine(None, state_dir, service, has_daemon=has_daemon)
         program = installed.system_program(root)
-        yield from _linked_code(program)
+        yield from _check_imports(program)
         if root == Path("/"):
-            yield _command(program, installed.system_roles(root), is_system=True)
+            yield _check_shell_command(program, installed.system_roles(root), is_system=True)
     elif not has_daemon and (user := _sudo_user_with_service()):
         text = f"this machine has the service of the user {user}, not the system service"
         yield Finding(WARN, "service", text, "type it without sudo: taskd doctor")
@@ -39,11 +39,11 @@ def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path =
         installation = Installation(own or paths.places(), os.environ)
         yield from look_at_machine(None, state_dir, installation, has_daemon=has_daemon)
         if own is not None:
-            yield _command(installed.user_program(own), installed.user_roles(own), is_system=False)
+            yield _check_shell_command(installed.user_program(own), installed.user_roles(own), is_system=False)
 
 
-def _linked_code(program: list[str]) -> Iterator[Finding]:
-    """Whether the system's service imports code that others than root can change."""
+def _check_imports(program: list[str]) -> Iterator[Finding]:
+    """Report a failure if the system service imports code that a user other than root can change."""
     from taskd.install.linked_code import check_linked_code
 
     try:
@@ -53,8 +53,8 @@ def _linked_code(program: list[str]) -> Iterator[Finding]:
         yield Finding(FAIL, "program", error.problem, error.advice)
 
 
-def _command(program: list[str], roles: list[str], *, is_system: bool) -> Finding:
-    """Whether the command `taskd` of a new login is the taskd of the service."""
+def _check_shell_command(program: list[str], roles: list[str], *, is_system: bool) -> Finding:
+    """Check that typing `taskd` after a new login starts the same taskd as the service, which runs `program`."""
     from taskd.install.command_check import fault_of_command, installed_command, repair_of_system_command, version_of
 
     sudo = "sudo " if is_system else ""

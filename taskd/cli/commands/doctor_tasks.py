@@ -41,6 +41,7 @@ class _FileCheck:
         self._content = os.urandom(FILE_BYTES)
 
     def tasks(self, workers: list[NodeView]) -> list[Json]:
+        """Upload the test file, and return a task for each worker that copies the file and returns the copy."""
         (self._directory / SENT).write_bytes(self._content)
         (archive,) = self._files.named({"send": [self._directory / SENT]})["send"]
         self._files.upload(archive)
@@ -48,6 +49,7 @@ class _FileCheck:
         return [task] * len(workers)
 
     def judge(self, result: Result, worker: NodeView) -> TaskVerdict:
+        """Download the file that the task has returned, and compare it with the file that was sent."""
         directory = self._directory / result.id
         try:
             FetchedFiles(self._files, Destination([RETURNED], str(directory)), is_single=True).take(result)

@@ -28,7 +28,7 @@ TIME_S_MAX = 30.0
 WAIT_S = 2.0  # The interval at which the tasks of busy workers are given up.
 CANCEL_S_MAX = 5.0
 NAMES_SHOWN_MAX = 10
-ID_START = "00000000-d0c7"  # See DOCTOR_ID_START in store/base.py.
+ID_START = "00000000-d0c7"  # Sorts test tasks as the oldest. See DOCTOR_ID_START in store/base.py.
 
 
 class TaskVerdict(NamedTuple):
@@ -87,8 +87,8 @@ class _Trial:
         self._session = session
         self._check = check
         self._submitted: list[str] = []
-        self._open: dict[str, NodeView] = {}  # workers without a verdict, by the id of their task
-        self._why_open: dict[str, str] = {}  # the last explanation, by the id of the task
+        self._undecided: dict[str, NodeView] = {}  # workers without a verdict, by the id of their task
+        self._why_undecided: dict[str, str] = {}  # the last explanation, by the id of the task
         # The names of workers, by level and reason.
         self._verdicts: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
         self._is_over = False
@@ -99,7 +99,7 @@ class _Trial:
 
         def work() -> None:
             try:
-                self._run(workers)
+                self._submit_and_wait(workers)
             except Exception as error:
                 done.set_exception(error)
             else:
@@ -114,9 +114,9 @@ class _Trial:
                 raise TimeoutError(f"their file was not stored within {TIME_S_MAX:g} s") from None
         finally:
             self._is_over = True
-        for task_id in list(self._open):
-            why = self._why_open.get(task_id, "the daemon does not answer")
-            self._decide(task_id, FAIL, f"it was not complete after {TIME_S_MAX:g} s: {why}")
+        for task_id in list(self._undecided):
+            why = self._why_undecided.get(task_id, "the daemon does not answer")
+            self._record_verdict(task_id, FAIL, f"it was not complete after {TIME_S_MAX:g} s: {why}")
 
     def cancel(self) -> None:
         """Cancel the tasks that have not ended. If that fails, their deadline ends them."""
@@ -125,7 +125,7 @@ class _Trial:
                 self._session.ask(endpoints.cancel({"ids": self._submitted}), Deadline(CANCEL_S_MAX))
 
     def findings(self) -> list[Finding]:
-        """One finding for each reason."""
+        """The verdicts as findings. Workers with the same verdict share one finding."""
         what = self._check.what
         found = []
         for (level, reason), names in sorted(self._verdicts.items()):
@@ -141,51 +141,56 @@ class _Trial:
                 )
         return found
 
-    def _run(self, workers: list[NodeView]) -> None:
+    def _submit_and_wait(self, workers: list[NodeView]) -> None:
+        """Submit the tasks, and wait until each worker has a verdict or `run` has given up. Runs in a thread."""
         self._submit(workers)
-        while self._open and not self._is_over:
-            for line in self._session.transport.lines(endpoints.wait(list(self._open), WAIT_S)):
+        while self._undecided and not self._is_over:
+            for line in self._session.transport.lines(endpoints.wait(list(self._undecided), WAIT_S)):
                 if "progress" not in json.loads(line):  # A wait for one task also reports its progress.
                     self._take_result(line)
-            if self._open:
+            if self._undecided:
                 self._give_up_waiting()
 
     def _submit(self, workers: list[NodeView]) -> None:
         for worker in workers:
-            self._open[ID_START + new_id()[len(ID_START) :]] = worker
-        works = zip(self._open.items(), self._check.tasks(workers), strict=True)
+            self._undecided[ID_START + new_id()[len(ID_START) :]] = worker
+        works = zip(self._undecided.items(), self._check.tasks(workers), strict=True)
         tasks = [_task(task_id, worker, work) for (task_id, worker), work in works]
         # Record the ids first, because an interrupted request may still reach the daemon.
-        self._submitted = list(self._open)
+        self._submitted = list(self._undecided)
         self._session.ask(endpoints.submit(endpoints.encode(tasks)))
 
     def _take_result(self, line: bytes) -> None:
+        """Judge a worker by the result of its test task, which is one line of the answer to a wait."""
         result = decode_wait_line(line)
-        worker = self._open.get(result.id)
+        worker = self._undecided.get(result.id)
         if worker is None:
             return
         if not result.is_success:
-            self._decide(result.id, FAIL, text_of(json.loads(line)))
+            self._record_verdict(result.id, FAIL, text_of(json.loads(line)))
             return
-        self._why_open[result.id] = "its file has not arrived here"
-        self._decide(result.id, *self._check.judge(result, worker))
+        # `judge` may hang in a download. This is the reason that `run` then reports.
+        self._why_undecided[result.id] = "its file has not arrived here"
+        self._record_verdict(result.id, *self._check.judge(result, worker))
 
     def _give_up_waiting(self) -> None:
         """Record a verdict for each worker whose task cannot start now."""
         nodes = {node.node_id: node for node in self._session.read(endpoints.nodes(), Nodes).nodes}
-        for task_id, worker in list(self._open.items()):
+        for task_id, worker in list(self._undecided.items()):
             node = nodes.get(worker.node_id, worker)
             explanation = self._session.read(endpoints.explain(task_id), Explanation)
-            self._why_open[task_id] = explanation.text
+            self._why_undecided[task_id] = explanation.text
             if verdict := _verdict_of_waiting(explanation, node):
-                self._decide(task_id, *verdict)
+                self._record_verdict(task_id, *verdict)
 
-    def _decide(self, task_id: str, level: str, reason: str) -> None:
-        if (worker := self._open.pop(task_id, None)) is not None:
+    def _record_verdict(self, task_id: str, level: str, reason: str) -> None:
+        """Record the verdict on the worker of a test task. Only the first verdict counts."""
+        if (worker := self._undecided.pop(task_id, None)) is not None:
             self._verdicts[level, reason].append(worker.name)
 
 
 def _task(task_id: str, worker: NodeView, work: Json) -> Json:
+    """The complete test task: `work` with an id and time limits, pinned to one worker."""
     return {
         "id": task_id,
         "name": "taskd doctor",

@@ -73,7 +73,7 @@ def events(
             if as_json:
                 click.echo(json_text(event))
             else:
-                _print(event, _node(session, event, names))
+                _print(event, _node_text(session, event, names))
             if number == count:
                 return
 
@@ -103,7 +103,7 @@ def _read(session: Session, call: HttpRequest, follow: bool) -> Generator[EventV
 
 
 def _leader_text(session: Session) -> str:
-    """The current leader, as the end of a sentence: a change may have been missed."""
+    """Name the current leader, for the warning after a reconnect: a change of leader may have been missed."""
     try:
         found = session.read(endpoints.cluster(), ClusterView)
     except TaskdError:
@@ -111,9 +111,11 @@ def _leader_text(session: Session) -> str:
     return "" if found.leader is None else f"; {clean(found.leader_name or '')} leads, term {found.term}"
 
 
-def _node(session: Session, event: EventView, names: dict[int, str]) -> str:
-    """The name and id of the node of an event, or only the id. Some events have the name, and the daemon is asked once
-    for others."""
+def _node_text(session: Session, event: EventView, names: dict[int, str]) -> str:
+    """The node of an event for people, such as "lab2 (id 7)"; only its id if the name is unknown.
+
+    `names` caches the names by id, and is filled here: from events that carry a name, or by asking the daemon once.
+    """
     node_id = event.node_id
     if node_id is None:
         return ""
@@ -128,6 +130,7 @@ def _node(session: Session, event: EventView, names: dict[int, str]) -> str:
 
 
 def _print(event: EventView, node: str) -> None:
+    """Print an event as one line: its time, the two parts of its kind, and a description."""
     kind = event.kind
     detail = clean(event.detail)
     at = time.strftime("%H:%M:%S", time.localtime(event.at))

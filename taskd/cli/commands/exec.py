@@ -64,17 +64,18 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...], port:
         wait_until_running(session.transport, whole_id, lambda text: warn(clean(text)))
         task = session.ask(endpoints.task(whole_id))
     if task["finished"]:
-        return _after_end(session, task, command, port)
+        return _exec_in_ended_task(session, task, command, port)
     if port is not None:
         from taskd.cli.ports import forward_port
 
         if not command:
             return _only_forward(session, task, port)
         forward_port(session, whole_id, port, has_terminal=_uses_terminal(command))
-    return _while_running(session, whole_id, command)
+    return _exec_in_running_task(session, whole_id, command)
 
 
 def _only_forward(session: Session, task: Json, port: int) -> int:
+    """Forward a local port to the task's machine until the task ends. This is --port without a command."""
     from taskd.cli.ports import forward_port
     from taskd.client.interactive.opening import open_stream
     from taskd.client.result_stream import wait_for_result
@@ -89,13 +90,17 @@ def _only_forward(session: Session, task: Json, port: int) -> int:
 
 
 def _uses_terminal(command: tuple[str, ...]) -> bool:
-    """A terminal mixes both streams, so a command whose errors are redirected gets pipes."""
+    """Whether the command gets a terminal instead of pipes. An empty command means a shell.
+
+    A terminal mixes stdout and stderr, so a command whose stderr is redirected gets pipes.
+    """
     from taskd.client.interactive.terminal import has_terminal
 
     return has_terminal() and (os.isatty(2) or not command)
 
 
-def _after_end(session: Session, old: Json, command: tuple[str, ...], port: int | None) -> int:
+def _exec_in_ended_task(session: Session, ended: Json, command: tuple[str, ...], port: int | None) -> int:
+    """Run the command as a new task in the directory that an ended task has left. Returns the exit code."""
     from taskd.cli.commands.run import Run
     from taskd.cli.files import is_input
     from taskd.cli.ports import forward_port
@@ -114,17 +119,18 @@ def _after_end(session: Session, old: Json, command: tuple[str, ...], port: int 
         if answer["has_new_directory"]:
             warn("the directory of the task was not kept, so this is a new one with the files that were sent")
         if not command:
-            note(clean(f"the task ran on {answer['worker_name']}: {old['shell'] or shlex.join(old['argv'])}"))
+            note(clean(f"the task ran on {answer['worker_name']}: {ended['shell'] or shlex.join(ended['argv'])}"))
 
     # The command is added afterwards, because its words name files on the worker, and not here.
     task = TaskDraft(id=new_id(), terminal=_uses_terminal(command))
     work = prepare(session, [task], input_path="-" if is_input(sys.stdin) else None)
     session.retry_for()
-    call = endpoints.exec_after_end(old["id"], encode(work.task._replace(argv=command).to_json()))
+    call = endpoints.exec_after_end(ended["id"], encode(work.task._replace(argv=command).to_json()))
     return Run(session, work, Printer()).run(call, on_accepted)
 
 
-def _while_running(session: Session, whole_id: str, command: tuple[str, ...]) -> int:
+def _exec_in_running_task(session: Session, whole_id: str, command: tuple[str, ...]) -> int:
+    """Run the command inside a running task, connected to this process's terminal or pipes. Returns the exit code."""
     from taskd.client.interactive.copying import copy_process
     from taskd.client.interactive.opening import STREAM_FAILED, StreamBroken, StreamRefused, open_stream
     from taskd.client.interactive.terminal import is_in_background, use_terminal
@@ -135,12 +141,12 @@ def _while_running(session: Session, whole_id: str, command: tuple[str, ...]) ->
     printer = Printer(is_kept=False)
     try:
         if _uses_terminal(command):
-            return use_terminal(session.transport, whole_id, secrets.token_hex(8), command, warn)
+            return use_terminal(session.transport, whole_id, name=secrets.token_hex(8), argv=command, warn=warn)
         stream = open_stream(session.transport, whole_id, kind="process", argv=command)
         exit_code = copy_process(
             stream,
-            None if is_in_background() else 0,
-            lambda kind, data: printer.write("stdout" if kind == FrameKind.DATA else "stderr", data),
+            input_file=None if is_in_background() else 0,
+            write=lambda kind, data: printer.write("stdout" if kind == FrameKind.DATA else "stderr", data),
         )
     except (StreamBroken, StreamRefused) as error:
         warn(clean(error.message))

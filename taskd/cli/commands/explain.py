@@ -29,7 +29,7 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     if as_json:
         print_json(why)
         return
-    is_open_array = is_array(why.id) and why.state in ("queued", "running")
+    is_unfinished_array = is_array(why.id) and why.state in ("queued", "running")
     is_held_by_array = why.reason == "Entries"
     text = clean(why.text)
     name = task_id if "." in task_id else short(why.id)
@@ -37,10 +37,10 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     if why.reason == "Ended":
         click.echo(f"{kind} {name}: {text}")
     else:
-        state = "" if is_open_array else f" is {state_text(why.state)}"
+        state = "" if is_unfinished_array else f" is {state_text(why.state)}"
         reason = "" if is_held_by_array else f" ({why.reason})"
         click.echo(f"{kind} {name}{state}: {text}{reason}")
-    if is_open_array:
+    if is_unfinished_array:
         click.echo(f"taskd explain {name}.N shows why task N is waiting")
     if why.position and why.reason not in WITH_OWN_POSITION:
         click.echo(f"{plural(why.position, 'task')} {'comes' if why.position == 1 else 'come'} first")
@@ -60,6 +60,7 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
 
 
 def _fit_text(fit: NodeFit, reason: str) -> str:
+    """The column COULD RUN IT: whether and when a machine could run the task that waits for this `reason`."""
     if fit.fits:
         return click.style("now", fg="green")
     if fit.ever is None:

@@ -185,6 +185,10 @@ def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
 
 
 def _rotate_file(path: Path, grace: float | None) -> None:
+    """Put a new cluster key into this machine's key file, and print what to do next.
+
+    The old key stays valid for `grace` seconds. None means the setting [node] key_grace.
+    """
     from taskd.config.settings import load
     from taskd.formats.values import format_instant
     from taskd.net.tls import SchedulerKey

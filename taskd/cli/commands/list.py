@@ -55,19 +55,20 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
 
     Finished test tasks from `taskd doctor` and `taskd node add` are hidden, unless you use --name or --json.
     """
-    wanted = None if is_all else count
+    shown_max = None if is_all else count
+    # One more task than is shown reveals whether the list is complete.
     found = session.tasks(filters, PAGE_TASKS_MAX if is_all else count + 1)
     if as_json:
-        print_lines(islice(found, wanted))
+        print_lines(islice(found, shown_max))
         if next(found, None) is not None:
-            warn(f"these are the newest {wanted}; add --all for all tasks")
+            warn(f"these are the newest {shown_max}; add --all for all tasks")
         return
     tasks = list(islice((task for task in found if _is_listed(task, filters)), None if is_all else count + 1))
-    unlisted = _without_rows(session, filters, tasks, is_all=wanted is None or len(tasks) <= wanted)
+    unlisted = _never_queued_text(session, filters, tasks, is_all=shown_max is None or len(tasks) <= shown_max)
     if not (tasks or unlisted):
         note("no tasks match" if filters else "there are no tasks yet; submit one: taskd submit -- hostname")
         return
-    shown = tasks[:wanted]
+    shown = tasks[:shown_max]
     if shown:
         named = _without_common_words(shown) if "array" in filters else shown
         user = session.ask(endpoints.me())["user"]
@@ -82,11 +83,16 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
 
 
 def _is_listed(task: TaskView, filters: dict[str, Any]) -> bool:
+    """Whether a task appears in the table. Finished test tasks of taskd itself appear only with --name."""
     return not (task.name in PROBE_NAMES and task.is_finished) or "name" in filters
 
 
-def _without_rows(session: Session, filters: dict[str, Any], tasks: list[TaskView], *, is_all: bool) -> str:
-    """A line about the wanted tasks of a sweep that were never queued, so that no search finds them."""
+def _never_queued_text(session: Session, filters: dict[str, Any], tasks: list[TaskView], *, is_all: bool) -> str:
+    """For --in: a line such as "500 to come", which counts the sweep's tasks that the table cannot show.
+
+    A large sweep queues its tasks gradually, and a search finds only those that were queued. The line is empty with any
+    other filter than --state. `is_all` is whether `tasks` has all matches.
+    """
     if filters.keys() - {"states"} != {"array"}:
         return ""
     array = tasks[0].array if tasks else filters["array"]
@@ -112,7 +118,10 @@ def _without_common_words(tasks: list[TaskView]) -> list[TaskView]:
 
 
 def _why_stuck(session: Session, tasks: list[TaskView]) -> dict[str, str]:
-    """By id: why no machine can run a task. Only the first few that wait are asked about."""
+    """The reason for each queued task that no machine can run, by id.
+
+    Each task costs a request, so only the first EXPLAINED_MAX queued tasks are checked.
+    """
     found = {}
     with suppress(TaskdError, TimeoutError):  # Only a leader can answer, and a list needs none.
         deadline = Deadline(EXPLAIN_S)
@@ -124,6 +133,7 @@ def _why_stuck(session: Session, tasks: list[TaskView]) -> dict[str, str]:
 
 
 def _print(tasks: list[TaskView], stuck: dict[str, str], user: str) -> None:
+    """Print the table of tasks. The column OWNER is left out if all tasks belong to `user`, the caller."""
     now_utc = time.time()
     rows = [_row(task, now_utc, stuck.get(task.id, "")) for task in tasks]
     columns = list(rows[0])
@@ -147,7 +157,7 @@ def _row(task: TaskView, now_utc: float, stuck: str) -> dict[str, str]:
 
 
 def took_s(task: TaskView, now_utc: float) -> float | None:
-    """The duration of the newest attempt, and of those that it resumes."""
+    """How long a task has run: its newest attempt, plus the earlier attempts that it continues with --resume."""
     end_utc = now_utc if task.state in ("running", "cancelling") else task.finished
     if task.started is None or end_utc is None:
         return None
@@ -164,13 +174,14 @@ def reason_text(task: TaskView) -> str:
 
 
 def _note(task: TaskView, now_utc: float) -> str:
+    """The column NOTE of a task: its attempts, retry, progress, checkpoint, and why it ended."""
     if is_array(task.id):
-        return reason_text(task) or _how_far(task)
+        return reason_text(task) or _progress_note(task)
     retried = task.retried_as
     parts = [
         f"{task.attempts_begun} attempts" if task.attempts_begun > 1 else "",
         f"retried as {short(retried)}" if retried else "",
-        _how_far(task),
+        _progress_note(task),
         _checkpoint_note(task, now_utc),
         reason_text(task),
     ]
@@ -178,12 +189,14 @@ def _note(task: TaskView, now_utc: float) -> str:
 
 
 def _checkpoint_note(task: TaskView, now_utc: float) -> str:
+    """For a task with --resume: the age of the newest copy of its files, or a note that copying fails."""
     if task.copied is not None and not task.is_finished:
         return f"checkpoint {duration_text(max(0, round(now_utc - task.copied)))} old"
     return "checkpoint not copied" if task.progress is not None and task.progress.copy_problem else ""
 
 
-def _how_far(task: TaskView) -> str:
+def _progress_note(task: TaskView) -> str:
+    """The counts of a sweep's tasks by state, or the progress that an unfinished task has reported."""
     count = task.count
     if not count:
         return progress_text(task) if task.finished is None else ""

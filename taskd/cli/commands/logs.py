@@ -91,7 +91,7 @@ def logs(
     if unfinished and not is_one:
         warn(f"{plural(unfinished, 'task')} had not ended, so output is missing")
     if to is not None:
-        stems = {entry.id: os.path.join(directory_for(to, entry), str(_number(entry))) for entry in started}
+        stems = {entry.id: os.path.join(directory_for(to, entry), str(_number_or_id(entry))) for entry in started}
         return 0 if save_output(session, stems, streams, attempt) else OUTPUT_MISSING
     for entry in started:
         if entry.index is not None and not is_one:
@@ -101,13 +101,14 @@ def logs(
         except ApiError as error:
             if len(started) == 1 or error.status == Forbidden.status:
                 raise
-            warn(f"{_number(entry)}: {error.message}")
+            warn(f"{_number_or_id(entry)}: {error.message}")
             printer.is_incomplete = True
     _explain_silence(session, entries[0].id if may_name_several(task_id) else task_id, printer)
     return printer.exit_code()
 
 
 def _chosen_streams(*, stdout: bool, stderr: bool) -> tuple[str, ...]:
+    """The streams that the flags --stdout and --stderr select. Without either flag, both streams are printed."""
     if stdout == stderr:
         return BOTH
     return ("stdout",) if stdout else ("stderr",)
@@ -137,12 +138,13 @@ def _names_one_task(reference: str, entries: list[Result]) -> bool:
     return has_number_or_parameter or reference == entries[0].id
 
 
-def _number(entry: Result) -> int | str:
+def _number_or_id(entry: Result) -> int | str:
+    """How file names and warnings name a task: by its number in its sweep, or else by its short id."""
     return short(entry.id) if entry.index is None else entry.index
 
 
 def _explain_silence(session: Session, task_id: str, printer: Printer) -> None:
-    """Explain an empty output: for example, the task's program may not exist."""
+    """If no output was printed, print the likely reason. For example, the task's program may not exist."""
     if printer.has_written:
         return
     task = session.read(endpoints.task(task_id), TaskView)
@@ -154,6 +156,7 @@ def _explain_silence(session: Session, task_id: str, printer: Printer) -> None:
 
 
 def _may_share_processes(session: Session, task: TaskView) -> bool:
+    """Whether the task calls a handler that runs several calls in one process, so that it has no output of its own."""
     if task.type == "command":
         return False
     handlers = session.read(endpoints.handlers(), Handlers).handlers

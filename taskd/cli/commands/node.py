@@ -37,7 +37,7 @@ USED_OUTSIDE = "in use outside taskd"
 
 
 def _node_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add what all commands for one node take."""
+    """Add the argument NODE, the option --json and the session to a command for one node."""
     complete = completion(
         lambda session: ((node.name, node.state) for node in session.read(endpoints.nodes(), Nodes).nodes)
     )
@@ -70,7 +70,10 @@ def list_nodes(session: Session, as_json: bool) -> None:
 
 
 def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
-    """The nodes by machine, each with its worker first. Two workers of one name stay two machines."""
+    """Group the nodes by machine: a worker, followed by the separate scheduler of the same name if there is one.
+
+    Two workers of the same name count as two machines.
+    """
     machines = [[node] for node in nodes if "worker" in node.roles]
     without_scheduler = {machine[0].name: machine for machine in machines if machine[0].roles == ["worker"]}
     for scheduler in (node for node in nodes if "worker" not in node.roles):
@@ -82,6 +85,7 @@ def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
 
 
 def _row(machine: list[NodeView], now_utc: float) -> list[str]:
+    """The row of `taskd node list` for the nodes of one machine. The figures are those of its first node."""
     first, *others = machine
     usage = first.usage
     notes = ["leader"] if any(node.is_leader for node in machine) else []
@@ -96,15 +100,18 @@ def _row(machine: list[NodeView], now_utc: float) -> list[str]:
         str(first.running) if "worker" in first.roles else "-",
         f"{usage.cpu_load:.0%}" if usage else "-",
         f"{1 - usage.memory_available / usage.memory:.0%}" if usage and usage.memory else "-",
-        # The number of processes is shown only for a single node.
+        # Only `taskd node show` prints the limit on processes.
         amounts_text({name: amount for name, amount in first.capacity.items() if name != "pids"}) or "-",
         ", ".join(filter(None, notes)),
     ]
 
 
 def present(nodes: list[NodeView]) -> list[NodeView]:
-    """The nodes to show. A change of roles can give a machine a new id, so a stopped node loses the roles that a
-    connected node of its name has. A node that has no role left is not shown."""
+    """The nodes without the leftovers of earlier daemons of the same machine.
+
+    A change of roles can give a machine a new node id, while the old id stays listed as stopped. So a stopped node
+    loses each role that a connected node of the same name has, and is left out if no role remains.
+    """
     taken = {(node.name, role) for node in nodes if node.state not in ("stopped", "lost") for role in node.roles}
     shown = []
     for node in nodes:
@@ -172,7 +179,7 @@ def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool
         time.sleep(DRAIN_POLL_S)
         found = session.read(endpoints.node(str(found.node_id)), NodeView)
     running = f"; {found.running} still running there" if found.running else ""
-    _print(found, as_json, f"is {state_text(found.state)}{running}")
+    _print_outcome(found, as_json, f"is {state_text(found.state)}{running}")
     if not as_json:
         note(f"use it again: taskd node resume {found.name}")
     # A script reboots the machine next, but tasks may continue on a node that is lost or was resumed.
@@ -184,7 +191,7 @@ def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool
 def resume(session: Session, node_id: str, as_json: bool) -> None:
     """Let a drained node accept tasks again."""
     found = session.read(endpoints.resume(node_id), NodeView)
-    _print(found, as_json, f"is {state_text(found.state)}")
+    _print_outcome(found, as_json, f"is {state_text(found.state)}")
 
 
 @node.command("forget")
@@ -196,10 +203,11 @@ def forget(session: Session, node_id: str, as_json: bool) -> None:
     Workers are forgotten automatically after a week, unless they are drained or are also schedulers.
     """
     found = session.read(endpoints.forget(node_id), NodeView)
-    _print(found, as_json, "is forgotten")
+    _print_outcome(found, as_json, "is forgotten")
 
 
-def _print(found: NodeView, as_json: bool, what: str) -> None:
+def _print_outcome(found: NodeView, as_json: bool, what: str) -> None:
+    """Print the node as JSON, or a sentence of its name and `what`, such as "lab2 is drained"."""
     if as_json:
         print_json(found)
     else:
@@ -207,6 +215,7 @@ def _print(found: NodeView, as_json: bool, what: str) -> None:
 
 
 def _clock_text(found: NodeView) -> str:
+    """The offset of a node's clock, in red; "ok" if the offset is small, and a hyphen if it is unknown."""
     offset_s = found.clock_offset_s
     if offset_s is None:
         return "-"

@@ -22,22 +22,22 @@ def pause(session: Session, duration_s: float, stop: bool) -> None:
 
     For administrators, and for members of the group in the setting [worker] pause_group.
     """
-    found = _ask(session, endpoints.pause(duration_s, stop))
+    found = _ask_worker(session, endpoints.pause(duration_s, stop))
     count = found.running
     goes_on = f" {plural(count, 'task')} {'continues' if count == 1 else 'continue'}."
     if stop:
         goes_on = f" {plural(count, 'task')} {'ends' if count == 1 else 'end'} here and will run elsewhere."
-    click.echo(f"{_state(found)}{goes_on if count else ''} `taskd resume` ends the pause.")
+    click.echo(f"{_state_sentence(found)}{goes_on if count else ''} `taskd resume` ends the pause.")
 
 
 @click.command("resume", epilog="\b\nExample:\n  taskd resume")
 @pass_session
 def resume(session: Session) -> None:
     """End a pause of this machine: it takes new tasks again."""
-    click.echo(_state(_ask(session, endpoints.end_pause())))
+    click.echo(_state_sentence(_ask_worker(session, endpoints.end_pause())))
 
 
-def _ask(session: Session, call: HttpRequest) -> OwnWorker:
+def _ask_worker(session: Session, call: HttpRequest) -> OwnWorker:
     """Send a request to this machine's worker, which may be a second daemon next to a scheduler."""
     if session.transport.is_remote:
         raise click.UsageError("this command affects only the local machine; for another one: taskd node drain NAME")
@@ -51,6 +51,7 @@ def _ask(session: Session, call: HttpRequest) -> OwnWorker:
         return worker.read(call, OwnWorker)
 
 
-def _state(found: OwnWorker) -> str:
+def _state_sentence(found: OwnWorker) -> str:
+    """A sentence that says whether this machine's worker takes new tasks, and if not, why."""
     closed = f"is {clean(found.closed)}: no new task starts here." if found.closed else "takes new tasks."
     return f"{clean(found.name)} {closed}"

@@ -59,6 +59,7 @@ def _row(found: QueueView) -> list[str]:
 
 
 def _rate(text: str) -> float:
+    """Parse the value of --rate into starts per second. A plain 0, which removes the limit, needs no unit."""
     return 0.0 if text == "0" else rate_per_s(text)
 
 
@@ -115,24 +116,28 @@ def remove(session: Session, name: str, as_json: bool) -> None:
 
 
 def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
-    now = session.find(endpoints.queue(name), QueueView)
-    is_pause_of_new = now is None and "paused" in changes  # Other settings are often made before the first task.
+    """Change settings of a queue, and print its new state.
+
+    Pausing or resuming an unknown queue is probably a typing error, so a similar name is suggested.
+    """
+    before = session.find(endpoints.queue(name), QueueView)
+    is_pause_of_new = before is None and "paused" in changes  # Other settings are often made before the first task.
     names = [queue.name for queue in session.read(endpoints.queues(), Queues).queues] if is_pause_of_new else []
-    found = session.read(endpoints.set_queue(name, changes), QueueView)
+    after = session.read(endpoints.set_queue(name, changes), QueueView)
     if as_json:
-        print_json(found)
+        print_json(after)
         return
-    at_once = found.at_once
+    at_once = after.at_once
     limit_text = f"at most {at_once} at once" if at_once else "as many at once as fit"
-    parts = ["paused" if found.paused else limit_text]
-    parts += [f"rate {format_rate(found.rate)}"] if found.rate else []
-    parts += [f"priority {found.priority}"] if found.priority else []
-    tasks = f"{found.running} running, {plural(found.waiting, 'task')} waiting"
-    if now is None:
+    parts = ["paused" if after.paused else limit_text]
+    parts += [f"rate {format_rate(after.rate)}"] if after.rate else []
+    parts += [f"priority {after.priority}"] if after.priority else []
+    tasks = f"{after.running} running, {plural(after.waiting, 'task')} waiting"
+    if before is None:
         from difflib import get_close_matches
 
         tasks = "no unfinished task uses this queue"
         tasks += "".join(f"; did you mean {clean(other)}?" for other in get_close_matches(name, names, 1))
     click.echo(f"{clean(name)}: {', '.join(parts)}; {tasks}")
-    if found.paused:
+    if after.paused:
         note(f"start its tasks again: taskd queue resume {shlex.quote(name)}")

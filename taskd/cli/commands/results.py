@@ -113,7 +113,7 @@ def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as
         print_text_lines([json_text(it) for it in objects])
     elif as_csv:
         print_csv([columns])
-        print_csv([_exact(row.get(column)) for column in columns] for row in _sorted(rows, columns, sort))
+        print_csv([_csv_value(row.get(column)) for column in columns] for row in _sorted(rows, columns, sort))
     else:
         lines, notes = _table(found, rows, sort)
         print_text_lines(lines)
@@ -152,7 +152,7 @@ def _watch(session: Session, task_id: str, sort: str | None) -> list[Result]:
                 read_s = min(time.monotonic() - started_at, PIPE_AGAIN_S)
                 problem = ""
             except TaskdError as error:
-                if not is_worth_repeating(error, True, True):
+                if not is_worth_repeating(error, is_repeatable=True, has_answered=True):
                     raise
                 problem = f"this table is not up to date: {clean(error.message)}"
     return found
@@ -168,17 +168,22 @@ def _frame(lines: Sequence[str], notes: Sequence[str]) -> str:
 
 
 def _sort_column(columns: Sequence[str], sort: str) -> str | None:
+    """The column that the value of --sort names, or None if no column or several columns match.
+
+    The name may be a heading, and may have or lack the prefix of metrics. Without such a match, differences in case and
+    between spaces and underscores are ignored.
+    """
     name = sort.removeprefix("-")
     spellings = (name, FROM_OUTPUT + name, name.removeprefix(FROM_OUTPUT))
-    own = next((column for column, heading in HEADINGS.items() if heading == name), None)
-    if exact := next((column for column in spellings if column in columns), own):
+    by_heading = next((column for column, heading in HEADINGS.items() if heading == name), None)
+    if exact := next((column for column in spellings if column in columns), by_heading):
         return exact
     similar = [column for column in columns if _plain_name(column) == _plain_name(name)]
     return similar[0] if len(similar) == 1 else None
 
 
 def _plain_name(column: str) -> str:
-    """The same text for "Test accuracy" and "test_accuracy"."""
+    """Normalise a column's name for comparison, so that "Test accuracy" equals "test_accuracy"."""
     return column.removeprefix(FROM_OUTPUT).lower().replace(" ", "_")
 
 
@@ -188,24 +193,30 @@ def _no_such_column(columns: Sequence[str], sort: str) -> str:
 
 
 def _sorted(rows: list[Row], columns: Sequence[str], sort: str | None) -> list[Row]:
+    """The rows in the order that --sort asks for; unchanged without --sort, or if its column is unknown."""
     if sort is None or (column := _sort_column(columns, sort)) is None:
         return rows
     return sorted_by(rows, column, is_descending=sort.startswith("-"))
 
 
 def _for_json(value: object) -> object:
-    """JSON has no NaN and no infinity, so they are text, as in the API."""
+    """A value for --json. NaN and infinity become strings, as in the API, because JSON has no such numbers."""
     if isinstance(value, float) and not math.isfinite(value):
         return json.dumps(value)
     return value
 
 
-def _exact(value: object) -> object:
+def _csv_value(value: object) -> object:
+    """A value for CSV: objects, lists and booleans become JSON text, and other values stay as they are."""
     return json.dumps(value, ensure_ascii=False) if isinstance(value, dict | list | bool) else value
 
 
 def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[list[str], list[str]]:
-    """The lines of the table for people, and the notes below it. Results and metrics share their columns."""
+    """The lines of the table for people, and the notes below it.
+
+    A metric, which is a number read from a task's output, is shown in the column of the result of the same name, with
+    MARK. At a terminal, values that are equal in all rows are printed once above the table.
+    """
     columns = columns_of(rows)
     sort_column = None if sort is None else _sort_column(columns, sort)
     # In a pipe, the place of a column must not depend on its values.
@@ -214,7 +225,7 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
         equal = [column for column in equal_columns(rows) if column != sort_column]
     shown = [column for column in columns if column not in equal]
     headings = {column: clean(_heading(column, columns)) for column in shown if _has_values(rows, column)}
-    marked = {result.index for result in found if result.metrics}
+    with_metrics = {result.index for result in found if result.metrics}
     formats: dict[str, Callable[[Any], str]] = {
         "state": cache(state_text) if sys.stdout.isatty() else str,
         "seconds": cache(duration_text),
@@ -223,7 +234,8 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
     }
 
     def cells(row: Row, wanted: Iterable[str]) -> list[str]:
-        plain = _metric_cell if row["index"] in marked else _cell
+        """The texts of a row's `wanted` columns, each in the format of its column."""
+        plain = _metric_cell if row["index"] in with_metrics else _cell
         texts = []
         for column in wanted:
             value = row.get(column)
@@ -243,7 +255,7 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
     notes = []
     if left_out:
         notes.append(f"no room for {plural(len(left_out), 'column')}: to see all, add | less -S")
-    if marked:
+    if with_metrics:
         notes.append(f"{MARK} marks the newest numbers in the output. For curves: taskd dashboard")
     if sort is not None and sort_column is None:
         notes.append(_no_such_column(columns, sort))
@@ -258,20 +270,34 @@ def _has_values(rows: Sequence[Row], column: str) -> bool:
 
 
 def _optional_columns(rows: Sequence[Row], columns: Sequence[str]) -> list[str]:
-    """What a narrow terminal leaves out, first to last. It keeps the number, state, reason and two parameters."""
+    """The columns that a narrow terminal may leave out, the least important first.
+
+    The number, the state, the reason and the first two parameters that vary are always shown.
+    """
     parameters = columns[1 : columns.index("state")]
-    values = [column for column in columns if column not in (*OWN_COLUMNS, *parameters)]
+    result_columns = [column for column in columns if column not in (*OWN_COLUMNS, *parameters)]
     varying = [column for column in parameters if varies(rows, column)]
-    by_need = [*values[:1], *varying, *values[:2], "seconds", *values[:4], "worker_name", *values, "memory_peak"]
-    return [column for column in reversed(dict.fromkeys([*by_need, *parameters])) if column not in varying[:2]]
+    # A column ranks where it first appears: the first result, the varying parameters, the second result, and so on.
+    by_importance = [
+        *result_columns[:1],
+        *varying,
+        *result_columns[:2],
+        "seconds",
+        *result_columns[:4],
+        "worker_name",
+        *result_columns,
+        "memory_peak",
+    ]
+    return [column for column in reversed(dict.fromkeys([*by_importance, *parameters])) if column not in varying[:2]]
 
 
 def _metric_cell(value: object) -> str:
+    """Like `_cell`, for a task whose numbers were read from its output. They get MARK."""
     return metric_text(value) + MARK if isinstance(value, float) else _cell(value)
 
 
 def _heading(column: str, columns: Sequence[str]) -> str:
-    """The name of a column for people, unless a result has that name."""
+    """The heading of a column, such as "time" for `seconds`; its own name if another column is called like that."""
     heading = HEADINGS.get(column, column)
     return column if heading in columns else heading
 
@@ -279,5 +305,5 @@ def _heading(column: str, columns: Sequence[str]) -> str:
 def _cell(value: object) -> str:
     if isinstance(value, float):
         return f"{value:.6g}"
-    text = clean(str(_exact(value)))
+    text = clean(str(_csv_value(value)))
     return text if len(text) <= CELL_CHARS_MAX else text[: CELL_CHARS_MAX - 1] + "…"

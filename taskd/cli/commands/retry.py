@@ -84,29 +84,32 @@ def retry(
         chosen.setdefault("states", states)
     options["constraints"] = options["constraints"] or None
     named = session.whole_ids(ids)
-    acted = _retry(session, chosen, options, same_files=same_files, quiet=quiet)
+    new_ids = _retry(session, chosen, options, same_files=same_files, quiet=quiet)
     if as_json and not wait:
-        print_json({"ids": acted})
+        print_json({"ids": new_ids})
     elif not as_json:
-        for task_id in acted:
+        for task_id in new_ids:
             click.echo(task_id)
-    left = len(named) - _count_named(session, acted, named)
-    if left > 0:
-        which = "it" if len(named) == 1 else f"{plural(left, 'task')} of {len(named):,}"
-        advice = "" if acted else f"; to wait for completion: taskd wait {shlex.join(ids)}"
+    not_retried = len(named) - _count_retried(session, new_ids, named)
+    if not_retried > 0:
+        which = "it" if len(named) == 1 else f"{plural(not_retried, 'task')} of {len(named):,}"
+        advice = "" if new_ids else f"; to wait for completion: taskd wait {shlex.join(ids)}"
         warn(f"{which} has not ended{advice}")
-    elif not acted and not (as_json or quiet):
+    elif not new_ids and not (as_json or quiet):
         note(f"nothing to run again: no such task{of_yours(chosen)} has failed, or it was retried")
-    if ids and len(acted) == 1 and _waits_in_vain(session, acted[0]):
+    if ids and len(new_ids) == 1 and _warn_of_failed_dependencies(session, new_ids[0]):
         return 1
-    if wait and acted:
+    if wait and new_ids:
         is_partial = "array" in filters or any(map(is_entry, named))
-        return _wait(session, acted, begun_ns, is_partial=is_partial, as_json=as_json, quiet=quiet)
-    return 1 if ids and not acted else 0
+        return _wait(session, new_ids, begun_ns, is_partial=is_partial, as_json=as_json, quiet=quiet)
+    return 1 if ids and not new_ids else 0
 
 
-def _count_named(session: Session, new_ids: list[str], named: list[str]) -> int:
-    """How many of the named tasks the new ones stand for. The named tasks of a sweep share a new id."""
+def _count_retried(session: Session, new_ids: list[str], named: list[str]) -> int:
+    """How many tasks were retried, for comparison with the number of tasks that the user has `named`.
+
+    Entries of one sweep are retried together as one new array. So if the user has named entries, they are counted.
+    """
     return len(_new_tasks(session, new_ids) if any(map(is_entry, named)) else new_ids)
 
 
@@ -121,11 +124,15 @@ def _new_tasks(session: Session, new_ids: list[str]) -> list[str]:
     return task_ids
 
 
-def _waits_in_vain(session: Session, task_id: str) -> bool:
-    """Whether a retry needs the success of tasks that have ended without it. Prints what to do then."""
+def _warn_of_failed_dependencies(session: Session, task_id: str) -> bool:
+    """Warn if a retry depends on tasks that have ended without success, and return whether it does.
+
+    Such a retry is cancelled. The warning has the command that retries the whole chain.
+    """
     conditions = list(session.read(endpoints.task(task_id), TaskDetail).after)
     names = []
-    for text in islice(conditions, CHECKED_MAX):  # The list grows.
+    for text in islice(conditions, CHECKED_MAX):  # The loop appends the dependencies of failed dependencies.
+        # Conditions with `any:` or `failed:` do not require success.
         task = None if ":" in text else session.find(endpoints.task(text), TaskDetail)
         if task is not None and task.is_finished and task.state != "succeeded":
             names.append(name_of(task))
@@ -138,7 +145,11 @@ def _waits_in_vain(session: Session, task_id: str) -> bool:
 
 
 def _wait(session: Session, ids: list[str], begun_ns: int, *, is_partial: bool, as_json: bool, quiet: bool) -> int:
-    """Wait for the retries, and write their files. Files that the user has changed since `begun_ns` are kept."""
+    """Wait for the retries, download their files, and return the exit code.
+
+    Files that the user has changed since `begun_ns` are kept. With `is_partial`, or while other parts of a sweep are
+    unfinished, only the retried entries are awaited instead of the whole sweep.
+    """
     from taskd.cli.commands.submit import wait_and_print
     from taskd.cli.files import report_fetched, show_bytes
     from taskd.cli.prepared_work import PreparedWork
@@ -160,7 +171,7 @@ def _wait(session: Session, ids: list[str], begun_ns: int, *, is_partial: bool, 
 def _retry(
     session: Session, chosen: dict[str, Any], options: dict[str, Any], *, same_files: bool, quiet: bool
 ) -> list[str]:
-    """Retry all tasks of a selection, and print which files they have. Returns the new ids."""
+    """Retry all tasks of a selection, and print how their sent files have changed. Returns the new ids."""
     from taskd.cli.files import show_bytes
     from taskd.cli.work import refusal
     from taskd.client.files.retry import Retry

@@ -109,7 +109,7 @@ def _check_interactive(session: Session, task: TaskDraft, *, has_terminal: bool)
 
 
 def _wants_terminal(command: tuple[str, ...]) -> bool:
-    """Whether this is a program that only reads commands, typed at a terminal."""
+    """Whether the user is at a terminal, and starts a shell or an interpreter without arguments, to get its prompt."""
     if len(command) != 1 or os.path.basename(command[0]) not in PROMPTS:
         return False
     return sys.stdin is not None and sys.stdin.isatty()
@@ -135,7 +135,7 @@ class Run:
         """
         before = {number: signal.signal(number, self._on_signal) for number in _cancelling_signals()}
         try:
-            return self._run(call, on_accepted)
+            return self._submit_and_follow(call, on_accepted)
         except BrokenPipeError:
             self._cancel()  # The reader of the task's output is gone.
             raise
@@ -143,13 +143,14 @@ class Run:
             for number, handler in before.items():
                 signal.signal(number, handler)
 
-    def _run(self, call: HttpRequest, on_accepted: Callable[[Json], object]) -> int:
+    def _submit_and_follow(self, call: HttpRequest, on_accepted: Callable[[Json], object]) -> int:
+        """Submit the task, relay its output or terminal until it ends, fetch its files, and return the exit code."""
         try:
             on_accepted(self._work.submit(self._session, call))
         except ApiError as error:
             raise refusal(error) from None
         self._is_submitted = True
-        if self._signal:
+        if self._signal:  # It arrived during the submission, when there was nothing to cancel yet.
             self._cancel()
         forwarder = None
         if self._task.port:
@@ -184,7 +185,10 @@ class Run:
         return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
 
     def _fetch(self, result: Json) -> bool:
-        """Write the files of --fetch. Returns False if a file is not where the user expects it."""
+        """Write the files of --fetch. Returns False if a file is not where the user expects it.
+
+        A task with --resume that has returned no files may still have a `copy` of its directory, which is used instead.
+        """
         returned = self._work.start_fetching(is_single=True)
         is_returned = result.get("files") or result["state"] == "succeeded"
         if returned is None or not (is_returned or result.get("copy")):
@@ -221,6 +225,7 @@ class Run:
 
 
 def _cancelling_signals() -> list[signal.Signals]:
+    """The signals on which `taskd run` cancels its task."""
     if sys.platform == "win32":
         return [signal.SIGINT, signal.SIGBREAK]
     numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT]

@@ -55,7 +55,7 @@ _json = click.option("--json", "as_json", is_flag=True, help="Print the answer a
 
 
 def _schedule_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add what all commands for one schedule take."""
+    """Add the argument NAME, the option --owner and the session to a command for one schedule."""
     return click.argument("name")(_owner(pass_session(function)))
 
 
@@ -71,6 +71,7 @@ class AddCommand(GroupedCommand):
     GROUPS: ClassVar = {"Its times": ("cron", "every", "zone", "missed", "overlap"), **GroupedCommand.GROUPS}
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Pass the leading NAME as a hidden option, because click stops reading options at the first argument."""
         if args and not args[0].startswith("-"):
             args = [f"--schedule={args[0]}", *args[1:]]
         return super().parse_args(ctx, args)
@@ -138,40 +139,45 @@ def add(
     options = options._replace(parent=None)  # The leader starts the runs, not the task that adds the schedule.
     inherited = TaskDraft(submit_dir=options.submit_dir, umask=options.umask)
     has_work = any(work) or options != inherited
-    found = PreparedWork(())
+    prepared = PreparedWork(())
     has_files = False
     if before is not None and not has_work:
-        body = _request_of(before)
+        body = _request_of(before)  # The schedule keeps its tasks, and only its times change.
     else:
         when = ["--cron", cron] if cron is not None else ["--every", f"{every:.15g}s"]
         when += ["--zone", zone] if zone else []
         verb = shlex.join(["schedule", "add", called, *when])
-        found = read_work(session, work, options, verb=verb, is_scheduled=True)
-        hint_at_missing(found.missing)
-        tasks = list(found.documents())
+        prepared = read_work(session, work, options, verb=verb, is_scheduled=True)
+        hint_at_missing(prepared.missing)
+        tasks = list(prepared.documents())
         zone = zone or default_zone(has_cron=cron is not None)
-        body = {"tasks": tasks if found.is_list else {"name": called, **tasks[0]}}
+        body = {"tasks": tasks if prepared.is_list else {"name": called, **tasks[0]}}
         has_files = any(task.keys() & FILE_FIELDS for task in tasks)
     given = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
     body.update((field, value) for field, value in given.items() if value is not None)
     try:
-        view = as_answer(found.submit(session, endpoints.schedule("PUT", called, owner, json_of(body))), ScheduleView)
+        view = as_answer(
+            prepared.submit(session, endpoints.schedule("PUT", called, owner, json_of(body))), ScheduleView
+        )
     except ApiError as error:
         error.field = (error.field or "").removeprefix("tasks").lstrip(".")
-        raise refusal(error, names=found.names) from None
-    replaced = f" (replaces {_when(before)})" if before else ""
+        raise refusal(error, names=prepared.names) from None
+    replaced = f" (replaces {_timing_text(before)})" if before else ""
     which = shlex.join([called, "--owner", owner]) if owner else called
-    then = f"still paused: taskd schedule resume {which}" if view.paused else f"next run {_next(view)}"
-    click.echo(f"{called}: {_when(view)}{replaced}; {then}")
+    then = f"still paused: taskd schedule resume {which}" if view.paused else f"next run {_next_run_text(view)}"
+    click.echo(f"{called}: {_timing_text(view)}{replaced}; {then}")
     if has_files or work.each_line:
         warn(f"every run uses your {'files' if has_files else 'lines'} as they are now. {FOR_NEW_FILES}")
-    elif pattern := _pattern_behind(work.command):
+    elif pattern := _guess_expanded_glob(work.command):
         warn(clean(f"every run uses only these file names. If you typed {pattern}, put the command into --shell '...'"))
     _warn_of_origin(before, view)
 
 
-def _pattern_behind(words: Sequence[str]) -> str:
-    """A pattern that the user's shell may have expanded: all its matches are among the words. Empty without one."""
+def _guess_expanded_glob(words: Sequence[str]) -> str:
+    """A pattern such as in/*.csv that the user's shell seems to have expanded into these words, or an empty string.
+
+    The sign is that the words name all files of one directory and suffix. The schedule would never see new files.
+    """
     kinds = Counter((os.path.dirname(word), os.path.splitext(word)[1]) for word in words[1:] if os.path.isfile(word))
     for (directory, suffix), count in kinds.items():
         if count > 1 and set(glob.glob(os.path.join(glob.escape(directory), f"*{suffix}"))) <= set(words):
@@ -188,17 +194,21 @@ def list_schedules(session: Session, *, as_json: bool) -> None:
     if as_json:
         print_json(found)
         return
-    lasts = ["skipped" if schedule.skipped else state_text(schedule.last_state) for schedule in found]
+    last_states = ["skipped" if schedule.skipped else state_text(schedule.last_state) for schedule in found]
     rows = [
-        [clean(schedule.name), _when(schedule), _soon(schedule), last, clean(schedule.owner)]
-        for schedule, last in zip(found, lasts, strict=True)
+        [clean(schedule.name), _timing_text(schedule), _next_run_briefly(schedule), last, clean(schedule.owner)]
+        for schedule, last in zip(found, last_states, strict=True)
     ]
     if not rows:
         note(f"there are no schedules yet. Example: {EXAMPLE}")
-    shown = 5 if len({schedule.owner for schedule in found}) > 1 else 4
-    print_table(["NAME", "WHEN", "NEXT", "LAST", "OWNER"][:shown], [row[:shown] for row in rows], flexible=["WHEN"])
+    column_count = 5 if len({schedule.owner for schedule in found}) > 1 else 4  # with or without OWNER
+    print_table(
+        ["NAME", "WHEN", "NEXT", "LAST", "OWNER"][:column_count],
+        [row[:column_count] for row in rows],
+        flexible=["WHEN"],
+    )
     for schedule in found:
-        _warn(schedule)
+        _warn_if_stalled(schedule)
 
 
 @schedule.command("show")
@@ -222,8 +232,8 @@ def show(session: Session, *, name: str, owner: str, as_json: bool) -> None:
         [
             ("name", clean(schedule.name)),
             ("owner", clean(schedule.owner)),
-            ("when", _when(schedule)),
-            ("next", _next(schedule)),
+            ("when", _timing_text(schedule)),
+            ("next", _next_run_text(schedule)),
             ("last", last),
             ("skipped", skipped),
             ("missed", schedule.missed),
@@ -232,14 +242,14 @@ def show(session: Session, *, name: str, owner: str, as_json: bool) -> None:
             ("submits", "\n".join(json_text(task) for task in tasks)),
         ]
     )
-    _warn(schedule)
+    _warn_if_stalled(schedule)
 
 
 @schedule.command("pause")
 @_schedule_options
 def pause(session: Session, *, name: str, owner: str) -> None:
     """Start no more runs, until `taskd schedule resume`."""
-    _change(session, name, owner, is_paused=True)
+    _set_paused(session, name, owner, is_paused=True)
     click.echo(f"{name} is paused")
 
 
@@ -247,10 +257,11 @@ def pause(session: Session, *, name: str, owner: str) -> None:
 @_schedule_options
 def resume(session: Session, *, name: str, owner: str) -> None:
     """Start runs again. Runs missed during the pause are skipped."""
-    click.echo(f"{name}: next run {_next(_change(session, name, owner, is_paused=False))}")
+    click.echo(f"{name}: next run {_next_run_text(_set_paused(session, name, owner, is_paused=False))}")
 
 
-def _change(session: Session, name: str, owner: str, *, is_paused: bool) -> ScheduleView:
+def _set_paused(session: Session, name: str, owner: str, *, is_paused: bool) -> ScheduleView:
+    """Pause or resume a schedule, and return it as changed. Warns when resuming a schedule that taskd had paused."""
     schedule = session.read(endpoints.schedule("GET", name, owner), ScheduleView)
     body = json.dumps({**_request_of(schedule), "paused": is_paused}).encode()
     changed = session.read(endpoints.schedule("PUT", name, schedule.owner, body), ScheduleView)
@@ -262,12 +273,16 @@ def _change(session: Session, name: str, owner: str, *, is_paused: bool) -> Sche
 
 
 def _request_of(schedule: ScheduleView) -> Json:
-    """The request that sets a schedule as it is."""
+    """The body of a PUT request that would leave this schedule unchanged."""
     fields = msgspec.structs.asdict(schedule)
     return {name: fields[name] for name in ScheduleRequest.__struct_fields__}
 
 
 def _warn_of_origin(before: ScheduleView | None, after: ScheduleView) -> None:
+    """Warn if saving a schedule from a worker's machine has changed its origin.
+
+    The origin is the kind of machine that tasks come from. Some workers run only tasks from a scheduler's machine.
+    """
     if before is not None and before.origin != after.origin:
         warn(
             f"{after.name} now has the origin worker, because this machine has only the worker key, and some "
@@ -296,16 +311,17 @@ def run(session: Session, *, name: str, owner: str, as_json: bool) -> None:
         click.echo(task_id)
 
 
-def _when(schedule: ScheduleView) -> str:
+def _timing_text(schedule: ScheduleView) -> str:
+    """A schedule's interval or cron pattern, with its time zone unless that is the local one."""
     if not schedule.cron:
         return f"every {duration_text(schedule.every)}"
     return schedule.cron if schedule.zone == _local_zone() else f"{schedule.cron}, {schedule.zone}"
 
 
-def _soon(schedule: ScheduleView) -> str:
+def _next_run_briefly(schedule: ScheduleView) -> str:
     """The next run in local time, such as "in 12m" or "tomorrow 02:30"."""
     if schedule.next is None:
-        return _next(schedule)
+        return _next_run_text(schedule)
     if (away_s := schedule.next - time.time()) < 3600:
         return f"in {duration_text(away_s)}"
     at = datetime.fromtimestamp(schedule.next)
@@ -313,7 +329,8 @@ def _soon(schedule: ScheduleView) -> str:
     return f"{day} {at:%H:%M}"
 
 
-def _next(schedule: ScheduleView) -> str:
+def _next_run_text(schedule: ScheduleView) -> str:
+    """The full time of the next run in the schedule's time zone, or "paused" or "never"."""
     from zoneinfo import ZoneInfo
 
     if schedule.next is None:
@@ -322,7 +339,7 @@ def _next(schedule: ScheduleView) -> str:
     return f"{instant} (in {duration_text(schedule.next - time.time())})"
 
 
-def _warn(schedule: ScheduleView) -> None:
+def _warn_if_stalled(schedule: ScheduleView) -> None:
     """Warn about a schedule that does not run although no user has paused it."""
     if reason := schedule.paused_because:
         show = f"taskd schedule show {schedule.name} --owner {schedule.owner}"

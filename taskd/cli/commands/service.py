@@ -91,7 +91,7 @@ def install(
     keys = parse_keys(sys.stdin.read(1 << 16)) if reads_key else None
     steps = Steps(Path(root), is_dry, click.echo, is_verbose=is_verbose or is_dry)
     installed = _service_for(steps)
-    request = InstallRequest(roles, (), is_now, keys, values)
+    request = InstallRequest(roles, program=(), is_now=is_now, keys=keys, settings=values)
     installed.check(request)
     request = dataclasses.replace(request, program=_program_for(steps, installed.programs, program, roles))
     installed.install(request)
@@ -126,10 +126,16 @@ def remove(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) -> 
 
 
 def _is_for_system(steps: Steps) -> bool:
+    """Whether the command is about the system service, not a user service: it runs as root, or with --root."""
     return os.geteuid() == 0 or steps.is_image
 
 
 def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | UserService:
+    """The service to install or remove: the system service for root or with --root, otherwise this user's service.
+
+    Raises ConfigError for a user on a machine that has the system service. Such a user may only remove a user service
+    that is left over.
+    """
     import pwd
 
     from taskd.deploy.machine_facts import survey
@@ -144,14 +150,18 @@ def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | U
             return SystemService(steps, pwd.getpwuid(sudo_uid))
         return SystemService(steps, None)
     facts = survey(MachineShell())
-    has_own = is_removal and user_template(places()).exists()  # The system's service has just taken it over.
-    if facts.scope == "system" and facts.roles and not has_own:
+    removes_user_service = is_removal and user_template(places()).exists()
+    if facts.scope == "system" and facts.roles and not removes_user_service:
         raise ConfigError("this machine has the system service: to change that, type the command with sudo")
     return UserService(steps, Path(facts.user_directory), is_home_shared=facts.is_home_shared)
 
 
 def _program_for(steps: Steps, programs: Path, given: str | None, roles: tuple[Role, ...]) -> list[str]:
-    """The command that starts the daemons. A taskd that a user can change or move is copied first."""
+    """Return the command with which the service starts taskd, after copying taskd if necessary.
+
+    `given` is the value of --program. Without it, the running taskd is used in place if only root can change it, or if
+    it already is a user service's copy in `programs`. Otherwise it is copied, because a user could change or move it.
+    """
     from taskd.deploy.machine import ManagedMachine
     from taskd.deploy.program import Program
     from taskd.deploy.shell import MachineShell

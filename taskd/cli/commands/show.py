@@ -70,14 +70,14 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
     now_utc = time.time()
     click.echo(f"{click.style(task.id, bold=True)}  {state_text(task.state)}")
     fields = (
-        *_what(task),
-        *_when(task, now_utc),
-        *_kept(task, now_utc),
-        ("message", _message_text(session, task.notify_task)),
+        *_definition_fields(task),
+        *_timing_fields(task, now_utc),
+        *_retention_fields(task, now_utc),
+        ("message", _notification_text(session, task.notify_task)),
     )
     print_fields((name, clean(value, "\n\t")) for name, value in fields)
     for attempt in task.attempts:
-        _show_attempt(attempt, now_utc, with_leader=bool(_history(task)))
+        _show_attempt(attempt, now_utc, with_leader=bool(_irregular_attempts_text(task)))
     if task.result is not None:
         _show_block("result", _cut(json.dumps(task.result, indent=2, ensure_ascii=False)))
     if task.attempts:
@@ -98,7 +98,7 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
                 )
 
 
-def _message_text(session: Session, notify_task: str | None) -> str:
+def _notification_text(session: Session, notify_task: str | None) -> str:
     """The state of the task that sends the message of --notify, with the reason if an attempt has failed."""
     found = session.find(endpoints.task(notify_task), TaskDetail) if notify_task else None
     if found is None:
@@ -110,17 +110,18 @@ def _message_text(session: Session, notify_task: str | None) -> str:
     return f"task {name_of(found)}, {found.state.replace('_', ' ')}" + (f": {reason}" if reason else "")
 
 
-def _what(task: TaskDetail) -> list[tuple[str, str]]:
+def _definition_fields(task: TaskDetail) -> list[tuple[str, str]]:
+    """The labels and texts that describe what a task runs and needs. Fields with an empty text are not printed."""
     is_hidden = not task.type  # The setting [api] read hides what tasks of other users do.
-    what = {"command": "command", "http": "calls", "notify": "built in", "": "command"}.get(task.type, "handler")
-    doing = task.shell or shlex.join(task.argv).replace("'{}'", "{}") or task.type or task.command
+    work_label = {"command": "command", "http": "calls", "notify": "built in", "": "command"}.get(task.type, "handler")
+    work_text = task.shell or shlex.join(task.argv).replace("'{}'", "{}") or task.type or task.command
     if task.http:
-        doing = f"{task.http.get('method', 'POST')} {task.http.get('url')}"
+        work_text = f"{task.http.get('method', 'POST')} {task.http.get('url')}"
     has_params = task.params is not None
-    implied = ("files", f"software.{task.software}")
+    implied_constraints = ("files", f"software.{task.software}")
     return [
         ("name", task.name),
-        (what, doing),
+        (work_label, work_text),
         ("sweep", pairs_text({name: value for name, value in (task.array_spec or {}).items() if value})),
         ("progress", progress_text(task)),
         ("printed", ", ".join(f"{name}={metric_text(float(value))}" for name, value in task.metrics.items())),
@@ -148,7 +149,7 @@ def _what(task: TaskDetail) -> list[tuple[str, str]]:
             "interactive",
             ", ".join(filter(None, ("has a terminal" if task.terminal else "", "has a port" if task.port else ""))),
         ),
-        ("only where", ", ".join(text for text in task.constraints if text not in implied)),
+        ("only where", ", ".join(text for text in task.constraints if text not in implied_constraints)),
         ("returns", _cut(", ".join(task.fetch))),
         ("each gets", _cut(", ".join(task.send_each))),
         ("inputs/", "the files that the earlier tasks have returned" if task.after_files else ""),
@@ -160,6 +161,7 @@ def _what(task: TaskDetail) -> list[tuple[str, str]]:
 
 
 def _project_text(project: Json | None) -> str:
+    """Describe the --project of a task: where in the project the command starts, and which packages it gets."""
     if project is None:
         return ""
     text = f"starts in {project.get('directory') or 'its root'}"
@@ -172,7 +174,8 @@ def _project_text(project: Json | None) -> str:
     return f"{text}, with {packages}{source}{conda}{pythons}"
 
 
-def _when(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
+def _timing_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
+    """The labels and texts about a task's times, its retries and its end."""
     again = f"up to {plural(task.retries, 'time')}" if task.retries else ""
     return [
         ("submitted", instant_text(task.submitted, now_utc)),
@@ -188,11 +191,11 @@ def _when(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
         ("when lost", "fails" if task.on_lost == "fail" else ""),
         ("reason", task.reason),
         ("provisional", PROVISIONAL if task.provisional else ""),
-        ("history", _history(task)),
+        ("history", _irregular_attempts_text(task)),
     ]
 
 
-def _kept(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
+def _retention_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
     """How long a finished task stays listed, and what has become of its files."""
     listed = ""
     if task.safe_until is not None and task.notable:
@@ -204,23 +207,33 @@ def _kept(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
 
 
 def _stored_text(files: StoredFiles, task: TaskDetail, now_utc: float) -> str:
-    is_old = task.safe_until is not None and task.safe_until < now_utc
-    outlasts = task.notable and files.kind != "sent"
+    """Say until when one kind of a task's files stays on the schedulers, or why the files are gone.
+
+    Files stay at least until the task's `safe_until`. A `notable` task stays listed for longer, and the files that it
+    has produced then stay until their space is needed.
+    """
+    is_past_retention = task.safe_until is not None and task.safe_until < now_utc
+    is_kept_longer = task.notable and files.kind != "sent"
     if files.deleted is not None:
         text = deletion_text(files.status, files.deleted)
     elif files.status == "missing":
-        text = "deleted after finished_age_max" if is_old and not outlasts else "on no scheduler that answers"
-    elif task.safe_until is None or (is_old and not outlasts):
+        text = (
+            "deleted after finished_age_max"
+            if is_past_retention and not is_kept_longer
+            else "on no scheduler that answers"
+        )
+    elif task.safe_until is None or (is_past_retention and not is_kept_longer):
         text = "stored"
-    elif is_old:
+    elif is_past_retention:
         text = "stored until the room is needed"
     else:
         text = f"stored until {instant_text(task.safe_until, now_utc)}"
-        text += ", then until the room is needed" if outlasts else ""
+        text += ", then until the room is needed" if is_kept_longer else ""
     return f"of {plural(files.count, 'task')}: {text}" if is_array(task.id) and files.kind != "sent" else text
 
 
 def _checkpoint_text(task: TaskDetail, now_utc: float) -> str:
+    """For a task with --resume: when its files were last copied from its worker."""
     if task.copied is not None:
         return f"copied {instant_text(task.copied, now_utc)}"
     if task.resume and task.attempts and not task.is_finished:
@@ -234,8 +247,8 @@ def _input_text(task: TaskDetail) -> str:
     return size_text(task.input_bytes) if task.input_bytes else ""
 
 
-def _history(task: TaskDetail) -> str:
-    """A remark if a task has more attempts than usual."""
+def _irregular_attempts_text(task: TaskDetail) -> str:
+    """Explain attempts that have the same number, are out of order, or exceed the retries. Usually empty."""
     attempts = task.attempts
     if len({attempt.number for attempt in attempts}) < len(attempts):
         # Both sides of the network partition continued from the same attempt number.
@@ -248,6 +261,7 @@ def _history(task: TaskDetail) -> str:
 
 
 def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) -> None:
+    """Print where and how one attempt ran. `with_leader` adds the leader that started it, as its fence records."""
     outcome = attempt.outcome or ("running" if attempt.started else "waiting at the worker")
     colour = {"ok": "green", "running": "cyan"}.get(outcome, None if outcome.startswith("waiting") else "red")
     where = clean(attempt.worker_name or str(attempt.worker))
@@ -276,6 +290,7 @@ def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) ->
 
 
 def _left_text(left: LeftFilesView | None) -> str:
+    """The number and size of the files that an attempt has left on its worker."""
     if left is None or not left.count:
         return ""
     return f"{plural(left.count, 'file')} ({size_text(left.bytes)})" + (", lost for lack of room" if left.lost else "")
@@ -301,13 +316,14 @@ def _show_files(session: Session, task: TaskDetail) -> None:
 
 
 def _show_tails(task: TaskDetail) -> None:
+    """Print the last TAIL_LINES lines of stdout and stderr of the newest attempt."""
     last = task.attempts[-1]
     streams = ("stdout", last.stdout_tail, last.stdout_bytes), ("stderr", last.stderr_tail, last.stderr_bytes)
     for stream, tail, size_bytes in streams:
         lines = tail.removesuffix("\n").split("\n")
         if lines != [""]:
-            hidden = size_bytes > len("\n".join(lines[-TAIL_LINES:]).encode()) + 1
-            _show_block(stream + (", its end" if hidden else ""), "\n".join(lines[-TAIL_LINES:]))
+            is_truncated = size_bytes > len("\n".join(lines[-TAIL_LINES:]).encode()) + 1
+            _show_block(stream + (", its end" if is_truncated else ""), "\n".join(lines[-TAIL_LINES:]))
 
 
 def _show_block(heading: str, text: str) -> None:

@@ -14,14 +14,14 @@ Role = Literal["scheduler", "worker"]
 ROLES: tuple[Role, ...] = ("scheduler", "worker")
 
 
-def _roles(text: str) -> tuple[Role, ...]:
+def _parse_roles(text: str) -> tuple[Role, ...]:
     words = {word.strip() for word in text.split(",")}
     if not words <= set(ROLES):
         raise ValueError(f"{text!r} is not scheduler, worker, or scheduler,worker")
     return tuple(role for role in ROLES if role in words)
 
 
-ROLE = Parsed("role", _roles)  # one role, or both with a comma
+ROLE = Parsed("role", _parse_roles)  # one role, or both with a comma
 
 
 @click.command(
@@ -84,7 +84,10 @@ def start(roles: tuple[Role, ...] | None, config: str | None, handlers: tuple[st
 
 
 def _working_directory() -> str:
-    """The path as the shell has it, so that a reload follows a link that a deploy has changed."""
+    """The current directory with its symbolic links unresolved, as in $PWD.
+
+    A deployment may point such a link at a new release. A reload then finds the new handlers.
+    """
     logical = Path(os.environ.get("PWD", ""))
     if logical.is_absolute() and logical.exists() and logical.samefile("."):
         return str(logical)

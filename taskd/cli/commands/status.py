@@ -47,8 +47,8 @@ def status(session: Session, watch: bool, as_json: bool) -> int:
     "Reserved" is what tasks have asked for. "Used" is measured, and includes programs outside taskd.
     """
     is_screen = watch and not as_json and has_screen()
-    with closing(_snapshots(session)) as looks, open_screen() if is_screen else nullcontext() as draw:
-        for live, failures in looks:
+    with closing(_snapshots(session)) as snapshots, open_screen() if is_screen else nullcontext() as draw:
+        for live, failures in snapshots:
             if draw is not None:
                 draw("\n".join(frame(live, failures, *get_terminal_size())))
             elif as_json:
@@ -67,7 +67,10 @@ def status(session: Session, watch: bool, as_json: bool) -> int:
 
 
 def _note_moved_ports(session: Session) -> None:
-    """This is not a problem, because two schedulers may share a machine, and mDNS finds any port."""
+    """Print a hint for each scheduler that listens on another port, because its usual port was taken.
+
+    This does not count as a problem of the cluster: two schedulers may share a machine, and mDNS finds any port.
+    """
     with suppress(TaskdError):
         for moved in session.read(endpoints.cluster(), ClusterView).moved_ports:
             note(
@@ -86,18 +89,18 @@ def _snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:
     while True:
         try:
             cluster = session.read(endpoints.cluster(), ClusterView)
-            if _is_led(cluster):
-                yield from _ticks(session)
+            if _has_leader(cluster):
+                yield from _live_snapshots(session)
             else:
-                yield _down(cluster, cluster.problems), []
+                yield _down_summary(cluster, cluster.problems), []
         except TaskdError as error:
-            if cluster is None or not is_worth_repeating(error, True, True):
+            if cluster is None or not is_worth_repeating(error, is_repeatable=True, has_answered=True):
                 raise
-            yield _down(cluster, (_no_answer(error),)), []
+            yield _down_summary(cluster, (_no_answer(error),)), []
         time.sleep(AGAIN_S)
 
 
-def _down(cluster: ClusterView, problems: tuple[ProblemView, ...]) -> Live:
+def _down_summary(cluster: ClusterView, problems: tuple[ProblemView, ...]) -> Live:
     """The summary of a cluster about which only its problems are known."""
     return Live(at=time.time(), cluster=cluster.cluster, health="down", problems=problems)
 
@@ -107,16 +110,16 @@ def _no_answer(error: TaskdError) -> ProblemView:
     return ProblemView(NO_LEADER, node_id=None, node="", since=time.time(), text=error.message, advice="")
 
 
-def _is_led(cluster: ClusterView) -> bool:
+def _has_leader(cluster: ClusterView) -> bool:
     return cluster.leader is not None and cluster.health != "down"
 
 
-def _ticks(session: Session) -> Generator[tuple[Live, list[Failure]]]:
+def _live_snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:
     """Yield the summary and the failures until the stream ends or the cluster has no leader."""
     failures: list[Failure] = []
     asked_at = -inf
     for line in session.transport.lines_or_silence(endpoints.live(), QUIET_S):
-        if line is None and not _is_led(session.read(endpoints.cluster(), ClusterView)):
+        if line is None and not _has_leader(session.read(endpoints.cluster(), ClusterView)):
             return  # Without a leader, the stream would report no further changes.
         if line is None or not line.startswith(b"data:"):
             continue

@@ -25,7 +25,7 @@ def store() -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print the report as JSON.")
 def check(url: str, as_json: bool) -> None:
     """Check whether schedulers can use the database at URL, and how fast it is."""
-    report = asyncio.run(_tools().check(url))
+    report = asyncio.run(_import_migrate().check(url))
     if as_json:
         print_json(report._asdict())
         return
@@ -55,12 +55,12 @@ def move(url: str, state_dir: str | None, *, back: bool) -> None:
 
     directory = Path(state_dir or config.load(None, os.environ, {}).node.state_dir or paths.places().state)
     if back:
-        count = _tools().move_back(directory, url)
+        count = _import_migrate().move_back(directory, url)
         elsewhere = "another scheduler has the tasks: start that one first"
         what = elsewhere if count is None else f"moved {plural(count, 'task')} back"
         click.echo(f"{what}. Remove `url` from the configuration, and start the scheduler")
         return
-    count, is_running = _tools().move(directory, url)
+    count, is_running = _import_migrate().move(directory, url)
     if is_running and count is not None:
         click.echo(f"copied {plural(count, 'task')}. Now stop all schedulers, and run this again")
         return
@@ -72,7 +72,7 @@ def move(url: str, state_dir: str | None, *, back: bool) -> None:
     )
 
 
-def _tools() -> ModuleType:
+def _import_migrate() -> ModuleType:
     """Import the module that needs the PostgreSQL driver. Raises ConfigError if the driver is missing."""
     try:
         from taskd.daemon.admin import migrate

@@ -122,14 +122,19 @@ def read_work(
 
 
 def _tasks_of_toml(toml: str, options: TaskDraft, *, is_scheduled: bool) -> tuple[list[TaskDraft], str]:
-    """The tasks of a file, and their label `run`. Paths in --send and --data are added to those of each task."""
+    """Read the tasks of a TOML file, and return them with the value of the label `run` that they share.
+
+    `options` come from the command line. Their paths of --send and --data are added to those of each task.
+    """
     from taskd.cli.task_file import read_pipeline
 
     directory = os.path.dirname(toml)
-    # The file's own paths start at its directory. After `/./`, those of the command line arrive as they were typed.
+    # Relative paths would start at the file's directory, so those of the command line are made absolute. The part
+    # after `/./` is the name on the worker, which therefore stays as it was typed.
     here = os.path.join(os.getcwd(), ".") if directory else ""
 
     def joined(own: Sequence[str] | None, typed: Sequence[str] | None) -> Sequence[str] | None:
+        """The paths of a task in the file, followed by those that were `typed` on the command line."""
         if typed is None:
             return own
         added = [os.path.join(here, path) for path in typed]
@@ -201,28 +206,28 @@ def submit(
     """Submit tasks to run in the background, and print their ids."""
     if to and not wait:
         raise click.UsageError(f"--to needs --wait. Or get the files later: taskd fetch ID --to {shlex.quote(to)}")
-    found = read_work(session, work, options, to=to)
+    prepared = read_work(session, work, options, to=to)
     if dry_run or not (wait or quiet):
-        hint_at_missing(found.missing)
+        hint_at_missing(prepared.missing)
     _warn_of_unread_input(work, options)
     session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
-        return _show_plan(session, list(found.documents()), as_json=as_json)
-    if key is not None and found.is_list:
+        return _show_plan(session, list(prepared.documents()), as_json=as_json)
+    if key is not None and prepared.is_list:
         raise click.UsageError("--idempotency-key is for one task; in a file give each task an `id` of its own")
-    accepted = _submit(session, found, key)
+    accepted = _submit(session, prepared, key)
     if not (as_json or quiet):
         session.retry_for(0.0)  # The task is accepted; the hints below are not worth a delay.
         _warn_of_cluster(session, accepted)
     if wait:
         if not as_json:
             click.echo("\n".join(accepted["ids"]))
-        has_result = not found.is_list and found.task.type is not None
-        return wait_and_print(session, accepted["ids"], found, as_json=as_json, quiet=quiet, has_result=has_result)
+        has_result = not prepared.is_list and prepared.task.type is not None
+        return wait_and_print(session, accepted["ids"], prepared, as_json=as_json, quiet=quiet, has_result=has_result)
     if as_json:
         print_json(accepted)
     else:
-        _print_ids(accepted["ids"], quiet, found.run)
+        _print_ids(accepted["ids"], quiet, prepared.run)
         if key is not None and accepted["existing"]:
             note("it was submitted before, with the same key")
     return 0
@@ -258,6 +263,7 @@ def with_work(
 
 
 def _check_one_way(work: WorkOptions, verb: str, ways: str) -> None:
+    """Raise UsageError unless exactly one option, or a command, says what to run."""
     values = {
         "a command": work.command,
         "--shell": work.shell,
@@ -266,15 +272,15 @@ def _check_one_way(work: WorkOptions, verb: str, ways: str) -> None:
         "--from-json": work.from_json,
         "--from-toml": work.from_toml,
     }
-    said = [name for name, value in values.items() if value]
-    if not said:
+    given = [name for name, value in values.items() if value]
+    if not given:
         raise click.UsageError(f"No command given. Example: taskd {verb} -- hostname. Other ways: {ways}")
-    if len(said) > 1:
-        raise click.UsageError(f"{' and '.join(said)} cannot be combined: give one of them")
+    if len(given) > 1:
+        raise click.UsageError(f"{' and '.join(given)} cannot be combined: give one of them")
 
 
 def _check_words(command: Sequence[str], verb: str) -> None:
-    """Refuse a shell line or a TOML file in place of a program. Note options of taskd behind the program."""
+    """Refuse a shell line or a TOML file in place of a program, and hint at options of taskd after the program."""
     if len(command) == 1 and _is_shell_line(command[0]):
         raise click.UsageError(
             f"{command[0]!r} would be treated as a program name. "
@@ -285,8 +291,8 @@ def _check_words(command: Sequence[str], verb: str) -> None:
         raise click.UsageError(
             f"{command[0]} is not a program. Write: taskd {reader} --from-toml {shlex.quote(command[0])}"
         )
-    if late := [word for word in command if word in ("--cwd", "--wait", "--send", "--fetch")]:
-        note(f"{late[0]} was passed to {command[0]}: write options of taskd before the command")
+    if misplaced := [word for word in command if word in ("--cwd", "--wait", "--send", "--fetch")]:
+        note(f"{misplaced[0]} was passed to {command[0]}: write options of taskd before the command")
 
 
 def _is_shell_line(word: str) -> bool:
@@ -297,7 +303,10 @@ def _is_shell_line(word: str) -> bool:
 
 
 def _warn_of_unread_input(work: WorkOptions, options: TaskDraft) -> None:
-    """A task gets no input unless --input names it, because `submit` is often a line in `while read` of a shell."""
+    """Warn if a file is redirected to standard input, but the task will not get it.
+
+    `submit` passes its input on only with `--input -`, because it often runs inside a shell's `while read` loop.
+    """
     if options.input is not None or work.reads_stdin:
         return
     is_command = bool(work.command or work.shell)
@@ -342,6 +351,7 @@ def _warn_of_cluster(session: Session, accepted: Json) -> None:
 
 
 def _show_plan(session: Session, tasks: list[Json], *, as_json: bool) -> int:
+    """For --dry-run: let the daemon check the tasks, and print what they would run. Returns the exit code."""
     try:
         plan = session.ask(endpoints.plan(json_of(tasks, "tasks")))
     except ApiError as error:
@@ -365,6 +375,7 @@ def _show_plan(session: Session, tasks: list[Json], *, as_json: bool) -> int:
 
 
 def _print_ids(ids: list[str], quiet: bool, run: str) -> None:
+    """Print the ids of the new tasks, and a hint at the next command. At a terminal, several tasks are only counted."""
     if len(ids) > 1 and not quiet and sys.stdout.isatty():
         click.echo(f"submitted {plural(len(ids), 'task')}")
         tasks = "them" if run else "all your tasks"
@@ -377,6 +388,7 @@ def _print_ids(ids: list[str], quiet: bool, run: str) -> None:
 
 
 def _filter(run: str) -> str:
+    """The option that selects the submitted tasks in a hint: by the label `run` of a TOML file, or else by owner."""
     return f"--label run={run}" if run else "--owner me"
 
 
@@ -390,7 +402,11 @@ def wait_and_print(
     has_result: bool,
     retried: RetriedFiles | None = None,
 ) -> int:
-    """Wait for all tasks. For a single task, print its result (`has_result`) or its output."""
+    """Wait for all tasks, download their files, and return the exit code.
+
+    For a single task, print its result if `has_result`, and otherwise its output. After Ctrl-C the tasks continue, and
+    a hint says how to wait again or to cancel them.
+    """
     from taskd.cli.waiting import Waiting
 
     run = work.run

@@ -51,11 +51,11 @@ def supervisor(user: str, submitters: str, directory: str, allow_user: str, proc
     except KeyError:
         allowed_uid = 0  # Without that user on this machine, only root can connect.
     settings = SupervisorSettings(
-        os.path.abspath(directory),
-        user,
-        allowed_uid,
-        submitters.removeprefix("@"),
-        processes_max,
-        os.path.abspath(path) if path else "",
+        directory=os.path.abspath(directory),
+        user=user,
+        allowed_uid=allowed_uid,
+        submitters=submitters.removeprefix("@"),
+        processes_max=processes_max,
+        socket=os.path.abspath(path) if path else "",
     )
-    become(settings)
+    become(settings)  # Replaces this process.

@@ -20,14 +20,20 @@ if TYPE_CHECKING:
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 
 
-def _load(ctx: click.Context, param: click.Parameter, given: str | None) -> Config:
+def _load_settings(ctx: click.Context, param: click.Parameter, given: str | None) -> Config:
+    """The callback of --config: load the settings from the given file, or from the default one."""
     from taskd.config.settings import load
 
     return load(given)
 
 
 _config = click.option(
-    "--config", "settings", metavar="F", type=click.Path(dir_okay=False), callback=_load, help="The configuration file."
+    "--config",
+    "settings",
+    metavar="F",
+    type=click.Path(dir_okay=False),
+    callback=_load_settings,
+    help="The configuration file.",
 )
 
 
@@ -171,8 +177,10 @@ def _url(settings: Config) -> str:
 
 
 def _fingerprint(settings: Config) -> str:
-    """The fingerprint of the certificate that the node makes for itself; it is made now if it is missing. Empty if the
-    operator has given a certificate: then the authorities of the client decide."""
+    """The fingerprint by which clients recognise this node's self-signed certificate, which is created if missing.
+
+    Empty if the settings name a certificate: clients then verify it with their certificate authorities.
+    """
     from taskd.api.server.https import fingerprint_of, own_certificate
     from taskd.config.settings import key_path
 

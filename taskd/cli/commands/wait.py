@@ -46,13 +46,14 @@ def wait(
     """Wait until tasks have ended. Filters select unfinished tasks; --label also selects finished ones."""
     from taskd.cli.waiting import Waiting
 
-    selection(ids, filters)
+    selection(ids, filters)  # Only validates: either ids or filters must be given.
     deadline = Deadline(timeout)
     try:
         if ids or filters.keys() == {"array"}:  # A search would miss the tasks that are not queued yet.
             wanted = session.whole_ids(ids or [_sweep_of(session, filters, deadline)], deadline)
         else:
-            # Not "finished", which would also find failed tasks that have been retried.
+            # With --label, ended tasks count too.
+            # Their states are listed, because "finished" would also find failed tasks that have been retried.
             states = ["unfinished"] + ENDED_STATES * ("labels" in filters)
             found = session.tasks({"states": states, **filters}, deadline=deadline)
             wanted = [task.id for task in found if task.type != "notify" or "types" in filters]
@@ -64,7 +65,7 @@ def wait(
         warn("no tasks match")
         return 1 if "labels" in filters else 0
     run = filters.get("labels", {}).get("run", "")
-    waiting = Waiting(session, wanted[::-1], is_quiet=quiet or as_json, run=run)
+    waiting = Waiting(session, wanted[::-1], is_quiet=quiet or as_json, run=run)  # A search lists the newest first.
     waiting.run(deadline)
     if as_json:
         waiting.print_json()
@@ -72,6 +73,9 @@ def wait(
 
 
 def _sweep_of(session: Session, filters: dict[str, Any], deadline: Deadline) -> str:
-    """The sweep of --in. There, `last` and a name mean the newest sweep, even if a single task is newer."""
+    """The id of the sweep that --in names, found through one of its tasks; the value of --in if no task is found.
+
+    A search is needed because in --in, `last` or a name means the newest sweep, even if a single task is newer.
+    """
     entry = next(session.tasks(filters, 1, deadline), None)
     return entry.sweep if entry is not None and entry.sweep else str(filters["array"])
