@@ -1,4 +1,4 @@
-"""What a job has got on its machine, and which part of it each step uses.
+"""What a job has got on its machine, and which part of it each step uses. A *step* is one call of `srun`.
 
 The `srun` processes of a job share only files. Each running step has a file with its share, on which its `srun` holds a
 lock (flock(2)). So the share becomes free when that `srun` ends in any way.
@@ -40,6 +40,7 @@ class JobAllocation(NamedTuple):
         return cls(os.uname().nodename, cpus, gpus, mebibytes << 20, os.getppid(), gpu_variables)
 
     def save(self, directory: str) -> None:
+        """Write the allocation into the job's state directory for `srun`, and create the directory for shares."""
         os.mkdir(f"{directory}/shares")
         with open(f"{directory}/allocation", "x") as file:
             json.dump(self, file)
@@ -68,7 +69,10 @@ class StepShare(NamedTuple):
 
 
 def acquire(directory: str, allocation: JobAllocation, demand: StepDemand, on_wait: Callable[[], None]) -> StepShare:
-    """Wait until the demand is free, and keep it until this process ends. Calls `on_wait` once if it has to wait."""
+    """Wait until the resources of `demand` are free, and hold them until this process ends.
+
+    `directory` is the job's state directory. `on_wait` is called once if the step has to wait.
+    """
     if (share := _try_to_acquire(directory, allocation, demand)) is not None:
         return share
     on_wait()
@@ -80,6 +84,10 @@ def acquire(directory: str, allocation: JobAllocation, demand: StepDemand, on_wa
 
 
 def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDemand) -> StepShare | None:
+    """Take the resources of `demand` and the next step number; return None if running steps leave too little.
+
+    The lock on the step counter keeps other `srun` processes from taking the same resources meanwhile.
+    """
     with _locked(f"{directory}/step-count") as counter:
         running = list(_running_shares(f"{directory}/shares"))
         taken_gpus = {gpu for share in running for gpu in share.gpus}
@@ -98,7 +106,7 @@ def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDeman
 
 
 def _running_shares(directory: str) -> Iterator[StepShare]:
-    """The shares of the steps that still run. The files of other steps are removed."""
+    """The shares of the steps that still run, whose files are locked. The files of ended steps are removed."""
     for name in os.listdir(directory):
         with open(f"{directory}/{name}") as file:
             try:
@@ -111,6 +119,7 @@ def _running_shares(directory: str) -> Iterator[StepShare]:
 
 @contextmanager
 def _locked(path: str) -> Iterator[int]:
+    """Open or create a file, wait for an exclusive lock on it, and yield its descriptor."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)

@@ -60,10 +60,12 @@ def number(job: Job) -> str:
 
 
 def array_number(job: Job) -> str:
+    """The number of the job's array, or its own number if it is not part of an array."""
     return str(job.array_number or job.number)
 
 
 def array_index(job: Job) -> str:
+    """The index of an entry, or the indexes of several pending entries with their limit, such as 8-300%20."""
     limit = f"%{job.at_once}" if job.at_once else ""
     return values.ranges_text(job.indexes) + limit if job.indexes else NOT_AVAILABLE
 
@@ -170,12 +172,13 @@ def nodes_or_reason(job: Job) -> str:
 
 
 def node_count(job: Job) -> str:
+    """Always 1, because a job runs on one machine."""
     return "1"
 
 
 def features(job: Job) -> str:
-    """The labels that the job asks for, without those that taskd adds."""
-    labels = [text for text in job.constraints if " " not in text]
+    """The job's --constraint in Slurm's syntax, such as `ssd&(a100|h100)`, without the constraints that taskd adds."""
+    labels = [text for text in job.constraints if " " not in text]  # not `node in ...` of --nodelist
     clauses = [text for text in labels if not text.startswith(("software.", "files"))]
     if len(clauses) > 1:
         clauses = [f"({clause})" if "|" in clause else clause for clause in clauses]
@@ -203,6 +206,7 @@ def standard_error(job: Job) -> str:
 
 
 def _stream_file(job: Job, variable: str) -> str:
+    """The path of a standard stream's file, from the pattern in this variable of the job. Empty if it has none."""
     if variable not in job.env:
         return ""
     variables = job.env | {"SLURM_JOB_ID": number(job), "SLURM_JOB_USER": job.owner}
@@ -233,21 +237,24 @@ def memory(job: Job) -> str:
 
 
 def gres(job: Job) -> str:
-    return ",".join(f"gres:{kind}:{amount}" for kind, amount in _generic(job).items()) or NOT_AVAILABLE
+    """The generic resources of the job, such as `gres:gpu:2`."""
+    return ",".join(f"gres:{kind}:{amount}" for kind, amount in _generic_resources(job).items()) or NOT_AVAILABLE
 
 
 def tres(job: Job) -> str:
     """All resources, such as `cpu=4,mem=8G,node=1,gres/gpu=1`."""
-    generic = (f"gres/{kind}={amount}" for kind, amount in _generic(job).items())
+    generic = (f"gres/{kind}={amount}" for kind, amount in _generic_resources(job).items())
     return ",".join([f"cpu={cpus(job)}", f"mem={memory(job)}", "node=1", *generic])
 
 
-def _generic(job: Job) -> dict[str, int]:
+def _generic_resources(job: Job) -> dict[str, int]:
+    """The amounts of all resources other than CPUs and memory, by their names in Slurm."""
     amounts = {kind: round(amount) for kind, amount in job.resources.items() if kind not in ("cpus", "memory")}
     return {"gpu" if kind == "gpus" else kind: amount for kind, amount in amounts.items()}
 
 
 def over_subscribe(job: Job) -> str:
+    """Whether other jobs may run on the job's machine, in Slurm's words."""
     return "NO" if job.exclusive else "OK"
 
 
@@ -275,6 +282,7 @@ def submit_time(job: Job) -> str:
 
 
 def eligible_time(job: Job) -> str:
+    """The earliest time at which the job may start: that of --begin, or else its submission."""
     return values.instant_text(job.not_before or job.submitted)
 
 
@@ -287,15 +295,18 @@ def end_time(job: Job) -> str:
 
 
 def expected_start(job: Job) -> str:
+    """When the job has started, or else the time of --begin. taskd does not predict start times."""
     return values.instant_text(job.started or job.not_before, NOT_AVAILABLE)
 
 
 def expected_end(job: Job) -> str:
-    limit_s = job.started + job.timeout if job.started and job.timeout else None
-    return values.instant_text(job.finished or limit_s, NOT_AVAILABLE)
+    """When the job has ended, or else when it will reach its time limit."""
+    limit_utc = job.started + job.timeout if job.started and job.timeout else None
+    return values.instant_text(job.finished or limit_utc, NOT_AVAILABLE)
 
 
 def elapsed_s(job: Job) -> int:
+    """The whole seconds that the job has run, until its end or until now. 0 before its start."""
     return max(0, int((job.finished or time.time()) - job.started)) if job.started else 0
 
 

@@ -23,7 +23,7 @@ class JobDependencies(NamedTuple):
 
 
 def dependencies(text: str) -> JobDependencies:
-    """Raises ValueError."""
+    """Parse a value of --dependency, such as `afterok:12:13,singleton`. Raises ValueError."""
     if "?" in text:
         raise ValueError("a job waits for all its dependencies: join them by commas instead of ?")
     after: list[str] = []

@@ -28,7 +28,10 @@ def constraints(text: str) -> list[str]:
 
 
 def _expression(tokens: list[str]) -> Clauses:
-    """Take an expression from the end of `tokens`, and return it in conjunctive normal form."""
+    """Parse operands joined by & and |, and return them in conjunctive normal form. Raises ValueError.
+
+    `tokens` is a stack with the next token last. The tokens that are read are removed.
+    """
     clauses = _operand(tokens)
     while tokens and tokens[-1] in ("&", "|"):
         operator = tokens.pop()
@@ -47,6 +50,7 @@ def _either(first: Clauses, second: Clauses) -> Clauses:
 
 
 def _operand(tokens: list[str]) -> Clauses:
+    """Take one label, or an expression in parentheses, from the stack `tokens`. Raises ValueError."""
     word = tokens.pop() if tokens else ""
     if word != "(":
         return [[_label(word)]]

@@ -29,7 +29,10 @@ INPUT_BYTES_MAX = 16 << 20
 
 
 def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[str]) -> int:
-    """Return the exit code of the step. The job is cancelled if srun ends first."""
+    """Submit a job that runs srun with the same `arguments`, relay its output or terminal, and return its exit code.
+
+    The job is cancelled if this process is interrupted, or if its output loses its reader.
+    """
     variables = environment.of_submitter(os.environ)
     options = read_variables(opt.SRUN_VARIABLES_OUTSIDE_JOB, variables, given)
     options.update(given, opt.ALTERNATIVES)
@@ -74,6 +77,7 @@ def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
+    """A signal handler that treats TERM and HUP like Ctrl-C, so that the job is cancelled."""
     raise KeyboardInterrupt
 
 

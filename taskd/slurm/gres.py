@@ -55,7 +55,11 @@ class GpuBinding(NamedTuple):
     numbers: Sequence[int] = ()
 
     def of_task(self, task: int, devices: Sequence[str]) -> list[str]:
-        """The GPUs of one task, out of the `devices` of its step. Raises IndexError."""
+        """The GPUs of one task, out of the `devices` of its step. Raises IndexError.
+
+        With `per_task:N` each task gets N GPUs, and with `single:N` N tasks share each GPU. `map_gpu` has the index of
+        a GPU for each task, and `mask_gpu` a bit mask. Lists start over if there are more tasks.
+        """
         if not devices or self.kind == "none":
             return list(devices)
         number = self.numbers[task % len(self.numbers)]
@@ -65,7 +69,7 @@ class GpuBinding(NamedTuple):
             return [devices[task // number % len(devices)]]
         if self.kind == "map_gpu":
             return [devices[number]]
-        return [device for place, device in enumerate(devices) if number >> place & 1]
+        return [device for bit, device in enumerate(devices) if number >> bit & 1]
 
 
 def gpu_binding(text: str) -> GpuBinding:

@@ -44,7 +44,7 @@ def read_header(script: str) -> ScriptHeader:
     return ScriptHeader(options, foreign)
 
 
-def _words(line: str, number: int) -> Iterator[str]:
+def _words(line: str, line_number: int) -> Iterator[str]:
     """Split a line as Slurm does. Unlike in a shell, a # also begins a comment in the middle of a word."""
     word: str | None = None
     quote = ""
@@ -66,6 +66,6 @@ def _words(line: str, number: int) -> Iterator[str]:
         else:
             word = (word or "") + character
     if quote:
-        raise InvalidRequest(f"line {number} of the script has an unmatched {quote}: add the closing quote")
+        raise InvalidRequest(f"line {line_number} of the script has an unmatched {quote}: add the closing quote")
     if word is not None:
         yield word

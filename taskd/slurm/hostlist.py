@@ -11,7 +11,7 @@ _ADVICE = "write names and ranges, such as lab[1-4,7],big"
 
 
 def expand(text: str) -> list[str]:
-    """All names, in order. Raises ValueError."""
+    """The names that a list stands for, in order: `lab[1-2],big` gives lab1, lab2 and big. Raises ValueError."""
     item = r"(?:[^\s,\[\]]|\[[^\[\]]*\])+"
     if re.sub(item, "", text).strip(", \t\n"):
         raise ValueError(_ADVICE)
@@ -60,6 +60,7 @@ def compress(hosts: Iterable[str]) -> str:
 
 
 def _prefix(name: str) -> tuple[str, bool]:
+    """A name without its trailing digits, and whether it had any."""
     prefix = name.rstrip("0123456789")
     return prefix, prefix != name
 

@@ -67,7 +67,10 @@ def _private_tmpdir() -> Iterator[str]:
 
 
 def _run(tmpdir: str) -> int:
-    """Returns the exit code of the script, or its negative signal number."""
+    """Read the job from standard input, prepare its directory, variables and streams, and run its script.
+
+    Returns the exit code of the script, or its negative signal number.
+    """
     started_at = time.monotonic()
     job = JobInput.decode(sys.stdin.buffer.read())
     task_directory = os.environ["TASKD_TASK_DIR"]
@@ -78,19 +81,24 @@ def _run(tmpdir: str) -> int:
     script = _write_script(job.script, state_directory)
     os.environ.update(_environment(job, allocation, f"{state_directory}/bin", tmpdir))
 
-    paths = {1: _path_in(OUTPUT_VARIABLE), 2: _path_in(ERROR_VARIABLE)}
+    # A stream is known by its descriptor: 0 is stdin, 1 is stdout, and 2 is stderr.
+    paths = {1: _stream_path(OUTPUT_VARIABLE), 2: _stream_path(ERROR_VARIABLE)}
     output_files = OutputFiles(appends=job.appends)
     try:
         opened = {stream: output_files.open(path) if path else None for stream, path in paths.items()}
     except OSError as error:
-        _fail(f"{error.filename} cannot be written by {_user_name()}, the user of this job: {error.strerror}", 1, 2)
+        _fail(
+            f"{error.filename} cannot be written by {_user_name()}, the user of this job: {error.strerror}",
+            status=1,
+            error_file=2,
+        )
     files = {stream: file for stream, file in opened.items() if file is not None}
     error_file = files.get(2, 2)
-    source = _path_in(INPUT_VARIABLE) or os.devnull
+    source = _stream_path(INPUT_VARIABLE) or os.devnull
     try:
         files[0] = os.open(source, os.O_RDONLY)
     except OSError as error:
-        _fail(f"the file of --input cannot be read: {source}: {error.strerror}", 1, error_file)
+        _fail(f"the file of --input cannot be read: {source}: {error.strerror}", status=1, error_file=error_file)
     _set_limits(job.limits)
     try:
         pid = spawn([script, *job.arguments], [(os.POSIX_SPAWN_DUP2, file, stream) for stream, file in files.items()])
@@ -104,14 +112,19 @@ def _run(tmpdir: str) -> int:
 
 
 def _write_script(text: str, directory: str) -> str:
+    """Write the job script as an executable file, and return its path."""
     with open(f"{directory}/slurm_script", "x", encoding="utf-8", errors="surrogateescape", newline="") as file:
         os.fchmod(file.fileno(), 0o700)
         file.write(text)
     return file.name
 
 
-def _environment(job: JobInput, allocation: JobAllocation, commands: str, tmpdir: str) -> dict[str, str]:
-    """The variables of the script. This process has those of the worker, and those that sbatch has given the task."""
+def _environment(job: JobInput, allocation: JobAllocation, commands_directory: str, tmpdir: str) -> dict[str, str]:
+    """The environment variables of the script.
+
+    Later sources override earlier ones: the worker, a login shell if requested, the submitter, and finally the
+    variables that describe this job and its machine. Slurm's commands come first in PATH.
+    """
     of_task = {name: value for name, value in os.environ.items() if name.startswith(("SLURM_", "SLURMD_", "TASKD_"))}
     variables = MPI_DEFAULTS | dict(os.environ)
     if job.needs_login:
@@ -122,17 +135,20 @@ def _environment(job: JobInput, allocation: JobAllocation, commands: str, tmpdir
     variables |= job.environment
     if "TMPDIR" not in job.environment or not os.access(variables["TMPDIR"], os.W_OK):
         variables["TMPDIR"] = tmpdir
-    variables["PATH"] = f"{commands}:{variables.get('PATH', os.defpath)}"
+    variables["PATH"] = f"{commands_directory}:{variables.get('PATH', os.defpath)}"
     if re.match(r"#!.*bash.*[ \t](-[a-z]*l|--login)", job.script):
-        variables["BASH_ENV"] = _write_bash_env(commands, variables.get("BASH_ENV", ""))
+        variables["BASH_ENV"] = _write_bash_env(commands_directory, variables.get("BASH_ENV", ""))
     variables["PWD"] = os.environ["PWD"]
     return variables | of_task | _of_machine(allocation)
 
 
-def _write_bash_env(commands: str, earlier: str) -> str:
-    """Write a file that puts Slurm's commands back into PATH, which Debian's /etc/profile resets for `bash -l`."""
-    with open(f"{commands}/../bash_env", "x") as file:
-        file.write(f"PATH={shlex.quote(commands)}:$PATH\nexport BASH_ENV={shlex.quote(earlier)}\n")
+def _write_bash_env(commands_directory: str, earlier: str) -> str:
+    """Write a file for $BASH_ENV that puts Slurm's commands back into PATH, and return its path.
+
+    Debian's /etc/profile resets PATH for `bash -l`. The file then restores and reads the `earlier` $BASH_ENV.
+    """
+    with open(f"{commands_directory}/../bash_env", "x") as file:
+        file.write(f"PATH={shlex.quote(commands_directory)}:$PATH\nexport BASH_ENV={shlex.quote(earlier)}\n")
         file.write('if [ -r "$BASH_ENV" ]; then . "$BASH_ENV"; fi\n')
     return file.name
 
@@ -182,8 +198,11 @@ def _user_name() -> str:
         return str(os.getuid())
 
 
-def _path_in(variable: str) -> str:
-    """The file for one of the standard streams. Empty for a job of srun, whose output goes to its submitter."""
+def _stream_path(variable: str) -> str:
+    """The file for a standard stream, from the pattern such as slurm-%j.out in this environment variable.
+
+    Empty for a job of srun, whose output goes to its submitter.
+    """
     return file_name(os.environ.get(variable, ""), without_inherited_array(os.environ))
 
 
@@ -197,13 +216,18 @@ def _set_limits(wanted: Mapping[str, int]) -> None:
 
 
 def _fail(text: str, status: int, error_file: int) -> NoReturn:
+    """Write an error to the job's error file and to this process's stderr, and exit with `status`."""
     for file in {error_file, 2}:
         os.write(file, os.fsencode(f"taskd: {text}\n"))
     sys.exit(status)
 
 
 def _wait_for_script(pid: int, job: JobInput, started_at: float, error_file: int) -> int:
-    """Return the exit code of the script, or its negative signal number. `spawn` has blocked all signals."""
+    """Wait for the script to end, and return its exit code or its negative signal number.
+
+    Meanwhile, send the warning of --signal when it is due, and record a TERM from the worker as a cancellation. Signals
+    are awaited here instead of handled, because `spawn` has blocked them all.
+    """
     limit_at = started_at + job.time_limit_s if job.time_limit_s else math.inf
     warn_at = limit_at - job.signal_before_s if job.signal else math.inf
     awaited = {signal.SIGCHLD, signal.SIGTERM}
@@ -224,6 +248,7 @@ def _wait_for_script(pid: int, job: JobInput, started_at: float, error_file: int
         elif (ended := os.waitpid(pid, os.WNOHANG))[0]:
             if not os.WIFSTOPPED(ended[1]):
                 return os.waitstatus_to_exitcode(ended[1])
+            # A stop is reported only if the script has made this process its tracer. Let it continue.
             from taskd.system import linux  # ctypes would slow down the start of each job.
 
             linux.stop_tracing(*ended)

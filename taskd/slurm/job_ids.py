@@ -25,7 +25,7 @@ class JobId(NamedTuple):
 
 
 def job_id(text: str) -> JobId:
-    """Raises ValueError."""
+    """Parse one job id, with its array indexes and its step if it has any. Raises ValueError."""
     found = re.fullmatch(r"([0-9]{1,10})(?:_([0-9]+|\[.+\]|\*))?(?:\.(\w+))?", text.strip())
     if found is None or not 0 < int(found[1]) <= NUMBER_MAX:
         raise ValueError(f"Invalid job id specified: {text}. Write the number that sbatch has printed")

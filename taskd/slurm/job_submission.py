@@ -81,6 +81,7 @@ def task_of(options: GivenOptions, name: str, argv: Sequence[str]) -> Json:
 
 
 def _check_one_machine(options: GivenOptions) -> None:
+    """Raise InvalidRequest if Slurm would spread a job with these options over several machines."""
     tasks = options.get(opt.NTASKS) or 1
     if tasks > (options.get(opt.NTASKS_PER_NODE) or tasks):
         raise InvalidRequest("--ntasks is above --ntasks-per-node, but a job has one machine: give only one of them")
@@ -92,6 +93,7 @@ def _check_one_machine(options: GivenOptions) -> None:
 
 
 def _cpus(options: GivenOptions, resources: ResourceRequest) -> int:
+    """The number of CPUs to reserve for the whole job."""
     if options.get(opt.OVERCOMMIT):
         return resources.cpus
     # Slurm reserves for --ntasks-per-node even if --ntasks is lower, and mpirun starts that many ranks.
@@ -99,12 +101,17 @@ def _cpus(options: GivenOptions, resources: ResourceRequest) -> int:
 
 
 def _memory_bytes(options: GivenOptions, resources: ResourceRequest) -> int:
+    """The memory to reserve for the job, or 0 for no limit. An exclusive job is limited only by --mem."""
     if opt.EXCLUSIVE in options and opt.MEM not in options:
-        return 0  # The memory would count for all CPUs or GPUs of a machine that is not known yet.
+        return 0  # --mem-per-cpu and --mem-per-gpu depend on the size of a machine that is not chosen yet.
     return resources.memory_bytes
 
 
 def _host_constraints(options: GivenOptions) -> list[str]:
+    """The constraints of the task for --nodelist and --exclude. Raises InvalidRequest.
+
+    A machine must meet all constraints. So a long --exclude can be split into several, but --nodelist cannot.
+    """
     wanted = list(_in_parts(options.get(opt.NODELIST) or ()))
     if len(wanted) > 1:
         raise InvalidRequest("--nodelist names too many machines: give them a label, and write --constraint=LABEL")
@@ -129,6 +136,7 @@ def _start_fields(options: GivenOptions, name: str) -> Json:
     """The fields that decide when the job may start."""
     fields: Json = {"at": options.get(opt.BEGIN) or 0}
     if deadline_utc := options.get(opt.DEADLINE):
+        # Slurm's deadline is for the end of the job. That of taskd is for its start, in seconds from now.
         fields["deadline"] = deadline_utc - (options.get(opt.TIME) or 0) - time.time()
         if fields["deadline"] <= 0:
             raise InvalidRequest("the job cannot end before its --deadline: extend the deadline, or shorten --time")
@@ -140,10 +148,10 @@ def _start_fields(options: GivenOptions, name: str) -> Json:
 
 
 def after_earlier_jobs(transport: Transport, task: Json, options: GivenOptions) -> Json:
-    """The task, which with `--dependency=singleton` also waits for the user's unfinished jobs of its name.
+    """For `--dependency=singleton`, make the task wait for the user's unfinished jobs of the same name.
 
-    Its limit only keeps it apart from other singletons, such as one that is submitted at the same moment.
-    Raises InvalidRequest, ApiError.
+    Returns any other task unchanged. The limit from `_start_fields` is not enough: it only keeps the task apart from
+    other singletons, such as one that is submitted at the same moment. Raises InvalidRequest, ApiError.
     """
     dependencies = options.get(opt.DEPENDENCY)
     if not (dependencies and dependencies.is_singleton):
@@ -160,7 +168,7 @@ def after_earlier_jobs(transport: Transport, task: Json, options: GivenOptions) 
 
 
 def input_of(options: GivenOptions, script: str, arguments: Sequence[str], variables: Mapping[str, str]) -> JobInput:
-    """The input for a job that gets all these `variables`, and no environment of a login."""
+    """What the job's first process needs to run the script with these `variables`, without a login environment."""
     time_limit_s = options.get(opt.TIME) or 0
     warning = options.get(opt.SIGNAL) if time_limit_s else None
     propagated = options.get(opt.PROPAGATE)

@@ -105,6 +105,7 @@ class Job(NamedTuple):
 
     @property
     def slurm_state(self) -> JobState:
+        """Slurm's state for the state of the task. Some causes of failure have a state of their own."""
         if self.state == "failed" and self.outcome in _FAILURES:
             return _FAILURES[self.outcome]
         return _STATES.get(self.state, PENDING)
@@ -118,7 +119,8 @@ class Job(NamedTuple):
         return (index for first, last in self.indexes for index in range(first, last + 1))
 
 
-def _states(text: str) -> set[JobState]:
+def _parse_states(text: str) -> set[JobState]:
+    """Parse a list of job states, given by their codes or words, or ALL. Raises ValueError."""
     if text.upper() == "ALL":
         return set(_ALL_STATES)
     by_name = {name: state for state in _ALL_STATES for name in state}
@@ -132,7 +134,7 @@ def states_option(name: str, short: str, aliases: Sequence[str] = (), variable: 
     return Option(
         name,
         short,
-        read=_states,
+        read=_parse_states,
         value="STATES",
         aliases=aliases,
         variable=variable,
@@ -141,6 +143,7 @@ def states_option(name: str, short: str, aliases: Sequence[str] = (), variable: 
 
 
 def list_option(name: str, short: str, what: str, aliases: Sequence[str] = (), variable: str = "") -> Option[list[str]]:
+    """An option that filters jobs by a comma-separated list. `what` names the values in the help."""
     help = f"Only jobs with one of these {what}."
     return Option(name, short, read=values.words, value="LIST", aliases=aliases, variable=variable, help=help)
 
@@ -200,6 +203,7 @@ def owners_of(options: GivenOptions, option: Option[list[str]]) -> list[str] | N
 
 
 def _user_name(user: str) -> str:
+    """The name for a value of --user, which may be a numeric uid. An unknown uid stays as it is."""
     try:
         return pwd.getpwuid(int(user)).pw_name if user.isdecimal() else user
     except (KeyError, OverflowError):
@@ -235,7 +239,7 @@ def find_jobs(transport: Transport, wanted: JobFilter, ended_within_s: float | N
 
 
 def _read_list(transport: Transport, selection: Json) -> list[bytes]:
-    """The whole list. It is read again if the leader changes in the middle."""
+    """Request the selected jobs as lines of JSON. Starts over if the connection breaks, as when the leader changes."""
     for _ in range(LIST_TRIES - 1):
         try:
             return list(transport.lines(endpoints.jobs(selection)))
@@ -245,7 +249,7 @@ def _read_list(transport: Transport, selection: Json) -> list[bytes]:
 
 
 def _named_entries(jobs: Iterable[Job], ids: Sequence[JobId]) -> Iterator[Job]:
-    """Of arrays, only the entries that `ids` name."""
+    """The jobs that `ids` name. A Job that stands for several entries is narrowed to the named indexes."""
     whole = {job_id.number for job_id in ids if job_id.indexes is None}
     indexes: dict[int | None, set[int]] = {}
     for job_id in ids:

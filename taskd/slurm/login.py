@@ -33,6 +33,7 @@ def login_environment() -> dict[str, str]:
 
 
 def _login_shell() -> str:
+    """The user's login shell, or bash if the user is unknown or has no real shell."""
     try:
         shell = pwd.getpwuid(os.getuid()).pw_shell
     except KeyError:

@@ -67,6 +67,7 @@ def partitions(transport: Transport) -> list[Partition]:
 
 
 def _machine(node: Json) -> Machine:
+    """Convert a worker node of the API to Slurm's terms and units."""
     capacity = node["capacity"]
     reserved = {name: min(amount, capacity.get(name, 0)) for name, amount in node["reserved"].items()}
     usage = node["usage"]
@@ -88,6 +89,7 @@ def _machine(node: Json) -> Machine:
 
 
 def _state(node: Json) -> NodeState:
+    """Slurm's state for a connected worker, by whether it takes new jobs and how full it is."""
     if node["state"] != "up" or node["closed"]:
         return DRAINING if node["running"] else DRAINED
     if not node["running"]:

@@ -13,7 +13,10 @@ _AT_FAILURE = frozenset({"FAIL", "TIME_LIMIT", "INVALID_DEPEND"})
 
 
 def notification_fields(options: GivenOptions, command: str) -> Json:
-    """The fields of the task for its message. Warns if no message can be sent, because the job can still run."""
+    """The task's fields `notify` and `notify_on` for --mail-type; empty if no message is wanted or possible.
+
+    A message that cannot be sent causes only a warning, because the job can still run.
+    """
     types = options.get(opt.MAIL_TYPE) or set()
     if not types - {"NONE"}:
         return {}
@@ -34,7 +37,10 @@ def notification_fields(options: GivenOptions, command: str) -> Json:
 
 
 def _problem_of(address: str) -> str:
-    """Checks only the form of the address, because loading Apprise would take a second."""
+    """What is wrong with a notification address; empty if nothing is.
+
+    Only its form is checked, because loading Apprise, the library that sends messages, would take a second.
+    """
     from taskd.formats.notify_address import check_form
 
     try:
@@ -45,6 +51,7 @@ def _problem_of(address: str) -> str:
 
 
 def _with_recipient(address: str, recipient: str) -> str:
+    """A mailto:// address with this recipient in place of its field `to`."""
     from urllib.parse import quote
 
     server, _, query = address.partition("?")

@@ -39,6 +39,7 @@ def main(arguments: list[str]) -> NoReturn:
 
 
 def _run(command: CommandModule, arguments: Sequence[str]) -> int:
+    """Run a command and return its exit code. If the arguments ask for help or the version, print that instead."""
     try:
         return command.run(arguments)
     except HelpRequested as answer:

@@ -19,6 +19,7 @@ LIMITS = ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "R
 
 
 def _one_node(text: str) -> int:
+    """Parse --nodes: a number or a range that allows a single machine. Raises ValueError."""
     found = re.fullmatch(r"([0-9]+)(?:-[0-9]+)?", text.strip())
     if found is None or int(found[1]) > 1:
         raise ValueError("a job runs on one machine: write --nodes=1, or use --array for independent parts")
@@ -32,6 +33,7 @@ def _name(text: str) -> str:
 
 
 def _whole_machine(text: str) -> str:
+    """Check the value of --exclusive, and refuse the forms that share the machine with some jobs."""
     if text.lower() in ("user", "mcs"):
         raise ValueError(
             "a job cannot exclude only some other jobs: write --exclusive for the whole machine, or remove it"
@@ -44,6 +46,7 @@ def _priority(text: str) -> int:
 
 
 def _mail_types(text: str) -> set[str]:
+    """Parse --mail-type: the events that should cause a message. Raises ValueError."""
     types = set(values.words(text.upper()))
     if not all(kind in MAIL_TYPES or kind.startswith("TIME_LIMIT") for kind in types):
         raise ValueError("write END, FAIL, ALL or NONE")
@@ -51,12 +54,14 @@ def _mail_types(text: str) -> set[str]:
 
 
 def _appends(text: str) -> bool:
+    """Parse --open-mode by its first letter: True for append, False for truncate. Raises ValueError."""
     if not text.lower().startswith(("a", "t")):
         raise ValueError("write append or truncate")
     return text.lower().startswith("a")
 
 
 def _limit_names(text: str) -> list[str]:
+    """Parse --propagate: the names of the resource limits that the job inherits. Raises ValueError."""
     names = values.words(text.upper())
     if not set(names) <= {*LIMITS, "ALL", "NONE"}:
         raise ValueError(f"write ALL, NONE, or some of {','.join(LIMITS)}")

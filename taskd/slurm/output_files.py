@@ -12,7 +12,10 @@ NO_ARRAY_INDEX = "4294967294"  # Slurm's value for %a outside of arrays.
 
 
 def without_inherited_array(variables: Mapping[str, str]) -> Mapping[str, str]:
-    """The variables of a running job for `file_name`. A job that an entry has submitted is not an entry itself."""
+    """The variables of a running job, without SLURM_ARRAY_* unless the job is itself an entry of an array.
+
+    A job inherits those variables if an entry has submitted it. They must not fill %A and %a in its file names.
+    """
     if "TASKD_INDEX" in variables:
         return variables
     return {name: value for name, value in variables.items() if not name.startswith("SLURM_ARRAY_")}
@@ -20,7 +23,7 @@ def without_inherited_array(variables: Mapping[str, str]) -> Mapping[str, str]:
 
 def file_name(pattern: str, variables: Mapping[str, str]) -> str:
     """The name for a pattern such as `%x-%4a.out`, from the variables SLURM_* of a job or a task."""
-    if "\\" in pattern:
+    if "\\" in pattern:  # As in Slurm, a backslash turns off all replacements.
         return pattern.replace("\\", "")
     job = variables["SLURM_JOB_ID"]
     step = variables.get("SLURM_STEP_ID")
@@ -39,6 +42,7 @@ def file_name(pattern: str, variables: Mapping[str, str]) -> str:
     }
 
     def replace(found: re.Match[str]) -> str:
+        """The text for one placeholder, such as %j. A width, as in %4a, pads a number with zeros."""
         width, letter = found.groups()
         if not letter:  # Slurm drops the sign before a width that belongs to no letter.
             return width or "%"
@@ -58,15 +62,20 @@ class OutputFiles:
         self._opened: dict[str, int | None] = {}
 
     def open(self, path: str) -> int | None:
-        """The descriptor of a file. Raises OSError.
+        """The descriptor for writing to a file, which is opened at its first use. Raises OSError.
 
-        Returns None if this machine lacks the submitter's directory, so that the output stays where it is.
+        None means that the stream should not be redirected, because this machine lacks the submitter's directory.
         """
         if path not in self._opened:
             self._opened[path] = self._open(path)
         return self._opened[path]
 
     def _open(self, path: str) -> int | None:
+        """Open an output file, and create its directory if necessary. Raises OSError.
+
+        A job that cannot enter its submitter's directory runs in the task's private one. For such a job, a relative
+        path or a failure gives None, and the output stays in the task's log.
+        """
         lacks_directory = os.path.samefile(".", os.environ["TASKD_TASK_DIR"])
         if lacks_directory and not os.path.isabs(path):
             return None  # Nobody would look for the output in this directory.

@@ -100,7 +100,7 @@ class GivenOptions:
         return self._texts.get(option, "")
 
     def set(self, option: Option[Any], text: str) -> None:
-        """Raises InvalidRequest if the option is refused, or its value is invalid."""
+        """Record the text of an option. Raises InvalidRequest if the option is refused, or its value is invalid."""
         if option.refusal:
             raise InvalidRequest(f"--{option.name} is not supported: {option.refusal}")
         try:
@@ -200,6 +200,7 @@ class Command(NamedTuple):
         return [*self.options, HELP, USAGE, PRINT_VERSION]
 
     def _read_long(self, word: str, rest: list[str], options: GivenOptions) -> None:
+        """Read --name or --name=value into `options`. A value in the next word is popped from the stack `rest`."""
         name, equals, text = word[2:].partition("=")
         option = self._find_long(name)
         if equals and not option.value:
@@ -207,7 +208,7 @@ class Command(NamedTuple):
         options.set(option, text if equals else _value_after(option, rest))
 
     def _find_long(self, name: str) -> Option[Any]:
-        """As in Slurm, the beginning of a name is enough if only one option begins so."""
+        """The option with this long name or alias. As in Slurm, a unique prefix is enough. Raises InvalidRequest."""
         by_name = {known: option for option in self._all_options() for known in (option.name, *option.aliases)}
         if name in by_name:
             return by_name[name]

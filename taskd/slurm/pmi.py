@@ -34,35 +34,37 @@ class PmiServer:
         self._left_early: int | None = None  # a rank that has closed its socket without `finalize`
 
     def connect(self, rank: int) -> int:
-        """The descriptor for a rank's process. The caller closes it."""
-        ours, theirs = socket.socketpair()
-        self._threads.append(threading.Thread(target=self._serve, args=(rank, ours), daemon=True))
-        return theirs.detach()
+        """Create the socket for a rank, and return the descriptor that its process inherits. The caller closes it."""
+        server_end, rank_end = socket.socketpair()
+        self._threads.append(threading.Thread(target=self._serve, args=(rank, server_end), daemon=True))
+        return rank_end.detach()
 
     def start(self) -> None:
         for thread in self._threads:
             thread.start()
 
     def _serve(self, rank: int, connection: socket.socket) -> None:
+        """Answer the requests of one rank until it closes its socket, and note if it has left without `finalize`."""
         command = ""
         with suppress(OSError), connection, connection.makefile("rb") as lines:
             while line := lines.readline(LINE_BYTES_MAX):
                 request = dict(word.partition("=")[::2] for word in line.decode("latin-1").split())
                 command = request.get("cmd", "")
                 self._has_mpi = True
-                self._check_all_are_there()
+                self._fail_if_rank_left()
                 if answer := self._answer(rank, request):
                     connection.sendall(f"cmd={answer}\n".encode("latin-1"))
         if command != "finalize":
             self._left_early = rank
-            self._check_all_are_there()
+            self._fail_if_rank_left()
 
-    def _check_all_are_there(self) -> None:
+    def _fail_if_rank_left(self) -> None:
+        """Fail the step if a rank has left early, but only if the program uses MPI. Other programs never finalize."""
         if self._has_mpi and self._left_early is not None:
             self._fail(f"task {self._left_early} has ended without MPI_Finalize, so the others would wait forever")
 
     def _answer(self, rank: int, request: Mapping[str, str]) -> str:
-        """The answer after `cmd=`; empty if the step has to end."""
+        """Carry out one request, and return the text of its answer after `cmd=`; empty if the step has to end."""
         fixed = {
             "get_maxes": "maxes rc=0 kvsname_max=256 keylen_max=256 vallen_max=1024",
             "get_appnum": "appnum rc=0 appnum=0",
@@ -91,5 +93,6 @@ class PmiServer:
         return ""
 
     def _fail(self, problem: str) -> None:
+        """Record the first problem, on which the main thread terminates the step."""
         self.problem = self.problem or problem
         os.kill(os.getpid(), signal.SIGCHLD)  # Wakes the main thread.

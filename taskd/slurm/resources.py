@@ -32,7 +32,11 @@ class ResourceRequest(NamedTuple):
 
 
 def resources_of(options: GivenOptions) -> ResourceRequest:
-    """Raises InvalidRequest if the options contradict each other, or need several machines."""
+    """The tasks, CPUs, GPUs and memory that the options ask for.
+
+    With --gpus-per-task or --ntasks-per-gpu, a missing number of tasks or GPUs is derived from the other one. Raises
+    InvalidRequest if the options contradict each other, or need several machines.
+    """
     tasks = options.get(opt.NTASKS) or options.get(opt.NTASKS_PER_NODE)
     gpus = max(gpu_count(options, opt.GPUS_PER_NODE), gpu_count(options, opt.GRES))
     if gpus and gpu_count(options, opt.GPUS) > gpus:
@@ -67,6 +71,7 @@ def gpu_count(options: GivenOptions, option: Option[list[GenericResource]]) -> i
 
 
 def _cpus(options: GivenOptions, tasks: int, gpus: int) -> int:
+    """The fewest CPUs that satisfy --cpus-per-task, --cpus-per-gpu and --mincpus. With --overcommit, tasks share."""
     tasks_with_cpus = 1 if options.get(opt.OVERCOMMIT) else tasks
     return max(
         tasks_with_cpus * (options.get(opt.CPUS_PER_TASK) or 1),
@@ -76,6 +81,7 @@ def _cpus(options: GivenOptions, tasks: int, gpus: int) -> int:
 
 
 def _memory_bytes(options: GivenOptions, cpus: int, gpus: int) -> int:
+    """The total memory for --mem, --mem-per-cpu or --mem-per-gpu; 0, which means no limit, without any of them."""
     factors = {opt.MEM: 1, opt.MEM_PER_CPU: cpus, opt.MEM_PER_GPU: gpus}
     given = [option for option in factors if option in options]
     if len(given) > 1:

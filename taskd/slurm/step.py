@@ -1,4 +1,7 @@
-"""srun inside a job: finds out what a step needs, waits until that is free, and prepares the tasks."""
+"""srun inside a job: finds out what a step needs, waits until that is free, and prepares the tasks.
+
+As in Slurm, a *step* is one call of srun, and its *tasks* are the copies of the program that it starts.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from taskd.system import job_processes
 from taskd.system.programs import exit_code_of_status, find_program
 
 NO_GPU = "-1"  # A number that no GPU has.
-_NAME_THEIR_CPUS = (opt.CPUS_PER_TASK, opt.EXACT, opt.EXCLUSIVE)  # Without -c, a task of such a step has one CPU.
+_EXACT_CPU_OPTIONS = (opt.CPUS_PER_TASK, opt.EXACT, opt.EXCLUSIVE)  # Without -c, a task of such a step has one CPU.
 # Tasks get these variables whatever --export says.
 _ALWAYS_EXPORTED = ("SLURM", "TASKD_", "TMPDIR", "CUDA_DEVICE_ORDER", *GPU_VARIABLES)
 
@@ -58,6 +61,7 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
     overlaps = bool(options.get(opt.OVERLAP)) or "SLURM_STEP_ID" in os.environ
     demand = StepDemand() if overlaps else StepDemand(plan.cpus, plan.gpus or 0, plan.memory_bytes)
     share = _wait_for_share(directory, allocation, demand, options)
+    # A step without GPUs of its own shares the visible ones: as many as it asks for, or all.
     gpus = share.gpus or _visible_gpus(allocation)[: plan.gpus]
     common = _step_variables(options, plan, share, allocation)
     environments = [common | {"SLURM_PROCID": str(task), "SLURM_LOCALID": str(task)} for task in range(plan.tasks)]
@@ -74,7 +78,10 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
 
 
 def _run_at_terminal(program: str, command: Sequence[str], environments: list[dict[str, str]]) -> int:
-    """Task 0 gets our terminal. As in Slurm, the step ends with that task."""
+    """Run the tasks for --pty: task 0 gets this terminal, and the others get no input or output.
+
+    As in Slurm, the step ends with task 0. Returns the exit code of that task.
+    """
     from subprocess import DEVNULL, Popen
 
     for number in (signal.SIGINT, signal.SIGQUIT):  # These keys are meant for the task.
@@ -108,11 +115,11 @@ def with_defaults(given: GivenOptions, environ: Mapping[str, str]) -> GivenOptio
 
 
 def plan_step(options: GivenOptions, allocation: JobAllocation, environ: Mapping[str, str]) -> StepPlan:
-    """Raises InvalidRequest if the step needs more than its job has."""
+    """Work out the tasks, CPUs, GPUs and memory of a step. Raises InvalidRequest if its job cannot provide them."""
     resources = resources_of(options)
     tasks = resources.tasks or 1
     cpus = resources.cpus
-    if not any(option in options for option in _NAME_THEIR_CPUS):
+    if not any(option in options for option in _EXACT_CPU_OPTIONS):
         # Each task then has the CPUs that the job has asked for, if they suffice.
         of_job = environ.get("SLURM_CPUS_PER_TASK", "")
         cpus = max(cpus, min(allocation.cpus, tasks * (int(of_job) if of_job.isdecimal() else 1)))
@@ -127,6 +134,7 @@ def plan_step(options: GivenOptions, allocation: JobAllocation, environ: Mapping
 
 
 def _binding(options: GivenOptions) -> GpuBinding:
+    """How the step's GPUs are divided among its tasks: by --gpu-bind, or as other options imply, or not at all."""
     if (binding := options.get(opt.GPU_BIND)) is not None:
         return binding
     if per_task := gpu_count(options, opt.GPUS_PER_TASK):
@@ -137,6 +145,7 @@ def _binding(options: GivenOptions) -> GpuBinding:
 
 
 def _what_is_missing(plan: StepPlan, allocation: JobAllocation) -> str:
+    """An error message if the step needs more CPUs, GPUs or memory than its job has; otherwise empty."""
     if plan.cpus > allocation.cpus:
         return (
             f"More processors requested than permitted. The step needs {plan.cpus} CPUs, and the job has "
@@ -163,17 +172,23 @@ def _wrong_machine(options: GivenOptions, host: str, environ: Mapping[str, str])
 
 
 def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDemand, options: GivenOptions) -> StepShare:
+    """Wait until other steps leave enough of the job's resources, and take them.
+
+    Raises InvalidRequest if that takes longer than --immediate allows.
+    """
+
     def on_wait() -> None:
         if not options.get(opt.QUIET):
             print("srun: the step waits until other steps of this job have ended", file=sys.stderr, flush=True)
 
     def give_up(number: int, frame: FrameType | None) -> None:
+        """The handler of the alarm that ends the wait when the time of --immediate is up."""
         raise InvalidRequest("other steps use the job's resources: remove --immediate, or add --overlap")
 
     for number in (signal.SIGUSR1, signal.SIGUSR2):  # A warning for the running tasks must not end a waiting step.
         signal.signal(number, lambda number, frame: None)
     signal.signal(signal.SIGALRM, give_up)
-    signal.alarm(options.get(opt.IMMEDIATE) or 0)
+    signal.alarm(options.get(opt.IMMEDIATE) or 0)  # 0: no alarm
     share = acquire(directory, allocation, demand, on_wait)
     signal.alarm(0)
     return share
@@ -188,6 +203,7 @@ def _visible_gpus(allocation: JobAllocation) -> list[str]:
 def _step_variables(
     options: GivenOptions, plan: StepPlan, share: StepShare, allocation: JobAllocation
 ) -> dict[str, str]:
+    """The environment that all tasks of a step share: what --export passes on, and SLURM_* about the step."""
     environ = os.environ
     export = export_of(options.text(opt.EXPORT), environ)
     variables = {name: value for name, value in environ.items() if export.is_all or name.startswith(_ALWAYS_EXPORTED)}
@@ -207,7 +223,7 @@ def _step_variables(
         variables |= dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_TASKS_PER_NODE"), str(plan.tasks))
     if opt.CPUS_PER_TASK in options:
         variables["SLURM_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
-    if any(option in options for option in _NAME_THEIR_CPUS):
+    if any(option in options for option in _EXACT_CPU_OPTIONS):
         variables["SLURM_CPUS_ON_NODE"] = str(plan.cpus)
     if plan.tasks <= (options.get(opt.NTASKS_PER_NODE) or 0):
         variables["SLURM_NTASKS_PER_NODE"] = options.text(opt.NTASKS_PER_NODE)
@@ -217,6 +233,10 @@ def _step_variables(
 
 
 def _gpu_variables(allocation: JobAllocation, of_step: Sequence[str], of_task: Sequence[str]) -> dict[str, str]:
+    """The variables that restrict a task to its own GPUs, `of_task`, out of those of its step.
+
+    A variable such as CUDA_VISIBLE_DEVICES is set only if the job started with it, or the script has it now.
+    """
     visible = ",".join(of_task)
     of_script = (name for name in (*GPU_VARIABLES, "GPU_DEVICE_ORDINAL") if name in os.environ)
     variables = dict.fromkeys((*allocation.gpu_variables, *of_script), visible or NO_GPU)

@@ -1,4 +1,8 @@
-"""The standard streams of a step's tasks: the options --input, --output, --error and --label."""
+"""The standard streams of a step's tasks: the options --input, --output, --error and --label.
+
+The value of the first three, here called `pattern`, is a file name pattern, `all`, `none`, or the number of the only
+task that is connected to srun's own stream.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +44,9 @@ class StepStreams:
         output = self._options.text(opt.OUTPUT)
         error = self._options.text(opt.ERROR) or output
         return (
-            self._input(task, variables),
-            self._output(output, 1, task, variables),
-            self._output(error, 2, task, variables),
+            self._open_input(task, variables),
+            self._open_output(output, 1, task, variables),
+            self._open_output(error, 2, task, variables),
         )
 
     def start(self) -> None:
@@ -55,7 +59,11 @@ class StepStreams:
         for thread in self._writers:
             thread.join()
 
-    def _input(self, task: int, variables: Mapping[str, str]) -> int:
+    def _open_input(self, task: int, variables: Mapping[str, str]) -> int:
+        """A new descriptor for a task's stdin: /dev/null, the file of --input, or srun's own input.
+
+        If several tasks read srun's input from a file or a pipe, each gets a pipe with a full copy.
+        """
         pattern = self._options.text(opt.INPUT)
         if _is_left_out(pattern, task):
             return os.open(os.devnull, os.O_RDONLY)
@@ -68,7 +76,11 @@ class StepStreams:
         self._feeders.append(threading.Thread(target=self._shared_input.copy_to, args=(write_end,), daemon=True))
         return read_end
 
-    def _output(self, pattern: str, stream: int, task: int, variables: Mapping[str, str]) -> int:
+    def _open_output(self, pattern: str, stream: int, task: int, variables: Mapping[str, str]) -> int:
+        """A new descriptor for a task's stdout (`stream` 1) or stderr (2), which leads to a file or to srun's stream.
+
+        If lines need a label, or could mix with those of other tasks, it is a pipe from which a thread copies them.
+        """
         if _is_left_out(pattern, task):
             return os.open(os.devnull, os.O_WRONLY)
         file = None
@@ -113,6 +125,7 @@ class StepStreams:
                 return b""
 
     def _write(self, target: int, data: bytes) -> None:
+        """Write output without interference from other threads, and note whether it has Open MPI's error about srun."""
         self.shows_open_mpi |= any(sign in data for sign in OPEN_MPI_SIGNS)
         with self._write_lock, open(target, "wb", closefd=False) as file:
             file.write(data)
@@ -129,6 +142,7 @@ def _is_file(pattern: str) -> bool:
 
 
 def _is_left_out(pattern: str, task: int) -> bool:
+    """Whether a task's stream is /dev/null, because the option says `none` or names another task."""
     return pattern.lower() == "none" or (pattern.isdecimal() and int(pattern) != task)
 
 
@@ -152,6 +166,7 @@ class SharedInput:
                 offset += len(data)
 
     def _read(self, offset: int) -> bytes:
+        """The chunk of input at `offset`; empty at the end. The first thread to need it reads it into the spool."""
         if data := os.pread(self._spool.fileno(), CHUNK_BYTES, offset):
             return data
         with self._lock:

@@ -79,6 +79,7 @@ class StepTasks:
         return self._exit_code
 
     def _start_all(self) -> None:
+        """Start the process of each task. If one cannot start, report why and terminate those that have started."""
         for task, environment in enumerate(self._environments):
             files = self._streams.open_for(task, environment)
             inherited = []
@@ -104,6 +105,7 @@ class StepTasks:
             self._groups.append(self._running[task].pid)
 
     def _start(self, variables: dict[str, str], files: Sequence[int], inherited: list[int]) -> subprocess.Popen[bytes]:
+        """Start one task in a new process group, with `files` as its streams and the descriptors `inherited` open."""
         stdin, stdout, stderr = files
         return subprocess.Popen(
             self._command,
@@ -118,6 +120,11 @@ class StepTasks:
         )
 
     def _handle_next_event(self) -> None:
+        """Wait for a signal or the next deadline, and act on what has happened.
+
+        Signals are passed on to the tasks, and ended tasks are collected. An MPI failure or a time limit terminates the
+        step, and KILL follows after KILL_WAIT_S.
+        """
         wait_s = min(self._terminate_at, self._kill_at) - time.monotonic()
         event = signal.sigtimedwait(signal.valid_signals(), max(0.0, min(wait_s, WAIT_S_MAX)))
         # The shim sends its signals to the tasks itself.
@@ -138,6 +145,7 @@ class StepTasks:
             self._send_signal(signal.SIGKILL)
 
     def _on_task_ended(self, task: int, status: int) -> None:
+        """Record a task's exit status and report a failure. Then apply --kill-on-bad-exit or --wait to the others."""
         self._exit_code = max(self._exit_code, exit_code_of_status(status))
         if status:
             how = f"Exited with exit code {status}" if status > 0 else signal.strsignal(-status)
@@ -159,6 +167,7 @@ class StepTasks:
             time.sleep(LEFTOVERS_S / 100)
 
     def _terminate(self, reason: str) -> None:
+        """Report the reason, send TERM to all tasks, and schedule KILL. Only the first call sends anything."""
         self._terminate_at = math.inf
         if self._running and not self._is_terminating:
             self._is_terminating = True
@@ -170,7 +179,7 @@ class StepTasks:
         for group in self._groups:
             # The group of a task that has ended may be empty, and its number in use again.
             with suppress(ProcessLookupError, PermissionError):
-                if _is_ours(group):
+                if _is_in_own_session(group):
                     os.killpg(group, number)
 
 
@@ -182,8 +191,8 @@ def _has_processes(group: int) -> bool:
     return True
 
 
-def _is_ours(group: int) -> bool:
-    """Whether a process group cannot belong to another task of this machine."""
+def _is_in_own_session(group: int) -> bool:
+    """Whether a process group is still in srun's session, so that its number has not been reused by a stranger."""
     try:
         return os.getsid(group) == os.getsid(0)
     except ProcessLookupError:

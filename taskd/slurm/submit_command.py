@@ -60,7 +60,7 @@ class SubmitCommand:
         self._named_variables = {*re.findall(r"\$\{?(\w+)", self._code), *re.findall(r"\bSLURMD?_\w+", self._code)}
 
     def advice(self) -> str:
-        """Some lines with the command, and with what the job uses and the command cannot do."""
+        """The text for the user: the equivalent `taskd submit` command, and the features of the job that it lacks."""
         if not self._words and opt.WRAP not in self._options:
             return "For a command that sends this directory along, give sbatch the script as a file"
         words = ["taskd", "submit", "--project", "--fetch", "*", "--wait", *self._option_words()]
@@ -69,11 +69,12 @@ class SubmitCommand:
             "This command sends the directory along, and brings new files back:",
             f"  {shlex.join([*words, '--shell', self._shell_line()])}",
         ]
-        if lacking := list(self._without_equal()):
+        if lacking := list(self._untranslated()):
             lines.append(f"It has no equivalent for {', '.join(lacking)}")
         return "\n".join(lines)
 
     def _option_words(self) -> Iterator[str]:
+        """The options of `taskd submit` that set the same fields as the job's task has."""
         task = self._task
         array = task.get("array", {})
         single = {
@@ -118,14 +119,17 @@ class SubmitCommand:
                 yield name
 
     def _known_on_worker(self) -> dict[str, str]:
-        """The variables whose values only the task's shell knows."""
+        """Slurm's variables whose values are known only on the worker, each with the shell expression for its value."""
         variables = {"SLURM_ARRAY_TASK_ID": "$TASKD_INDEX"} if "array" in self._task else {}
         if "SLURM_SUBMIT_DIR" in self._named_variables:
             variables["SLURM_SUBMIT_DIR"] = "$PWD"
         return variables
 
     def _shell_line(self) -> str:
-        """The interpreter is named, because sbatch does not need a script to be executable."""
+        """The value of --shell: it sets the variables of `_known_on_worker`, and runs the script.
+
+        The interpreter of the script's first line is called explicitly, because a job script need not be executable.
+        """
         if self._words:
             arguments = [os.path.relpath(self._words[0]), *self._words[1:]]
         else:
@@ -136,7 +140,8 @@ class SubmitCommand:
         assignments = [f"{name}={value}" for name, value in self._known_on_worker().items()]
         return " ".join([*assignments, "exec", command])
 
-    def _without_equal(self) -> Iterator[str]:
+    def _untranslated(self) -> Iterator[str]:
+        """What the job uses and the command cannot offer: options, Slurm's variables and commands, and local paths."""
         for option in self._options:
             has_effect = bool(option.help)
             if has_effect and option not in _TRANSLATED:

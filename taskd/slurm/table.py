@@ -29,6 +29,7 @@ class _Cell(NamedTuple, Generic[Row]):
     suffix: str
 
     def fitted(self, text: str) -> str:
+        """The text cut or padded to the cell's width, followed by the literal text that the format has after it."""
         if self.width:
             text = text[: self.width].rjust(self.width) if self.is_right else text[: self.width].ljust(self.width)
         return text + self.suffix
@@ -48,6 +49,7 @@ class Layout(Generic[Row]):
         if template == "%all":
             template = "|".join(f"%{column.letter}" for column in columns if column.letter)
         prefix, *parts = re.split(r"%(\.?)-?([0-9]{0,4})([A-Za-z])", template)
+        # Each field gives four parts: a dot for right alignment, a width, a letter, and the text up to the next field.
         fields = zip(parts[::4], parts[1::4], parts[2::4], parts[3::4], strict=True)
         return cls(
             prefix,
@@ -84,6 +86,7 @@ class Layout(Generic[Row]):
 def sorted_rows(rows: Iterable[Row], order: str, columns: Sequence[Column[Row]]) -> list[Row]:
     """Rows in the order of a value of --sort, such as `P,-t`. Raises InvalidRequest."""
     result = list(rows)
+    # Sorting is stable, so the most significant column is sorted last.
     for minus, letter in reversed(re.findall(r"(-?)([A-Za-z])", order)):
         keyed = [(_sort_key(_by_letter(letter, columns).text(row)), row) for row in result]
         result = [row for _, row in sorted(keyed, key=lambda pair: pair[0], reverse=bool(minus))]
@@ -91,7 +94,10 @@ def sorted_rows(rows: Iterable[Row], order: str, columns: Sequence[Column[Row]])
 
 
 def _sort_key(text: str) -> list[tuple[int, str]]:
-    """Compares numbers by their values. A duration with more parts is longer."""
+    """A key that sorts the texts of a column in natural order, with numbers compared by their values.
+
+    Durations are first compared by their number of parts, so that 1:00:00 comes after 59:00.
+    """
     parts = [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"([0-9]+)", text)]
     is_duration = re.fullmatch(r"[0-9:-]*:[0-9]+", text) is not None
     return [(len(parts), ""), *parts] if is_duration else parts

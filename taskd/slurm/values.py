@@ -97,6 +97,7 @@ def instant_utc(text: str, *, is_past: bool = False) -> float:
 
 
 def past_instant_utc(text: str) -> float:
+    """Like `instant_utc`, but a time without a date means today, as sacct needs it."""
     return instant_utc(text, is_past=True)
 
 
@@ -218,10 +219,11 @@ def instant_text(seconds: float | None, missing: str = "Unknown") -> str:
     return time.strftime(form, time.localtime(seconds))
 
 
-def _relative_form(seconds: float, now_utc: float) -> str:
+def _relative_form(instant: float, now_utc: float) -> str:
+    """The strftime format for SLURM_TIME_FORMAT=relative: the nearer the day, the less of the date is shown."""
     from datetime import date
 
-    day = date(*time.localtime(seconds)[:3])
+    day = date(*time.localtime(instant)[:3])
     today = date(*time.localtime(now_utc)[:3])
     days_ahead = (day - today).days
     if day.year != today.year:

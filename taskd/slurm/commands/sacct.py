@@ -146,6 +146,7 @@ COMMAND = Command(
 
 
 def run(arguments: Sequence[str]) -> int:
+    """Print the selected jobs as an aligned table, or with delimiters for --parsable. Returns the exit code."""
     given, words = COMMAND.parse(arguments)
     if words:
         raise InvalidRequest(f"{words[0]} is not an option: to name a job, write --jobs={words[0]}")
@@ -171,6 +172,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _find(options: GivenOptions) -> list[Job]:
+    """The jobs that the options select. Without --jobs, the default is the caller's own jobs of today."""
     ids = options.get(jobs.JOBS)
     if ids is not None and any(job_id.step not in ("", "batch") for job_id in ids):
         print("sacct: warning: steps are not recorded, so name only the job", file=sys.stderr)
@@ -198,6 +200,7 @@ def _find(options: GivenOptions) -> list[Job]:
 
 
 def _fields(options: GivenOptions) -> list[AccountingField]:
+    """The columns that --format, --brief or --long ask for, or the default columns."""
     template = options.text(FORMAT) or DEFAULT_FORMAT
     if options.get(BRIEF):
         template = BRIEF_FORMAT
@@ -220,6 +223,7 @@ def _field(text: str) -> AccountingField:
 
 
 def _aligned(texts: Iterable[str], fields: Sequence[AccountingField]) -> str:
+    """One line of the table, with each text padded to the width of its field. A text that is cut ends with +."""
     cells = []
     for text, field in zip(texts, fields, strict=True):
         width = abs(field.width)

@@ -32,13 +32,16 @@ class JobScript(NamedTuple):
 
 
 def run(arguments: Sequence[str]) -> int:
+    """Submit a job script and print its number. Returns 0, or with --wait the exit code of the job."""
     given, words = COMMAND.parse(arguments)
     script = _read_script(given, words)
     options = all_options(script.text, given, os.environ)
     task, job = job_of(script, options, os.environ)
     with connect() as transport:
         task = job_submission.after_earlier_jobs(transport, task, options)
-        job_submission.check_machines(transport, task, COMMAND.name, lambda: _as_submit(task, options, script, words))
+        job_submission.check_machines(
+            transport, task, COMMAND.name, other_way=lambda: _submit_advice(task, options, script, words)
+        )
         if options.get(opt.TEST_ONLY):
             print("sbatch: the job would be accepted")
             return 0
@@ -52,14 +55,15 @@ def run(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _as_submit(task: Json, options: GivenOptions, script: JobScript, words: Sequence[str]) -> str:
+def _submit_advice(task: Json, options: GivenOptions, script: JobScript, words: Sequence[str]) -> str:
+    """Advice with the equivalent `taskd submit` command, for a job that would not see the current directory."""
     from taskd.slurm.submit_command import SubmitCommand
 
     return SubmitCommand(task, options, script.text, words, os.environ).advice()
 
 
 def _wait(transport: Transport, task_id: str, number: int, *, is_array: bool) -> int:
-    """The exit code of the job, or the highest one of an array."""
+    """Wait for the job to end, and return its exit code. For an array, that is the highest code of its entries."""
     code = job_submission.exit_code(wait_for_result(transport, task_id))
     if not (code and is_array):
         return code
@@ -69,6 +73,7 @@ def _wait(transport: Transport, task_id: str, number: int, *, is_array: bool) ->
 
 
 def _read_script(options: GivenOptions, words: Sequence[str]) -> JobScript:
+    """The job script: the line of --wrap, the file that the first word names, or else standard input."""
     if opt.WRAP in options:
         if words:
             raise InvalidRequest("--wrap takes no script and no arguments: put the whole line in quotation marks")

@@ -63,6 +63,7 @@ COMMAND = Command(
 
 
 def run(arguments: Sequence[str]) -> int:
+    """Cancel or signal the unfinished jobs that the arguments select. Returns 1 if that fails for any job."""
     given, words = COMMAND.parse(arguments)
     options = COMMAND.from_environment(os.environ, given)
     options.update(given, [[BATCH, FULL]])
@@ -84,13 +85,13 @@ def run(arguments: Sequence[str]) -> int:
         hosts=options.get(NODELIST),
         states=options.get(STATE),
     )
-    number = options.get(SIGNAL)
+    signal_number = options.get(SIGNAL)
     with connect() as transport:
         found = jobs.find_jobs(transport, wanted, ended_within_s=0)
-        if number is None or number == signal.SIGKILL:
+        if signal_number is None or signal_number == signal.SIGKILL:
             errors = list(_cancel(transport, found, wanted))
         else:
-            errors = list(_send_signal(transport, found, number, _target(options, words)))
+            errors = list(_send_signal(transport, found, signal_number, _target(options, words)))
         for unknown in _unknown_numbers(transport, wanted, found):  # As in Slurm, this is not a failure.
             print(f"scancel: warning: there is no job {unknown}", file=sys.stderr)
     for error in errors:
@@ -99,7 +100,10 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _cancel(transport: Transport, found: Sequence[Job], wanted: JobFilter) -> Iterator[str]:
-    """Cancel jobs, and yield an error for each request that is refused."""
+    """Cancel jobs, and yield an error for each request that is refused.
+
+    Only jobs that were named by id are cancelled a second time, which may kill them without their grace time.
+    """
     whole_arrays = _whole_arrays(found, wanted)
     # An array must end before its running entries, because further entries would take their places.
     requests = [[str(number)] for number in whole_arrays]
@@ -123,7 +127,7 @@ def _cancel(transport: Transport, found: Sequence[Job], wanted: JobFilter) -> It
 
 
 def _whole_arrays(found: Sequence[Job], wanted: JobFilter) -> set[int]:
-    """The numbers of the arrays of which all entries are meant."""
+    """The numbers of the arrays that can be cancelled as a whole, because no state, host or index narrows them."""
     if wanted.states is not None or wanted.hosts is not None:
         return set()
     arrays = {job.array_number for job in found if job.array_number is not None}
@@ -133,6 +137,7 @@ def _whole_arrays(found: Sequence[Job], wanted: JobFilter) -> set[int]:
 
 
 def _ranges_of_entries(job: Job) -> Iterator[str]:
+    """The entries that `job` stands for, as references such as ID.1-10000 that are small enough for the API."""
     for first, last in job.indexes:
         for start in range(first, last + 1, ENTRIES_AT_ONCE):
             yield f"{job.id}.{start}-{min(last, start + ENTRIES_AT_ONCE - 1)}"
@@ -162,7 +167,7 @@ def _send_signal(transport: Transport, found: Sequence[Job], number: int, target
 
 
 def _unknown_numbers(transport: Transport, wanted: JobFilter, found: Sequence[Job]) -> list[int]:
-    """The numbers that no job has, not even one that has ended."""
+    """The job numbers that the user has named and that do not exist, not even among the jobs that have ended."""
     seen = {number for job in found for number in (job.number, job.array_number)}
     missing = [job_id for job_id in wanted.ids or () if job_id.number not in seen]
     known = {

@@ -69,6 +69,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _show(kind: str, name: str, *, is_one_line: bool) -> None:
+    """Print the answer to `scontrol show KIND NAME`. Without a name, all jobs, nodes or partitions are shown."""
     if kind in ("hostname", "hostnames"):
         print("\n".join(_hosts(name or os.environ.get("SLURM_JOB_NODELIST", ""))))
     elif kind == "hostlist":
@@ -86,6 +87,7 @@ def _show(kind: str, name: str, *, is_one_line: bool) -> None:
 
 
 def _hosts(text: str) -> list[str]:
+    """Expand a list of hosts such as lab[1-4]. Raises InvalidRequest if it is invalid or empty."""
     try:
         hosts = hostlist.expand(text)
     except ValueError as error:
@@ -96,6 +98,7 @@ def _hosts(text: str) -> list[str]:
 
 
 def _describe_jobs(transport: Transport, name: str) -> Iterator[Description]:
+    """Describe the jobs with the ids in `name`, or without ids all unfinished and recently ended jobs."""
     found = _named_jobs(transport, [name]) if name else jobs.find_jobs(transport, JobFilter(), KEPT_S)
     return map(_describe_job, jobs.with_pending_entries_joined(found))
 
@@ -155,6 +158,7 @@ def _describe_nodes(transport: Transport, name: str) -> Iterator[Description]:
 
 
 def _describe_partitions(transport: Transport, name: str) -> Iterator[Description]:
+    """Describe the named partition, or all. Any name is valid, because a queue exists as soon as a job names it."""
     is_up = dict(partitions(transport))
     members = machines(transport)
     for partition in [name] if name else is_up:
@@ -180,6 +184,7 @@ _DESCRIBERS: dict[str, Callable[[Transport, str], Iterator[Description]]] = {
 
 
 def _named_jobs(transport: Transport, words: Sequence[str]) -> list[Job]:
+    """The jobs that arguments such as 123 or JobId=123 name. Raises InvalidRequest if a job does not exist."""
     ids = jobs.ids_in(word.lower().removeprefix("jobid=").removeprefix("job=") for word in words)
     found = jobs.find_jobs(transport, JobFilter(ids))
     known = {number for job in found for number in (job.number, job.array_number)}
@@ -193,10 +198,10 @@ def _named_jobs(transport: Transport, words: Sequence[str]) -> list[Job]:
 
 
 def _requeue(words: Sequence[str]) -> None:
-    """Return when the running attempts have ended, or when this process gets the TERM for its own job.
+    """Stop running jobs so that they start again. Raises InvalidRequest if that fails.
 
-    A script that requeues itself and then exits must not end before its worker has the request. Otherwise the job would
-    count as finished.
+    Returns only when their attempts have ended, or when this process gets the TERM for its own job. A script that
+    requeues itself and then exits must not end before its worker has the request, or the job would count as finished.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     with connect() as transport:
@@ -225,7 +230,11 @@ def _requeue(words: Sequence[str]) -> None:
 
 
 def _has_own_job_got_term(attempts: Mapping[str, int]) -> bool:
-    """Whether a script requeues itself after TERM, for example at its time limit. No second TERM comes then."""
+    """Whether this process runs inside one of the jobs to requeue, and that job has already received TERM.
+
+    This happens if a script requeues itself at its time limit. No second TERM comes, so `_requeue` must not wait for
+    it.
+    """
     if os.environ.get("TASKD_TASK_ID") not in attempts:
         return False
     return os.path.exists(job_processes.termination_marker(os.environ["TASKD_TASK_DIR"]))

@@ -1,4 +1,4 @@
-"""sinfo: lists partitions and machines."""
+"""sinfo: lists partitions and machines. Each function that takes a MachineGroup gives the text of one column."""
 
 from __future__ import annotations
 
@@ -23,13 +23,14 @@ REASONS_FORMAT = "%40E %N"
 
 
 class MachineGroup(NamedTuple):
-    """One line: the machines of a partition that are equal in all columns that do not add up."""
+    """The machines of a partition that share one line, because they are equal in all columns other than SUMS."""
 
     partition: Partition
     machines: list[Machine]
 
     @property
     def first(self) -> Machine:
+        """The machine whose values stand for the whole group; a placeholder if the group is empty."""
         return self.machines[0] if self.machines else NO_MACHINE
 
 
@@ -37,6 +38,7 @@ NO_MACHINE = Machine("", IDLE._replace(code="n/a", word="n/a"), "", 0, 0, 0, 0, 
 
 
 def partition_with_star(group: MachineGroup) -> str:
+    """The name of the partition, with a * if it is the default one."""
     return f"{DEFAULT_PARTITION}*" if group.partition.name == DEFAULT_PARTITION else group.partition.name
 
 
@@ -49,6 +51,7 @@ def availability(group: MachineGroup) -> str:
 
 
 def time_limit(group: MachineGroup) -> str:
+    """Partitions have no time limit in taskd."""
     return "infinite"
 
 
@@ -116,6 +119,7 @@ def node_counts(group: MachineGroup) -> str:
 
 
 def allocated_and_idle(group: MachineGroup) -> str:
+    """The numbers of allocated and idle machines, such as 3/5."""
     return node_counts(group).rsplit("/", 2)[0]
 
 
@@ -185,6 +189,7 @@ COMMAND = Command(
 
 
 def run(arguments: Sequence[str]) -> int:
+    """Print a line for each group of equal machines in each partition. Returns the exit code."""
     given, words = COMMAND.parse(arguments)
     if words:
         raise InvalidRequest(f"{words[0]} is not an option: see sinfo --help")
@@ -225,11 +230,13 @@ def _default_format(options: GivenOptions) -> str:
 
 
 def _is_chosen(machine: Machine, options: GivenOptions) -> bool:
+    """Whether a machine passes the filters --list-reasons, --nodes and --states."""
     if options.get(LIST_REASONS) and not machine.reason:
         return False
     names = options.get(NODES)
     if names and machine.name not in names:
         return False
+    # A state is a pair of a code and a word, and either may be named. Without --states, every machine matches.
     wanted_states = options.get(STATES) or machine.state
     return any(state.lower() in machine.state for state in wanted_states)
 
@@ -237,6 +244,11 @@ def _is_chosen(machine: Machine, options: GivenOptions) -> bool:
 def _groups(
     shown: Iterable[Partition], chosen: Sequence[Machine], layout: Layout[MachineGroup], *, is_by_node: bool
 ) -> list[MachineGroup]:
+    """Group the chosen machines of each shown partition into the lines of the table.
+
+    Machines share a line if they are equal in all columns of the layout other than SUMS, unless `is_by_node`. Without
+    any machines, each partition still gets an empty group.
+    """
     groups: dict[tuple[str, ...], MachineGroup] = {}
     for partition in shown:
         for members in [[machine] for machine in chosen] or [[]]:

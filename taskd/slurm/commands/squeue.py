@@ -109,6 +109,7 @@ COMMAND = Command(
 
 
 def run(arguments: Sequence[str]) -> int:
+    """Print a table of the selected jobs, by default those that wait or run. Returns the exit code."""
     given, words = COMMAND.parse(arguments)
     options = COMMAND.from_environment(os.environ, given)
     options.update(given, [[FORMAT, FORMAT_BY_NAMES, LONG, START]])
@@ -143,6 +144,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _find(wanted: JobFilter) -> list[Job]:
+    """The jobs that match the filter. Raises InvalidRequest if it names a single job that does not exist."""
     shows_ended = not set(wanted.states or ()) <= set(ACTIVE)
     ids = wanted.ids or []
     with connect() as transport:

@@ -12,6 +12,7 @@ COMMAND = opt.SRUN
 
 
 def run(arguments: Sequence[str]) -> int:
+    """Run the command as a step of the surrounding job, or else as a new job. Returns its exit code."""
     options, command = COMMAND.parse(arguments)
     if not command:
         raise InvalidRequest("no command is given. Example: srun -n 4 hostname")
