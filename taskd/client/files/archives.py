@@ -1,4 +1,7 @@
-"""The archives that a client can upload. Each is named by its SHA-256, and is packed again for the upload."""
+"""The archives that a client can upload. Each is named by its SHA-256, and is packed again for the upload.
+
+To *name* an archive is to pack it only in order to compute that hash. The packed bytes are not kept.
+"""
 
 from __future__ import annotations
 
@@ -47,23 +50,25 @@ class Archives:
         self._known_max = KNOWN_MAX
 
     def expect(self, count: int) -> None:
-        """Prepare for naming many archives that are submitted together."""
+        """Raise the limit on known archives by `count`, so that none of a large sweep is evicted before its upload."""
         self._known_max = min(self._known_max + count, KNOWN_WITH_ENTRIES_MAX)
 
     def check_total(self, least_bytes: int) -> None:
-        """Check the size of all files of a task, before they are read."""
+        """Ask the file store whether it accepts this many bytes, before time is spent on hashing a task's files."""
         if least_bytes >= CHECKED_BYTES:
             self._check_size(least_bytes)
 
     def name(self, what: str, pack: Packer) -> str:
-        """The name of the archive that `pack` writes."""
+        """Hash the archive that `pack` writes, add it to `known`, and return its name. `what` is for messages."""
         hasher = HashingWriter()
         pack(hasher)
         return self._add(hasher.name, KnownArchive(what, pack, hasher.bytes))
 
     def name_files(self, what: str, members: Sequence[Member]) -> str:
-        """The name of an archive of files. Large files are not read if they are unchanged since an earlier call, also
-        of another process."""
+        """Add an archive of these files to `known`, and return its name.
+
+        The names of large archives are cached on disk, so that unchanged files are not read again at each submission.
+        """
         pack = partial(write, members)
         if weight_of(members) < LARGE_BYTES:
             return self.name(what, pack)
@@ -72,14 +77,14 @@ class Archives:
             name, size_bytes = remembered
             return self._add(name, KnownArchive(what, pack, size_bytes, fingerprint))
         changed_ns = max(max(member.modified_ns, member.changed_ns) for member in members)
-        is_settled = abs(time.time_ns() - changed_ns) > RACY_NS
+        is_safe_to_cache = abs(time.time_ns() - changed_ns) > RACY_NS
         name = self.name(what, pack)
-        if is_settled:
+        if is_safe_to_cache:
             _NAMES.remember({fingerprint: [name, self.known[name].size_bytes]})
         return name
 
     def name_again(self, name: str) -> str:
-        """The name that an archive has now. Its files are read, whatever was remembered."""
+        """Hash the files of a known archive again, and return its present name. A stale cached name is dropped."""
         archive = self.known[name]
         new = self.name(archive.what, archive.pack)
         if new != name and archive.fingerprint:
@@ -87,6 +92,7 @@ class Archives:
         return new
 
     def _add(self, name: str, archive: KnownArchive) -> str:
+        """Store an archive as the most recent one, evict the oldest if there are too many, and return `name`."""
         self.known.pop(name, None)
         self.known[name] = archive
         if len(self.known) > self._known_max:

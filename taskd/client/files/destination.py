@@ -1,4 +1,8 @@
-"""Writes returned files among the user's own. A file that cannot take its place goes into a new directory task-ID."""
+"""Writes returned files among the user's own. A file that cannot take its place goes into a new directory task-ID.
+
+A *member* is a file, directory or link in a task's archive, and its *name* is its path in that archive. Its *place* is
+the path on this machine at which the user expects it. To set a file *aside* is to write it into task-ID instead.
+"""
 
 from __future__ import annotations
 
@@ -71,14 +75,16 @@ class IncomingArchive:
     """The names in the archive of one task, and their places here. Raises ProtocolError if it is damaged anywhere."""
 
     def __init__(self, result: Result, file: BinaryIO, destination: Destination, sent: Collection[str] = ()) -> None:
+        """Read the archive's headers, and work out the place of each wanted file. Nothing is written."""
         self.result = result
         self.sent = sent  # the names that were also sent with the task, as far as that is known
         self.directory = directory_for(destination.to, result)
         start = destination.start
         self.is_at_start = start is not None and os.path.abspath(destination.to) == os.path.abspath(start)
-        general = [_with_items_for_names(pattern, result) for pattern in destination.patterns]
-        self.allowed = [*destination.patterns, *(wider for pattern in general for wider in for_any_entry(pattern))]
-        self._has_items = any("{}" in pattern for pattern in general)
+        generalized = [_generalized(pattern, result) for pattern in destination.patterns]
+        # The names that the task may write: the user's patterns, also with wildcards for their placeholders.
+        self.allowed = [*destination.patterns, *(wider for pattern in generalized for wider in for_any_entry(pattern))]
+        self._has_items = any("{}" in pattern for pattern in generalized)
         self.directory_modes: dict[str, int] = {}  # by name
         self.files: dict[str, Header] = {}  # those that can be written, by the path of their place
         self.identical: set[str] = set()  # the places that already hold their file, from an earlier fetch
@@ -94,34 +100,44 @@ class IncomingArchive:
 
     @cached_property
     def early_copies(self) -> set[State]:
-        """The files here that were fetched from this task while it ran."""
+        """The states of the local files that were fetched while this task ran. Its newer files may replace them."""
         return set(records.early_copies(self.result.id))
 
     def is_wanted(self, member: Header) -> bool:
-        """Whether a member matches the patterns, or may match them with an entry's item that begins with a dot."""
+        """Whether the user has asked for this member.
+
+        Wildcards do not match hidden names, but a placeholder may have produced one. So with placeholders in the
+        patterns, hidden files count as wanted too. They are later set aside.
+        """
         is_hidden_item = self._has_items and member.is_file and "/." in f"/{member.name}"
         return bool(member.name) and (is_hidden_item or matches(member.name, self.allowed))
 
     def why_unsafe(self, member: Header, aside: str = "") -> str:
-        """Why a member must not be written. Ask first: Windows connects to another computer to look at some names."""
+        """Why a member must not be written; empty if it is safe.
+
+        Call this before any access to its path: for some names, even a look makes Windows connect to another computer.
+        """
         if member.is_link:  # A worker sends the content instead. A link could redirect the files of the next task.
             return "it is a link"
-        return why_invalid(*self._split(member.name, aside)) if IS_WINDOWS else ""
+        return why_invalid(*self._rest_and_base(member.name, aside)) if IS_WINDOWS else ""
 
     def path_of(self, name: str, aside: str = "") -> str:
-        """The place for a name, or its path in the directory `aside`."""
-        rest, top = self._split(name, aside)
-        return os.path.join(top, *rest.split("/"))
+        """The local path for a name in the archive: its usual place, or below the directory `aside` if given."""
+        rest, base = self._rest_and_base(name, aside)
+        return os.path.join(base, *rest.split("/"))
 
     def make_directories(self, name: str, aside: str) -> None:
         """Make the archive's directories on the way to a name. Those that exist keep their permissions."""
-        for step in itertools.accumulate(name.split("/"), posixpath.join):
-            if step in self.directory_modes:
-                permissions = self.directory_modes[step] & PERMISSIONS | stat.S_IRWXU
-                os.makedirs(self.path_of(step, aside), permissions, exist_ok=True)
+        for ancestor in itertools.accumulate(name.split("/"), posixpath.join):
+            if ancestor in self.directory_modes:
+                permissions = self.directory_modes[ancestor] & PERMISSIONS | stat.S_IRWXU
+                os.makedirs(self.path_of(ancestor, aside), permissions, exist_ok=True)
 
-    def _split(self, name: str, aside: str) -> tuple[str, str]:
-        """A name without its `..`, and the directory at which it starts."""
+    def _rest_and_base(self, name: str, aside: str) -> tuple[str, str]:
+        """Split a name into its part after any leading `..`, and the local directory that this part is relative to.
+
+        The `..` are followed only from the directory in which the user has typed the patterns.
+        """
         parents, rest = split_parents(name)
         if aside:
             return rest, aside
@@ -163,20 +179,26 @@ class DestinationWriter:
         self._spellings: dict[str, str] = {}  # each written path, by its `folded` form
 
     def write(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
-        """Write the wanted members. `apart` has the places that this task must leave alone because of other tasks."""
+        """Write the wanted members of an archive. `apart` has the places that other tasks may want too, and why."""
         try:
             self._write_members(archive, file, apart)
         finally:
             self._record_fetched(archive.result)
 
     def sets_all_aside(self, result: Result) -> bool:
-        """Whether a task's files are from an attempt that has failed or was stopped, and must not pass for results."""
+        """Whether all files of a task go into task-ID, because its attempt has failed or was stopped.
+
+        Such files may be incomplete, and must not be mistaken for results. `force` and `resume` turn this off.
+        """
         if self._destination.force or result.state in ("succeeded", "assigned", "running"):
             return False
         return not self._resumes(result.array or result.id)
 
     def _record_fetched(self, result: Result) -> None:
-        """A retry with `resume` must not take these files for changes of the user."""
+        """Record the files just written in the user's cache, if the task has `resume`.
+
+        A retry sends these files again, and must not mistake them for changes that the user has made.
+        """
         submitted_ns = self._resuming_submission(result.array or result.id)
         if not submitted_ns and self._destination.checkpoint is not None:  # The task is a retry from the dashboard.
             submitted_ns = self._destination.submitted_ns
@@ -185,18 +207,22 @@ class DestinationWriter:
         self._unrecorded.clear()
 
     def _write_members(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
+        """Write each wanted member to its place, or set it aside.
+
+        If the task has not ended, the files are recorded as early copies, which a later fetch may replace.
+        """
         directories: set[str] = set()  # These names are directories in the archive, and not the user's links.
-        why_all = next(iter(apart.values()), None) if len(apart) == len(archive.files) else None
+        why_all_aside = next(iter(apart.values()), None) if len(apart) == len(archive.files) else None
         if self.sets_all_aside(archive.result):
-            why_all = WhyAside.NOT_SUCCEEDED
+            why_all_aside = WhyAside.NOT_SUCCEEDED
         for member, content in read_members(file):
             member.name = result_name(member.name)
             if member.is_directory:
                 directories.add(member.name)
-            if not archive.is_wanted(member) or self._refuses(member, archive.why_unsafe(member)):
+            if not archive.is_wanted(member) or self._note_refusal(member, archive.why_unsafe(member)):
                 continue
             obstacle = _obstacle_to(member, archive, directories)
-            why = why_all or apart.get(archive.path_of(member.name)) or self._why_aside(member, archive, obstacle)
+            why = why_all_aside or apart.get(archive.path_of(member.name)) or self._why_aside(member, archive, obstacle)
             if obstacle and why is None:
                 os.unlink(archive.path_of(obstacle))
                 self.replaced.append(archive.path_of(obstacle))
@@ -211,7 +237,7 @@ class DestinationWriter:
             written = self.written.get(path)
             if written is None or written.task_id != archive.result.id or not os.path.isfile(path):
                 continue
-            aside = self._directory_of(archive)
+            aside = self._aside_directory(archive)
             new = archive.path_of(written.name, aside)
             if not os.path.lexists(new):
                 archive.make_directories(written.name, aside)
@@ -222,7 +248,7 @@ class DestinationWriter:
                 self.written[new] = self.written.pop(path)._replace(why_aside=WhyAside.SAME_NAME)
 
     def _why_aside(self, member: Header, archive: IncomingArchive, obstacle: str) -> WhyAside | None:
-        """Why a member cannot take its place; None if it can."""
+        """Why a member cannot take its place; None if it can. `obstacle` is the result of `_obstacle_to`."""
         if self._destination.start is None and not self._destination.force:
             return WhyAside.NOT_TYPED
         if not matches(member.name, archive.allowed):
@@ -231,13 +257,17 @@ class DestinationWriter:
         path = archive.path_of(name)
         if not obstacle and (member.is_directory or not os.path.lexists(path)):
             return None
-        is_fixed = not matches(obstacle, archive.allowed) if obstacle else os.path.isdir(path)
-        if is_fixed or self._has_other_file(path, member, archive):
+        is_irreplaceable = not matches(obstacle, archive.allowed) if obstacle else os.path.isdir(path)
+        if is_irreplaceable or self._has_other_file(path, member, archive):
             return WhyAside.OCCUPIED
         return None if self._destination.force else self._why_kept(name, member, archive)
 
     def _why_kept(self, name: str, member: Header, archive: IncomingArchive) -> WhyAside | None:
-        """Why the user's file or link of this name is not replaced; None if it is."""
+        """Why the user's existing file or link of this name must be kept; None if the member may replace it.
+
+        A file is kept if the user has edited it in the meantime, if the task has not ended, or if it is an older
+        checkpoint that the task has not received.
+        """
         destination = self._destination
         result = archive.result
         task_id = result.array or result.id
@@ -245,6 +275,7 @@ class DestinationWriter:
         status = os.stat(path) if os.path.isfile(path) else os.lstat(path)
         if state_of(status) in self._written_states:
             return None  # We have written this very file a moment ago, perhaps under a name that a link gives it.
+        # Changes after this time are the user's edits. With 0, no change counts as one.
         since_ns = destination.submitted_ns if name in archive.sent else destination.waits_since_ns
         is_edited = 0 < since_ns < status.st_mtime_ns <= time.time_ns() and path not in archive.identical
         if is_edited or result.state in UNFINISHED:
@@ -258,7 +289,10 @@ class DestinationWriter:
         return None
 
     def _has_other_file(self, path: str, member: Header, archive: IncomingArchive) -> bool:
-        """Whether another returned file is at this path. The file system may take two spellings for the same."""
+        """Whether this writer has already put a different returned file at this path.
+
+        Paths are also compared in `folded` form, because a file system may treat A.txt and a.txt as one file.
+        """
         spelling = self._spellings.get(folded(path), path)
         other = self.written.get(spelling)
         is_other = other is not None and (other.task_id, other.name) != (archive.result.id, member.name)
@@ -267,34 +301,41 @@ class DestinationWriter:
     def _write_member(
         self, member: Header, content: Iterator[bytes], archive: IncomingArchive, why: WhyAside | None
     ) -> None:
-        aside = self._directory_of(archive) if why else ""
+        """Write one member, and record it. With a reason in `why`, it goes into task-ID instead of its place."""
+        aside = self._aside_directory(archive) if why else ""
         path = archive.path_of(member.name, aside)
         if aside:
             clash = "another file has its name: fetch it alone" if self._has_other_file(path, member, archive) else ""
-            if self._refuses(member, clash or archive.why_unsafe(member, aside)):
+            if self._note_refusal(member, clash or archive.why_unsafe(member, aside)):
                 return
         archive.make_directories(member.name, aside)
         if member.is_file:
             if os.path.lexists(path) and path not in self.written:
                 self.replaced.append(path)
             replace_file(path, member, content)
-            self.written[path] = WrittenFile(archive.result.id, member.name, why, self._name_of(archive.result))
+            self.written[path] = WrittenFile(archive.result.id, member.name, why, self._short_id_of(archive.result))
             status = os.stat(path)
             self._written_states.add(state_of(status))
             self._unrecorded[path] = status
             self._spellings[folded(path)] = path
 
-    def _refuses(self, member: Header, why: str) -> bool:
+    def _note_refusal(self, member: Header, why: str) -> bool:
+        """If `why` is not empty, record that the member is skipped for that reason. Return whether it is skipped."""
         if why:
             self.refusal = f"{member.name} was not written, because {why}"
         return bool(why)
 
-    def _name_of(self, result: Result) -> str:
+    def _short_id_of(self, result: Result) -> str:
+        """The id for messages and for task-ID: the one given to this writer, or else that of the array or the task."""
         return short_id(self._task_id or result.array or result.id)
 
-    def _directory_of(self, archive: IncomingArchive) -> str:
-        """task-ID, or task-ID/NUMBER for an entry. It is new: one that was there could hold anything, also links."""
-        task = re.sub(r"[^0-9a-z]", "", self._name_of(archive.result))  # The id comes from the daemon.
+    def _aside_directory(self, archive: IncomingArchive) -> str:
+        """The directory for the files that are set aside: task-ID, or task-ID/NUMBER for an entry.
+
+        The first call creates task-ID, or task-ID-2 and so on if that exists. An existing directory is never used,
+        because it could hold anything, including links.
+        """
+        task = re.sub(r"[^0-9a-z]", "", self._short_id_of(archive.result))  # The id comes from the daemon.
         key = archive.directory, task
         if key not in self._new_directories:
             first = os.path.join(archive.directory, f"task-{task}")
@@ -303,12 +344,17 @@ class DestinationWriter:
                     os.mkdir(path)
                     break
             self._new_directories[key] = path
-        top = self._new_directories[key]
-        return top if archive.result.index is None else os.path.join(top, str(archive.result.index))
+        task_directory = self._new_directories[key]
+        return (
+            task_directory if archive.result.index is None else os.path.join(task_directory, str(archive.result.index))
+        )
 
 
 def _is_copy(path: str, member: Header, content: BinaryIO) -> bool:
-    """Whether a file has the time and the bytes of a member. Two files that are written at once have the same time."""
+    """Whether the file at `path` has the size, the modification time and the content of a member.
+
+    The time alone is not enough, because two files that are written at the same moment share it.
+    """
     try:
         status = os.stat(path)
         if not stat.S_ISREG(status.st_mode) or (status.st_size, status.st_mtime_ns) != (
@@ -323,29 +369,30 @@ def _is_copy(path: str, member: Header, content: BinaryIO) -> bool:
 
 
 def _obstacle_to(member: Header, archive: IncomingArchive, directories: Collection[str]) -> str:
-    """The name of what is here in the place of a directory that a member needs; empty if there is nothing.
+    """The name of a local file or link that is where the member needs a directory; empty if there is none.
 
-    A link is followed, unless the task has something else there: its `latest` may lead to a newer directory.
+    A link to a directory is followed, unless the archive has a real directory of that name (one of `directories`). For
+    example, the user's link `latest` may point to an older run than the task's `latest`.
     """
-    steps = member.name.split("/")
-    for count in range(split_parents(member.name)[0] + 1, len(steps) + member.is_directory):
-        name = "/".join(steps[:count])
+    components = member.name.split("/")
+    for count in range(split_parents(member.name)[0] + 1, len(components) + member.is_directory):
+        name = "/".join(components[:count])
         path = archive.path_of(name)
         if not os.path.isdir(path):
             return name if os.path.lexists(path) else ""
-        if name in directories and count < len(steps) and os.path.islink(path):
+        if name in directories and count < len(components) and os.path.islink(path):
             return name
     return ""
 
 
-def _with_items_for_names(pattern: str, result: Result) -> str:
-    """The pattern with `{}` for each named placeholder, and for each part of an item.
+def _generalized(pattern: str, result: Result) -> str:
+    """Replace placeholders such as `{lr}` and `{.stem}` in a pattern by `{}`, which stands for any value.
 
-    The values come from the daemon, so they must not choose which files are overwritten.
+    The real values are not filled in: they come from the daemon, which must not choose which files are overwritten.
     """
     names = valid_names(result.parameters)
-    whole_directories = {f"{{{name}.dir}}" for name in ("", *names)}  # Such a step may also be ".".
-    pattern = "/".join(ANY_DIRECTORIES if step in whole_directories else step for step in pattern.split("/"))
+    whole_directories = {f"{{{name}.dir}}" for name in ("", *names)}  # These may also stand for ".".
+    pattern = "/".join(ANY_DIRECTORIES if part in whole_directories else part for part in pattern.split("/"))
     for placeholder in (*whole_directories, *item_placeholders(pattern)):
         pattern = pattern.replace(placeholder, "{}")
     return Placeholders(names).fill(pattern.replace("{#}", "{}"), dict.fromkeys(names, "{}"), 0) if names else pattern

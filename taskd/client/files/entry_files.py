@@ -41,11 +41,12 @@ class EntryPaths(NamedTuple):
 
 
 def find_paths(send: Sequence[str], array: ArrayField) -> EntryPaths:
-    """Fill those paths of `send` that have placeholders. Raises InvalidRequest."""
+    """Expand the paths in `send` that have placeholders, once for each entry of the array. Raises InvalidRequest."""
     names = array.get("names", ())
     fill = _filler(names)
-    any_item = [""] * len(names) if names else ""
-    templates = [path for path in dict.fromkeys(send) if fill(path, 0, any_item) != path]
+    dummy_item = [""] * len(names) if names else ""
+    # A path has a placeholder if filling in dummy values changes it.
+    templates = [path for path in dict.fromkeys(send) if fill(path, 0, dummy_item) != path]
     if not templates:
         return EntryPaths()
     paths: dict[str, None] = {}
@@ -89,6 +90,7 @@ def _items(array: ArrayField) -> Iterator[tuple[int, Any]]:
 
 
 def _numbers(text: str) -> Iterator[int]:
+    """Yield the numbers in a list of ranges, such as "1-400,500". Raises InvalidRequest."""
     for part in text.split(","):
         numbers = _range_of(part)
         if not 0 < len(numbers) <= ENTRIES_MAX:
@@ -107,6 +109,7 @@ def _range_of(text: str) -> range:
 
 
 def _check_path(path: str) -> None:
+    """Raise InvalidRequest unless an entry's path is relative, and names something below the working directory."""
     if os.path.isabs(path) or os.path.splitdrive(path)[0] or ".." in path.replace(os.sep, "/").split("/"):
         raise InvalidRequest(
             f"{path} cannot arrive under the same path, because it is absolute or has '..': "
@@ -159,7 +162,10 @@ class EntryFiles:
                 del found.members[member.name]
 
     def name_archives(self, archives: Archives) -> dict[str, dict[str, int]]:
-        """The value of the field `entry_archives`."""
+        """Add the entries' files to `archives`, and return the API's field `entry_archives`.
+
+        For the name of each stored file, that field maps the paths in the file to the offsets of their archives.
+        """
         parts = {path: list(found.members.values()) for path, found in self._sets.items()}
         sizes = {path: size_of(members) + HEADERS_BYTES for path, members in parts.items()}
         groups = list(_groups(sizes))
@@ -178,7 +184,7 @@ class EntryFiles:
 
 
 def _groups(sizes: Mapping[str, int]) -> Iterator[list[str]]:
-    """The paths that share a stored file. A large path is alone."""
+    """Group consecutive paths by their sizes in bytes. Each group becomes one stored file; a large path is alone."""
     group_bytes_max = max(LARGE_BYTES, sum(sizes.values()) // ARCHIVES_WANTED_MAX)
     group: list[str] = []
     group_bytes = 0
@@ -201,7 +207,10 @@ class _JoinedArchives:
         self._parts = parts
 
     def write(self, file: Sink) -> None:
-        """Raises OSError, and InvalidRequest if the offsets differ from those of the first call."""
+        """Write the archives, and record their offsets. This runs once for the hash, and again for each upload.
+
+        Raises OSError, and InvalidRequest if the offsets differ from those of the first call.
+        """
         counter = HashingWriter(file)
         previous = ""
         for path, members in self._parts.items():

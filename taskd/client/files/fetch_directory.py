@@ -14,14 +14,17 @@ _PLACEHOLDER = re.compile(rf"(?<!\{{)\{{((?:{NAME_PATTERN})?(?:\.(?:{'|'.join(PA
 
 
 def directory_for(template: str, result: Result) -> str:
-    """The directory for a task. Raises InvalidRequest if the template has a placeholder that the task cannot fill."""
+    """Fill the placeholders of `--to` with the values of a task.
+
+    Raises InvalidRequest for an unknown placeholder, and if the values would add `..` or a hidden name to the path.
+    """
     if "{" not in template:
         return template
     names = valid_names(result.parameters)
-    _check_names(template, names)
+    _check_placeholders(template, names)
     if result.index is None:
         return template.replace("{#}", result.id)
-    directory = Placeholders(names).fill(template, result.parameters, result.index, _checked)
+    directory = Placeholders(names).fill(template, result.parameters, result.index, _checked_value)
     has_new_parent = directory.split("/").count("..") > template.split("/").count("..")
     if has_new_parent or _count_hidden(directory) > _count_hidden(template):
         raise InvalidRequest(f"--to {template} would become {directory}: use {{#}}")
@@ -29,14 +32,20 @@ def directory_for(template: str, result: Result) -> str:
 
 
 def _count_hidden(path: str) -> int:
-    """How many names in the path begin with a dot. The values "." and "ssh" are harmless alone, but not joined."""
-    return sum(step.startswith(".") and step != "." for step in path.split("/"))
+    """How many components of the path begin with a dot.
+
+    The filled path has to be checked as a whole: the values "." and "ssh" are each harmless, but join into ".ssh".
+    """
+    return sum(component.startswith(".") and component != "." for component in path.split("/"))
 
 
 def check_template(template: str, names: Sequence[str] | None) -> None:
-    """Raise InvalidRequest if files cannot be written there. `names` are the task's parameters, if they are known."""
+    """Raise InvalidRequest if `--to` has an unknown placeholder, or its nearest existing directory is not writable.
+
+    `names` are the task's parameters; None if they are not known.
+    """
     if names is not None:
-        _check_names(template, names)
+        _check_placeholders(template, names)
     existing = os.path.abspath(template if "{" not in template else os.path.dirname(template.partition("{")[0]))
     while not os.path.lexists(existing) and existing != os.path.dirname(existing):
         existing = os.path.dirname(existing)
@@ -44,7 +53,8 @@ def check_template(template: str, names: Sequence[str] | None) -> None:
         raise InvalidRequest(f"--to {template}: {existing} is not a directory that you can write to")
 
 
-def _check_names(template: str, names: Sequence[str]) -> None:
+def _check_placeholders(template: str, names: Sequence[str]) -> None:
+    """Raise InvalidRequest if the template has a placeholder that these parameters cannot fill."""
     for word in _PLACEHOLDER.findall(template):
         if not Placeholders(names).names_in(f"{{{word}}}"):
             known = ", ".join(f"{{{name}}}" for name in ("#", *names))
@@ -56,11 +66,11 @@ def valid_names(names: Iterable[str]) -> list[str]:
     return [name for name in names if re.fullmatch(NAME_PATTERN, name)]
 
 
-def _checked(value: str) -> str:
+def _checked_value(value: str) -> str:
     """Return a value from the daemon. Raises InvalidRequest if it could lead out of the directory of --to."""
-    steps = [step for step in value.split("/") if step != "."]
-    has_hidden_or_parent = any(step.startswith(".") for step in steps)
+    components = [component for component in value.split("/") if component != "."]
+    has_hidden_or_parent = any(component.startswith(".") for component in components)
     has_special_character = re.search(r"[\\:\0]", value) is not None
-    if "" in steps or has_hidden_or_parent or has_special_character:
+    if "" in components or has_hidden_or_parent or has_special_character:
         raise InvalidRequest(f"the value {value!r} cannot be a part of --to: use {{#}}, or the value's .stem")
     return value

@@ -1,4 +1,8 @@
-"""Gets the files that tasks have returned, and keeps tasks apart that return the same name. This module blocks."""
+"""Gets the files that tasks have returned, and keeps tasks apart that return the same name. This module blocks.
+
+A file's *place* is the local path at which the user expects it. If several tasks want the same place, their files are
+*set aside*: each goes into a directory task-ID instead (see destination.py).
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,7 @@ class FetchedFiles:
         self._is_single = is_single
         self._writer = DestinationWriter(destination, cache(files.resumes), task_id)
         self._claims: dict[str, IncomingArchive] = {}  # by path: the first archive with a file for that place
-        self._shared: set[str] = set()  # the places for which several tasks have a file
+        self._contested: set[str] = set()  # the places for which several tasks have a file
         self._entry_states: dict[str, str] = {}  # of all entries so far, by id
         self._compared_entries: set[str] = set()  # the ids of the entries that have succeeded, and have files
         self._held: dict[IncomingArchive, int] = {}  # each with its position in `_spool`
@@ -94,7 +98,7 @@ class FetchedFiles:
         """Write the archives that were held back. The end of a `with` block calls this, unless the block has failed."""
         if self._spool is not None:
             with self._spool:
-                self._release(list(self._held), is_last=True)
+                self._write_held(list(self._held), is_last=True)
         make_durable(self.written)  # The user may now delete the other copies.
 
     @property
@@ -118,6 +122,7 @@ class FetchedFiles:
         return [*self._about_copies(), *sentences, *self._about_not_stored(), *gaps]
 
     def _about_copies(self) -> list[str]:
+        """A sentence on the age of the files that came from copies of tasks' directories; none without such files."""
         if not self._copied_utc:
             return []
         age = format_duration(max(1, round(time.time() - min(self._copied_utc.values()))))
@@ -140,7 +145,7 @@ class FetchedFiles:
         directory = directory_for(self.destination.to, result)
         os.makedirs(directory, exist_ok=True)
         try:
-            with self._advising(result, directory), self._open(result.files, directory) as file:
+            with self._with_retry_advice(result, directory), self._open(result.files, directory) as file:
                 self.write(result, file)
         except ApiError as error:
             if error.code not in _NOT_STORED:
@@ -148,7 +153,10 @@ class FetchedFiles:
             self._note_not_stored(result, error)
 
     def _note_not_stored(self, result: Result, error: ApiError) -> None:
-        """Raises ApiError for a single task. Otherwise the files of the other tasks are still fetched."""
+        """Record that the file store no longer has a task's files, so that fetching can go on with the other tasks.
+
+        If only one task is fetched, the error is raised instead.
+        """
         name = short_id(result.id) if result.index is None else f"{short_id(result.array or '')}.{result.index}"
         if result.left is not None:
             advice = f"its worker may still have them: taskd fetch {name} PATTERN"
@@ -159,6 +167,7 @@ class FetchedFiles:
         self._not_stored[name] = error.message
 
     def _about_not_stored(self) -> list[str]:
+        """Sentences on the tasks whose files are gone: the reason for the first task, and the names of the others."""
         names = list(self._not_stored)
         sentences = [f"{name}: {self._not_stored[name]}" for name in names[:1]]
         if len(names) > 1:
@@ -176,7 +185,7 @@ class FetchedFiles:
             return False
         directory = directory_for(self.destination.to, result)
         try:
-            with self._advising(result, directory):
+            with self._with_retry_advice(result, directory):
                 return self._write_from_copy(result, patterns, directory)
         except ApiError as error:
             if error.code not in _NOT_STORED:
@@ -185,11 +194,15 @@ class FetchedFiles:
             return False
 
     def _write_from_copy(self, result: Result, patterns: Sequence[str], directory: str) -> bool:
+        """Download the matching files from the copy of a task's directory, and write them. False if none match.
+
+        A copy consists of an index and of packs with the contents. They are assembled into a temporary tar archive.
+        """
         from taskd.files.copies.copied_results import CopiedResults  # noqa: PLC0415  # Few commands need it.
 
         copy = result.copy
         assert copy is not None
-        with self._download(copy.index, 0, None) as index:
+        with self._download(copy.index, size_bytes=0, directory=None) as index:
             found = CopiedResults(index, copy.directory, patterns or copy.fetch, copy.fetch if result.files else ())
         self.warnings.update(found.warnings)
         if not found.members:
@@ -220,7 +233,7 @@ class FetchedFiles:
         if self._must_wait(archive):
             self._hold(archive, file)
         else:
-            self._writer.write(archive, file, self._apart(archive))
+            self._writer.write(archive, file, self._conflicts_of(archive))
 
     def fetch_command(self, task: str) -> str:
         """The command that fetches the same files of this task or sweep into the same directory."""
@@ -236,7 +249,10 @@ class FetchedFiles:
             self.gaps[f"no file that matches {shlex.join(patterns)}{advice}"] += 1
 
     def compare(self, result: Result) -> None:
-        """Take note of an entry whose files are not wanted. They are downloaded only while another entry is held."""
+        """Register a task whose files are not to be written, so that its file names still count in conflicts.
+
+        Its archive is read only if the result contains it, or if a held archive is waiting for such a comparison.
+        """
         if result.index is not None:
             self._entry_states[result.id] = result.state
         if result.files is not None and (result.files.data or self._held):
@@ -248,69 +264,84 @@ class FetchedFiles:
             self._claim(archive)
 
     def _claim(self, archive: IncomingArchive) -> None:
-        """Note the places that a task wants, and act on what this shows about earlier tasks."""
+        """Register the places that an archive wants, and resolve conflicts with earlier archives.
+
+        Files that a rival has already written are moved aside. Held archives are written if they need not wait any
+        more.
+        """
         result = archive.result
         rivals: dict[IncomingArchive, None] = {}
         for path in archive.files:
             first = self._claims.setdefault(path, archive)
-            if first.result.id != result.id and path not in self._shared:
-                self._shared.add(path)
+            if first.result.id != result.id and path not in self._contested:
+                self._contested.add(path)
                 rivals[first] = None
         for rival in rivals:
-            self._writer.take_back(rival, self._apart(rival))
+            self._writer.take_back(rival, self._conflicts_of(rival))
         could_compare = self._can_compare
         if result.index is not None:
             self._entry_states[result.id] = result.state
             if result.is_success and archive.files:
                 self._compared_entries.add(result.id)
-        self._release(rivals if could_compare == self._can_compare else list(self._held))
+        self._write_held(rivals if could_compare == self._can_compare else list(self._held))
 
     @property
     def _can_compare(self) -> bool:
+        """Whether two entries have succeeded with files, which shows whether entries return the same names."""
         return len(self._compared_entries) > 1
 
     def _knows_all_names(self) -> bool:
-        """If nearly all entries have failed, only their retries will show whether the names differ."""
+        """Whether all entries have ended, and enough have succeeded to tell whether their file names conflict.
+
+        If nearly all entries have failed, only their retries will show whether the names differ.
+        """
         states = set(self._entry_states.values())
         is_enough = self._can_compare or states == {"succeeded"} or len(self._entry_states) == 1
         return is_enough and states.isdisjoint(UNFINISHED)
 
-    def _apart(self, archive: IncomingArchive) -> dict[str, WhyAside]:
-        """The places that a task leaves alone. The files of an entry stay together, as a checkpoint needs it."""
-        shared = [path for path in archive.files if path in self._shared]
+    def _conflicts_of(self, archive: IncomingArchive) -> dict[str, WhyAside]:
+        """The places that an archive must not take, because another task wants them too.
+
+        If one file of an entry conflicts, all its files are set aside, because those of a checkpoint belong together.
+        """
+        shared = [path for path in archive.files if path in self._contested]
         is_entry = archive.result.index is not None
         return dict.fromkeys(archive.files if shared and is_entry else shared, WhyAside.SAME_NAME)
 
     def _must_wait(self, archive: IncomingArchive) -> bool:
         """Whether to hold an archive back, because other tasks may still return files with the same names."""
-        if self._is_single or _has_own_names(archive.result, self.destination):
+        if self._is_single or _has_unique_paths(archive.result, self.destination):
             return False
         if self._writer.sets_all_aside(archive.result):
             return False
-        places = archive.files.keys() - self._apart(archive).keys()
+        places = archive.files.keys() - self._conflicts_of(archive).keys()
         is_first_entry = archive.result.index is not None and not (self._can_compare or _is_named_after_entry(archive))
         if is_first_entry:
             return bool(places)
         return any(_is_taken(path) for path in places if path not in archive.identical)
 
     def _hold(self, archive: IncomingArchive, file: BinaryIO) -> None:
+        """Append an archive to the temporary spool file, where it waits until `_write_held` writes its files."""
         if self._spool is None:
             self._spool = tempfile.TemporaryFile(dir=archive.directory)  # noqa: SIM115  # closed by `__exit__`
         self._held[archive] = self._spool.seek(0, os.SEEK_END)
         shutil.copyfileobj(file, self._spool)
         self._spool.write(bytes(2 * BLOCK_BYTES))  # Without its end, an archive would continue with the next one.
 
-    def _release(self, archives: Collection[IncomingArchive], *, is_last: bool = False) -> None:
-        """Write those of these archives that are held, and need not wait any longer."""
+    def _write_held(self, archives: Collection[IncomingArchive], *, is_last: bool = False) -> None:
+        """Write those of these archives that are held, and need not wait any longer.
+
+        With `is_last`, no more tasks follow, so none waits. If conflicts are still possible, entries are set aside.
+        """
         is_undecided = is_last and not (self.destination.force or self._knows_all_names())
         for archive in archives:
             if archive in self._held and (is_last or not self._must_wait(archive)):
-                apart = self._apart(archive)
+                apart = self._conflicts_of(archive)
                 if is_undecided and archive.result.index is not None:
                     apart = apart or dict.fromkeys(archive.files, WhyAside.UNDECIDED)
                 assert self._spool is not None
                 self._spool.seek(self._held.pop(archive))
-                with self._advising(archive.result, archive.directory):
+                with self._with_retry_advice(archive.result, archive.directory):
                     self._writer.write(archive, self._spool, apart)
 
     @contextmanager
@@ -331,7 +362,7 @@ class FetchedFiles:
             yield file
 
     @contextmanager
-    def _advising(self, result: Result, directory: str) -> Iterator[None]:
+    def _with_retry_advice(self, result: Result, directory: str) -> Iterator[None]:
         """Add to an OSError how the user can try again."""
         try:
             yield
@@ -341,6 +372,7 @@ class FetchedFiles:
             raise OSError(error.errno, again, error.filename or directory) from None
 
     def _count_gap(self, result: Result) -> None:
+        """Count a task that has returned no files, under a reason that completes the sentence "3 tasks have ..."."""
         patterns = self.destination.patterns
         name = short_id(result.array or result.id)
         why = f"not ended: taskd wait {name}" if result.state in UNFINISHED else "neither succeeded nor returned a file"
@@ -350,6 +382,7 @@ class FetchedFiles:
             self.gaps[why if patterns else "been submitted without --fetch"] += 1
 
     def _about_files_aside(self, reasons: Collection[WhyAside]) -> Iterator[str]:
+        """Yield sentences on the files that were set aside for these reasons. They suggest --force where it helps."""
         groups = defaultdict[tuple[WhyAside, str], list[str]](list)
         for path, file in self._writer.written.items():
             if file.why_aside is not None and file.why_aside in reasons:
@@ -359,19 +392,20 @@ class FetchedFiles:
             yield f"wrote {_count(paths)} to a new directory, because {why.value}: {_listed(sorted(paths))}{advice}"
 
 
-def _has_own_names(result: Result, destination: Destination) -> bool:
+def _has_unique_paths(result: Result, destination: Destination) -> bool:
     """Whether the placeholders that the user has typed give this task other paths than any other task."""
 
-    def is_own(path: str) -> bool:
+    def is_unique(path: str) -> bool:
         has_all_values = bool(result.parameters) and all(f"{{{name}}}" in path for name in result.parameters)
         return "{#}" in path or "{}" in path or has_all_values
 
-    return all(is_own(f"{destination.to}/{pattern}") for pattern in destination.patterns)
+    return all(is_unique(f"{destination.to}/{pattern}") for pattern in destination.patterns)
 
 
 def _is_named_after_entry(archive: IncomingArchive) -> bool:
     """Whether each file has the values of its entry in its name, like a.mp4 for in/a.avi. Such names rarely repeat."""
     values = archive.result.parameters.values() or [str(archive.result.index)]
+    # Each value must appear as a whole word, without a letter or a digit next to it.
     words = [rf"(?<![^\W_]){re.escape(PurePosixPath(value).stem)}(?![^\W_])" for value in values]
     return all(re.search(word, os.path.basename(path)) for path in archive.files for word in words)
 
@@ -386,6 +420,7 @@ def _is_taken(path: str) -> bool:
 
 
 def _count(paths: Sequence[str]) -> str:
+    """A text such as "1 file" or "3 files"."""
     return f"{len(paths):,} file{'' if len(paths) == 1 else 's'}"
 
 

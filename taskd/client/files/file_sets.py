@@ -50,7 +50,10 @@ class FileSet:
         return [member for member in self.members.values() if not stat.S_ISDIR(member.mode)]
 
     def add(self, source: Source, named: Collection[str] = ()) -> None:
-        """Add a source, even if it is ignored or a link. `named` are the names of the other sources."""
+        """Add a file, or a directory with its contents. The source itself is added even if it is ignored or a link.
+
+        `named` are the names of other sources inside this one. They are skipped, because they are added separately.
+        """
         path = os.path.realpath(source.path, strict=True)
         top = _member(source.name, path, os.lstat(path))
         if not (top.is_file or top.is_directory):
@@ -73,11 +76,16 @@ class FileSet:
         self.sources.append([])
         self._add_member(_member(directory.name, directory.path, os.stat(directory.path)))
 
-    def _add_contents(self, directory: Member, top: str, rules: IgnoreRules | None, skipped: Collection[str]) -> None:
-        """`top` is the beginning of all names of this source. No link may lead out of it."""
+    def _add_contents(
+        self, directory: Member, source_prefix: str, rules: IgnoreRules | None, skipped: Collection[str]
+    ) -> None:
+        """Add the contents of a directory recursively, except what is `skipped` or what `rules` exclude.
+
+        `source_prefix` begins all names of the source that is being added. No link may lead out of that source.
+        """
         prefix = f"{directory.name}/".lstrip("/")
         if prefix.count("/") + 2 >= DEPTH_MAX:
-            inner = prefix.removeprefix(top).partition("/")[0]
+            inner = prefix.removeprefix(source_prefix).partition("/")[0]
             raise InvalidRequest(f"{inner!r} has more than {DEPTH_MAX} levels of directories")
         parent = os.path.join(directory.path, "")
         for basename in sorted(os.listdir(parent)):
@@ -95,24 +103,29 @@ class FileSet:
             ):
                 self.left_out.append(member.name + ("/" if kind == stat.S_IFDIR else ""))
                 continue
-            if kind == stat.S_IFLNK and leads_out(member.name.removeprefix(top), member.target):
+            if kind == stat.S_IFLNK and leads_out(member.name.removeprefix(source_prefix), member.target):
                 advice = self._advice_for_link(member)
                 raise InvalidRequest(f"{member.path!r} is a link that leads out of the directory: {advice}")
             self._add_member(member)
             if kind == stat.S_IFDIR:
-                self._add_contents(member, top, rules.inside(member.path) if rules is not None else None, skipped)
+                self._add_contents(
+                    member, source_prefix, rules.inside(member.path) if rules is not None else None, skipped
+                )
 
     def _advice_for_link(self, link: Member) -> str:
+        """What the user can do about a link that leads out of the directory that is sent."""
         if not self._is_filtered:
             return "give --data a directory that also has the target, or replace the link by a copy"
-        # Any other path arrives under its last name. So it replaces only a link at the top.
+        # Naming the link helps only if it then arrives at the same path. A path inside the root does. Any other path
+        # arrives under its last component, which is right only for a link at the top level.
         if link.path == self._root + link.name.replace("/", os.sep) or "/" not in link.name:
             return "name it with --data or --send, or leave it out in .taskdignore"
         return "replace it by a copy, or leave it out in .taskdignore"
 
     def _add_member(self, member: Member) -> None:
+        """Add a member to the current source, unless it is already there. Two files must not share a name."""
         if not member.name:
-            return
+            return  # The task's directory itself needs no member.
         other = self.members.setdefault(member.name, member)
         if other is member:
             self.sources[-1].append(member)
@@ -140,6 +153,7 @@ def collect(sources: Collection[Source], without: Collection[str] = (), root: st
 
 
 def _is_at_its_place_in(inner: Source, outer: Source) -> bool:
+    """Whether `inner` lies inside `outer`, at the same relative path here and in the task's directory."""
     prefix = f"{outer.name}/".lstrip("/")
     place = os.path.join(outer.path, inner.name.removeprefix(prefix))
     return inner != outer and inner.name.startswith(prefix) and os.path.realpath(place) == os.path.realpath(inner.path)

@@ -50,43 +50,45 @@ class IgnoreRules(NamedTuple):
 
     @classmethod
     def above(cls, directory: str, *, is_named: bool, lists_untracked: bool = True) -> IgnoreRules:
-        """The rules from above a directory, up to the root of its git repository, and git's rules outside of that.
-        Without a repository, the root is the outermost of the user's directories above that has a `.taskdignore`.
+        """Build the rules for a directory that is sent, from its own ignore files and those of its parents.
 
-        They do not count if they exclude this directory. If the user has typed its name (`is_named`), they do not count
-        either if they exclude everything in it, as `data/*` does. Without `lists_untracked`, git does not search
-        the directory, and the patterns decide about untracked files. Raises OSError.
+        The parents count up to the root of the git repository, together with git's global rules. Without a repository,
+        they count up to the outermost of the user's directories that has a `.taskdignore`.
+
+        Inherited rules are dropped if they exclude this very directory. If the user has typed its name (`is_named`),
+        they are also dropped if they exclude everything in it, as `data/*` does. Without `lists_untracked`, git does
+        not search the directory, and the patterns decide about untracked files. Raises OSError.
         """
         path = PurePath(directory)
-        none = cls(_Patterns(), _Patterns(), {})
+        no_rules = cls(_Patterns(), _Patterns(), {})
         if repository := _repository_of(path):
             root = repository
-            rules = none._replace(
+            rules = no_rules._replace(
                 git_patterns=_Patterns().with_files([_global_file(), str(root / ".git/info/exclude")])
             )
         else:
             root = _first_with(OWN_FILE_NAME, reversed(directories_upwards(Path(path)))) or path
-            rules = none
-        is_ignored = False  # whether git or a rule of ours has something against this directory
+            rules = no_rules
+        is_ignored = False  # whether .gitignore or .taskdignore excludes this directory or a parent
         for name in path.relative_to(root).parts:
             rules = rules._with_patterns_of(str(root))
             is_excluded = rules.exclude(name, is_directory=True)
             is_ignored = is_ignored or is_excluded or bool(rules.git_patterns.decide(name, is_directory=True))
-            rules = none if is_excluded else rules._inside_patterns(name)
+            rules = no_rules if is_excluded else rules._inherited_by(name)
             root /= name
         if is_named and rules.exclude(_ANY_NAME, is_directory=False):
             is_ignored = True
-            rules = none
+            rules = no_rules
         if repository is not None:
-            rules = rules._with_list_of(directory, lists_all=lists_untracked and not is_ignored)
+            rules = rules._with_git_listing(directory, lists_all=lists_untracked and not is_ignored)
         return rules._with_patterns_of(directory)
 
     def inside(self, directory: str) -> IgnoreRules:
         """The rules for a subdirectory that is not excluded, by its path. Raises OSError."""
-        rules = self._inside_patterns(os.path.basename(directory))
+        rules = self._inherited_by(os.path.basename(directory))
         if os.path.exists(os.path.join(directory, ".git")):
             # Git knows nothing of the rules outside of this repository, and those apply to its untracked files too.
-            rules = rules._with_list_of(directory, lists_all=not rules.git_patterns.levels)
+            rules = rules._with_git_listing(directory, lists_all=not rules.git_patterns.levels)
         return rules._with_patterns_of(directory)
 
     def exclude(self, name: str, *, is_directory: bool) -> bool:
@@ -102,7 +104,8 @@ class IgnoreRules(NamedTuple):
             return True
         return bool(self.git_patterns.decide(name, is_directory=is_directory))
 
-    def _inside_patterns(self, name: str) -> IgnoreRules:
+    def _inherited_by(self, name: str) -> IgnoreRules:
+        """The rules that the subdirectory `name` inherits, before its own ignore files are read."""
         is_ignored = self.is_ignored or bool(self.git_patterns.decide(name, is_directory=True))
         is_sent_anyway = is_ignored and self.own_patterns.decide(name, is_directory=True) is False
         listed = self.listed.get(self._key_of(name))
@@ -116,16 +119,18 @@ class IgnoreRules(NamedTuple):
         )
 
     def _key_of(self, name: str) -> str:
+        """The form in which a name is stored in `listed`."""
         return folded(name) if self.ignores_case else name
 
     def _with_patterns_of(self, directory: str) -> IgnoreRules:
+        """These rules, plus the patterns in the directory's .gitignore and .taskdignore."""
         return self._replace(
             git_patterns=self.git_patterns.with_files([os.path.join(directory, GIT_FILE_NAME)]),
             own_patterns=self.own_patterns.with_files([os.path.join(directory, OWN_FILE_NAME)]),
         )
 
-    def _with_list_of(self, directory: str, *, lists_all: bool) -> IgnoreRules:
-        """Ask git which files the directory has.
+    def _with_git_listing(self, directory: str, *, lists_all: bool) -> IgnoreRules:
+        """These rules, with `listed` set to the tree of files that `git ls-files` reports for the directory.
 
         If git lists nothing, the patterns decide, because git may be missing or may have refused the repository.
         """
@@ -156,6 +161,7 @@ class _Patterns(NamedTuple):
         return _Patterns((*self.levels, ("", GitIgnoreSpec.from_lines(lines)))) if lines else self
 
     def inside(self, name: str) -> _Patterns:
+        """The same patterns, as they apply in the subdirectory `name`."""
         return _Patterns(tuple((f"{prefix}{name}/", spec) for prefix, spec in self.levels))
 
     def decide(self, name: str, *, is_directory: bool) -> bool | None:
@@ -209,10 +215,13 @@ def _global_file() -> str:
 
 
 def _for_the_path_itself(line: str) -> str:
-    """Rewrite a rule so that it ends with _DIRECTORY or _FILE. Empty for a comment, and for a line that is skipped.
+    """Rewrite a line of an ignore file so that it matches only a path itself, and nothing below that path.
 
     In git, `!logs` keeps the directory `logs`, and other rules still apply to its files. In pathspec, a rule that
     matches a directory also decides about everything in it.
+
+    So the rule gets a last component that matches only _DIRECTORY or _FILE, which `decide` appends to each path. The
+    result is empty for a comment, a blank line or an invalid rule.
     """
     negation = "!" if line.startswith("!") else ""
     pattern = re.sub(r"(?<!\\) +$", "", line.removeprefix("!"))

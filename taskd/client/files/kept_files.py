@@ -56,7 +56,7 @@ class KeptFiles:
         self._attempt = attempt
         self._is_sweep = is_array(task.id)
         self._patterns = fetched.destination.patterns
-        self._wants_only_results = all(_is_within(pattern, task.fetch) for pattern in self._patterns)
+        self._wants_only_results = all(_is_covered_by(pattern, task.fetch) for pattern in self._patterns)
 
     def take(self, results: Iterable[Result]) -> None:
         """Write the files of these tasks, and note in `fetched` why some cannot be had."""
@@ -64,29 +64,35 @@ class KeptFiles:
         while group := list(islice(remaining, LOCATED_MAX)):
             wanted = [result.id for result in group if self._needs_directory(result)]
             # Ask for all at once, so that a machine that is off is waited for only once.
-            places = {}
+            locations = {}
             if len(wanted) > 1 and self._attempt is None:
-                places = locate(self._api, wanted)
+                locations = locate(self._api, wanted)
             for result in group:
                 if result.id in wanted:
-                    self._take_from_worker(result, places.get(result.id))
+                    self._take_from_worker(result, locations.get(result.id))
                 elif result.is_success and result.files is None:
                     self._note_no_match(result)
                 elif not self._take_from_copy(result):  # A retry that has not started may have inherited a copy.
                     self._fetched.take(replace(result, copy=None))
 
     def _needs_directory(self, result: Result) -> bool:
+        """Whether to ask the worker for a task's directory, instead of using only the file store."""
         if result.is_success and result.left is None and self._attempt is None:
-            return result.files is None and not self._is_sweep  # The error says where its files are.
+            # No directory is kept. A single task without files asks anyway, because the error says where its files are.
+            return result.files is None and not self._is_sweep
         return result.attempts > 0
 
     def _note_no_match(self, result: Result) -> None:
+        """Register a task that has none of the wanted files."""
         self._fetched.compare(replace(result, files=None))
         self._fetched.note_no_match()
 
-    def _take_from_worker(self, result: Result, place: DirectoryView | None) -> None:
-        if place is not None and place.state == "unreachable":
-            self._do_without(result, f"the directory of the task is on {place.worker_name}, which does not answer")
+    def _take_from_worker(self, result: Result, location: DirectoryView | None) -> None:
+        """Have the worker pack the matching files of a task, and write them. If that fails, use the file store."""
+        if location is not None and location.state == "unreachable":
+            self._fall_back_to_store(
+                result, f"the directory of the task is on {location.worker_name}, which does not answer"
+            )
             return
         patterns = [_filled(pattern, result) for pattern in self._patterns]
         for tries_left in reversed(range(TRIES_MAX)):
@@ -97,16 +103,22 @@ class KeptFiles:
                 is_stored = result.files is not None or result.copy is not None
                 if error.code not in _WITHOUT_DIRECTORY or (error.code == Forbidden.code and not is_stored):
                     raise
-                self._do_without(result, error.message)
+                self._fall_back_to_store(result, error.message)
                 return
             try:
                 self._write(result, packed)
                 return
             except (ApiError, ConnectionLost) as error:
                 if not tries_left:
-                    self._do_without(result, f"the files did not arrive after {TRIES_MAX} tries: {error.message}")
+                    self._fall_back_to_store(
+                        result, f"the files did not arrive after {TRIES_MAX} tries: {error.message}"
+                    )
 
-    def _do_without(self, result: Result, why: str) -> None:
+    def _fall_back_to_store(self, result: Result, why: str) -> None:
+        """Write what the file store has of a task whose directory cannot be read: its returned files, and its copy.
+
+        If wanted files may still be missing, `why` is reported to the user.
+        """
         has_returned = result.files is not None and self._attempt is None
         has_left_nothing = result.left is not None and not result.left.count
         is_returned_enough = has_returned and (self._wants_only_results or has_left_nothing)
@@ -118,11 +130,13 @@ class KeptFiles:
             self._fetched.compare(replace(result, files=None))
 
     def _take_from_copy(self, result: Result) -> bool:
+        """Write the matching files from the stored copy of a task's directory, and return whether there were any."""
         if result.copy is None or self._attempt is not None:
             return False
         return self._fetched.take_from_copy(result, [_filled(pattern, result) for pattern in self._patterns])
 
     def _write(self, result: Result, packed: PackedFiles) -> None:
+        """Download and write the archive that a worker has packed, and note what is missing from it."""
         if self._attempt not in (None, result.attempts):  # The files of an earlier attempt may be incomplete.
             result = replace(result, state="failed")
         if packed.data is None and packed.stream is None:
@@ -140,6 +154,7 @@ class KeptFiles:
 
     @contextmanager
     def _open(self, packed: PackedFiles, directory: str) -> Iterator[BinaryIO]:
+        """Open a packed archive. A small one is in the answer; a large one is downloaded to a file in `directory`."""
         if packed.stream is None:
             yield io.BytesIO(decompress(packed.data or b""))
             return
@@ -155,7 +170,7 @@ class KeptFiles:
 
 
 def _filled(pattern: str, result: Result) -> str:
-    """The pattern for one entry of a sweep, as the leader fills those of `fetch`."""
+    """Fill a pattern's placeholders with the values of an entry, as the leader does for the patterns of `fetch`."""
     if result.index is None:
         return pattern
     if result.parameters.keys() <= {"item"} and "{item" not in pattern:
@@ -163,6 +178,6 @@ def _filled(pattern: str, result: Result) -> str:
     return Placeholders(valid_names(result.parameters)).fill(pattern, result.parameters, result.index, as_pattern)
 
 
-def _is_within(pattern: str, returned: Sequence[str]) -> bool:
-    """Whether the task's own patterns have surely returned all that this pattern matches."""
-    return pattern in returned or (is_literal(pattern) and matches(pattern, returned))
+def _is_covered_by(pattern: str, fetch: Sequence[str]) -> bool:
+    """Whether the patterns of a task's `fetch` are certain to match every file that `pattern` matches."""
+    return pattern in fetch or (is_literal(pattern) and matches(pattern, fetch))

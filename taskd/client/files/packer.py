@@ -73,6 +73,7 @@ class Packer:
         return task_inputs.gather(task, directory, words, self._archives, self._workers, choice=choice, retry=retry)
 
     def _workers(self) -> WorkerSystems:
+        """Ask the daemon which versions of Python and which processors the nodes have, according to their labels."""
         nodes = decode_nodes(self._api.request(endpoints.nodes())).nodes
         labels = {label for node in nodes for label in node.labels}
         pythons = {found[1] for label in labels if (found := _PYTHON_LABEL.fullmatch(label))}
@@ -91,12 +92,15 @@ class Packer:
             del self._pending[next(iter(self._pending))]
 
     def on_accepted(self, body: bytes, answer: bytes) -> None:
-        """Store the records of the tasks in a request, under their ids in the daemon's answer."""
+        """Save the pending records of newly accepted tasks in the user's cache, for later fetches and retries.
+
+        `body` is the JSON of the request, and `answer` is the daemon's response with the ids of its tasks.
+        """
         submitted = json.loads(body)
         ids = json.loads(answer)["ids"]
         accepted = {}
         for task_id, task in zip(ids, submitted if isinstance(submitted, list) else [submitted], strict=True):
-            self._archives.known.pop(task.get("input_file", ""), None)  # An input may be large.
+            self._archives.known.pop(task.get("input_file", ""), None)  # Free the input, which may be large.
             if any(task.get(name) for name in ("fetch", *task_inputs.FIELDS)):
                 archives = archives_key(task)
                 words = words_of(task.get("argv") or task.get("shell") or ())

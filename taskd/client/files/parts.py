@@ -37,9 +37,10 @@ def weight_of(members: Collection[Member]) -> int:
 
 
 def divide(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Members], list[list[Members]]]:
-    """The archives for the sources of `send` together, and those for each source of `data`.
+    """Divide the members of each source into parts, so that the task has at most ARCHIVES_MAX archives.
 
-    The first archive of `send` has all its small sources.
+    Returns one list of parts for all of `sent`, and one list for each source of `data`. The small sources of `sent`
+    share its first part.
     """
     by_weight = sorted(sent, key=weight_of, reverse=True)
     large = [source for source in by_weight[: ARCHIVES_MAX - len(data) - 1] if weight_of(source) > WHOLE_BYTES_MAX]
@@ -68,19 +69,26 @@ class _SortedSource:
             self._cuts = [position for _, position in heapq.nsmallest(PARTS_MAX - 1, self._possible_cuts())]
 
     def count(self, parts_max: int) -> int:
+        """How many parts `parts` would return."""
         return min(len(self._cuts) + 1, parts_max)
 
     def parts(self, parts_max: int) -> list[Members]:
+        """Split the members at the best cuts, into at most `parts_max` parts."""
         bounds = [0, *sorted(self._cuts[: parts_max - 1]), len(self._members)]
         return [self._members[start:end] for start, end in pairwise(bounds)]
 
     def _possible_cuts(self) -> Iterator[tuple[float, int]]:
-        """The rank and the position of each. A cut weighs as much as its two neighbours, so a huge file is alone."""
+        """Yield the rank and the position of each candidate for a cut. A lower rank is better.
+
+        The border between small and large files comes first. Any other rank is a pseudo-random number divided by the
+        weight of the two neighbours, so a huge file tends to get a part of its own.
+        """
         for position, (before, after) in enumerate(pairwise(self._members), 1):
             if before.size < LARGE_BYTES <= after.size:
                 yield -1.0, position
                 continue
             chance = zlib.crc32(name_bytes(after.name)) * _MIXER % _HASHES / _HASHES
             rank = chance / (before.size + after.size + 2 * NAME_BYTES)
+            # This gives about one cut for each LARGE_BYTES, because each file counts for two positions.
             if rank < 0.5 / LARGE_BYTES:
                 yield rank, position

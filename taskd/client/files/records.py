@@ -87,7 +87,8 @@ def remember(records: Mapping[str, SubmissionRecord]) -> None:
 def recall(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
     """The records of those tasks that this user has submitted or retried on this machine.
 
-    Each id comes with its `sweep` or `retry_of`. That record serves for a retry made elsewhere, as in the dashboard.
+    `tasks` maps each id to the id of its original (`sweep` or `retry_of`), or to None. The original's record is used
+    for a retry that has none, for example because it was made in the dashboard.
     """
     known = _RECORDS.recall_many({*tasks, *filter(None, tasks.values())})
     found = {}
@@ -106,7 +107,7 @@ def early_copies(task_id: str) -> list[State]:
 
 
 def add_early_copies(task_id: str, states: Collection[State]) -> None:
-    """Remember that these files are not the user's own work, so that newer files of the task may replace them."""
+    """Remember files that were fetched from an unfinished task, so that its newer files may replace them."""
     by_inode = {state[1]: state for state in (*early_copies(task_id), *states)}
     _EARLY_COPIES.remember({task_id: list(by_inode.values())[-EARLY_COPIES_MAX:]})
 
@@ -130,6 +131,7 @@ def fetched_among(submitted_ns: int, files: Collection[Member]) -> dict[str, boo
 
 
 def _fetched_key(submitted_ns: int, path: str) -> str:
+    """The key in the cache for one fetched file. The time of a submission serves as its identity."""
     return hashlib.sha256(os.fsencode(f"{submitted_ns} {os.path.realpath(path)}")).hexdigest()[:14]
 
 
@@ -140,7 +142,7 @@ def archives_key(fields: Mapping[str, Any]) -> str:
 
 
 def _owners(*directories: str) -> Iterator[tuple[Path, int]]:
-    """Each step on the way to these directories, with its owner. A link also has the owner of its target."""
+    """Yield these directories and all their parents, each with its owner's uid. For a link, the target's counts too."""
     for directory in map(Path, directories):
         for path in (*reversed(directory.parents), directory):
             with suppress(OSError):

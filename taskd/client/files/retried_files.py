@@ -11,7 +11,7 @@ from taskd.client.left_files import may_have_results
 
 
 class RetriedFiles:
-    """Methods raise TaskdError and OSError.
+    """Passes each result of a retry to the writer for its directory. Methods raise TaskdError and OSError.
 
     Args:
         writers: By the id of each retry that has `fetch`. Retries with the same directory share their writer.
@@ -33,7 +33,10 @@ class RetriedFiles:
             writer.take(result)
 
     def finish(self) -> list[FetchedFiles]:
-        """Write the rest, after a look at the names of the other entries. Returns the writers."""
+        """Write the files that `take` has not seen yet, close the writers, and return them.
+
+        Entries that were not retried are only compared, so that a retry does not overwrite their files.
+        """
         results = {it.id: (it, writer) for task_id, writer in self.writers.items() for it in self._results_of(task_id)}
         for result, _ in results.values():
             self.take(result)

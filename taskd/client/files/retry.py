@@ -66,7 +66,7 @@ class Retry:
         """
         request = dict(selection)
         while True:
-            answer = self._retry_some(request, same_files=same_files)
+            answer = self._retry_page(request, same_files=same_files)
             self.ids += answer["ids"]
             if not answer["cursor"]:
                 return
@@ -85,12 +85,13 @@ class Retry:
 
     def warning_text(self) -> str:
         """One line about the new tasks that have old files, or lack something. Empty if there are none."""
-        parts = [self._gone_paths_text(), self._unknown_paths_text(), self._state_text()]
+        parts = [self._gone_paths_text(), self._unknown_paths_text(), self._lost_state_text()]
         if self._lacks_upstream:
             parts.append("a task in --after is no longer listed, so the retry does not get its result in TASKD_INPUTS")
         return ". ".join(filter(None, parts))
 
-    def _state_text(self) -> str:
+    def _lost_state_text(self) -> str:
+        """The warning about retries with `resume` whose saved state is gone; empty if there are none."""
         if not self._without_state:
             return ""
         who = "1 task starts" if self._without_state == 1 else f"{self._without_state:,} tasks start"
@@ -113,8 +114,11 @@ class Retry:
             "If the files have changed, submit again"
         )
 
-    def _retry_some(self, selection: dict[str, Any], *, same_files: bool) -> Any:
-        """Send one request, and give each new task the record of the task that it retries."""
+    def _retry_page(self, selection: dict[str, Any], *, same_files: bool) -> Any:
+        """Retry one page of the selection, with the present files unless `same_files`. Return the daemon's answer.
+
+        Each new task inherits the record of the task that it retries.
+        """
         plan = {} if same_files else json.loads(self._files.api.request(endpoints.retry_plan(selection)))["with_files"]
         present = records.recall(plan)
         replacements: dict[str, dict[str, Any]] = {}  # by `archives_key`
@@ -140,9 +144,13 @@ class Retry:
         return answer
 
     def _present_fields(self, record: SubmissionRecord, task_id: str) -> dict[str, Any]:
-        """Find and name the files of a record again. Raises InvalidRequest, Forbidden."""
+        """Gather the files of a record as they are now, and return the fields of the API that name their archives.
+
+        Raises InvalidRequest, Forbidden.
+        """
         resumes = record.checkpoint is not None
-        # Many submissions have the same paths. But with `resume`, each has fetched other files.
+        # Clear what differs between submissions of the same paths, so that they share one item in `_fields`.
+        # With `resume` the time stays, because each submission has fetched other files.
         record = replace(record, submitted_ns=record.submitted_ns if resumes else 0, archives="")
         if record in self._fields:
             return self._fields[record]
@@ -150,7 +158,7 @@ class Retry:
         record.check_owners(record.directory, advice)
         try:
             if record.project:
-                os.stat(record.directory)  # Otherwise a project further up could be found.
+                os.stat(record.directory)  # Raises if it is gone. Otherwise a project further up could be found.
             task = TaskDraft(send=record.send, data=record.data, project=record.project, fetch=record.fetch)
             fetched_among = partial(records.fetched_among, record.submitted_ns) if resumes else None
             retry = RetryInputs(self._present_entry_paths(record), fetched_among)
@@ -164,7 +172,11 @@ class Retry:
         return self._fields[record]
 
     def _present_entry_paths(self, record: SubmissionRecord) -> EntryPaths:
-        """Users delete the inputs of entries that have succeeded, so a missing path is an error only if all are."""
+        """The recorded paths of entries that still exist. Missing paths are noted for a warning.
+
+        Users delete the inputs of entries that have succeeded, so that is not an error. But if all paths are missing,
+        all are returned, and reading them fails.
+        """
         paths = record.entry_paths
         gone = {path for path in paths if not os.path.exists(os.path.join(record.directory, path))}
         if len(gone) == len(paths):
@@ -183,4 +195,5 @@ def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: o
         _log.info("%s", text)
     if text := retry.warning_text():
         _log.warning("%s", text)
+    # An entry is retried in a new array, under the same number: the last six hexadecimal digits of its id.
     return entry_id(retry.ids[-1], int(task_id[-6:], 16)) if is_entry(task_id) else retry.ids[-1]

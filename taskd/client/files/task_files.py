@@ -140,16 +140,17 @@ class TaskFiles:
         return self.packer.gather(TaskDraft.from_options(options), directory, words, choice or self.choice)
 
     def _check_size(self, size: int, codes: Sequence[str] = (TooLarge.code,)) -> None:
-        """Raise ApiError if the store refuses so many bytes with one of these codes. Nothing is sent.
+        """Raise ApiError if the file store would refuse an upload of `size` bytes with one of these codes.
 
-        By default a store that is only full is accepted, because it may already have the archives.
+        This announces an upload, and aborts it when the daemon asks for the body. By default a full store is not an
+        error, because it may already have the archives.
         """
 
         def give_up(_: BinaryIO) -> None:
             raise _Accepted
 
         try:
-            with self._transport() as transport:
+            with self._files_transport() as transport:
                 transport.request(HttpRequest("PUT", f"/v1/files/{SIZE_CHECK_NAME}", send=give_up, size=size))
         except (_Accepted, NoDaemon):
             pass  # The submission reports a missing daemon.
@@ -203,6 +204,7 @@ class TaskFiles:
         renamed: dict[str, str] = {}
 
         def upload_or_name_again(name: str) -> None:
+            """Upload an archive. If its files have changed, note its new name instead, but only in the first round."""
             try:
                 self._upload(name, progress)
             except FilesChanged:
@@ -232,7 +234,10 @@ class TaskFiles:
             self._upload(name, progress)
 
     def _upload(self, name: str, progress: TransferProgress) -> None:
-        """The daemon compares the bytes with their name, so they are not hashed again here."""
+        """Pack a known archive straight into an upload. Raises FilesChanged if it no longer has its size or its hash.
+
+        The daemon checks the hash, so the bytes are not hashed again here.
+        """
         what, pack, size, _ = self._archives.known[name]
         changed = FilesChanged(f"{what} changed while it was being sent: try again")
 
@@ -248,7 +253,7 @@ class TaskFiles:
                 raise changed
 
         try:
-            with self._transport() as transport:
+            with self._files_transport() as transport:
                 transport.request(HttpRequest("PUT", f"/v1/files/{name}", timeout_s=None, send=send, size=size))
         except ApiError as error:
             if error.code == Conflict.code:
@@ -269,14 +274,15 @@ class TaskFiles:
             NoDaemon: No daemon answers.
         """
         name = hashlib.sha256(data).hexdigest()
-        with self._transport() as transport:
+        with self._files_transport() as transport:
             call = HttpRequest(
                 "PUT", f"/v1/files/{name}", timeout_s=None, send=lambda to: to.write(data), size=len(data)
             )
             transport.request(call)
         return name
 
-    def _transport(self) -> AbstractContextManager[Transport]:
+    def _files_transport(self) -> AbstractContextManager[Transport]:
+        """The transport for archives: a new one to the local file server's socket, or that of the API over HTTPS."""
         if self.api.is_remote:
             return nullcontext(self.api)
         path = files_socket(self.api.path)
@@ -446,7 +452,7 @@ class TaskFiles:
             NoDaemon: No daemon answers.
         """
         if not self.api.is_remote:
-            with self._transport() as transport:
+            with self._files_transport() as transport:
                 transport.request(HttpRequest("DELETE", f"/v1/files/{name}"))
 
     def get(self, name: str, size: int, file: BinaryIO) -> None:
@@ -476,7 +482,7 @@ class TaskFiles:
         received = HashingWriter(file)
         call = HttpRequest("GET", f"/v1/files/{quote(name)}", timeout_s=None)
         with (
-            self._transport() as transport,
+            self._files_transport() as transport,
             transport.open(call) as stream,
             TransferProgress(size, self._on_bytes) as progress,
         ):
@@ -489,7 +495,7 @@ class TaskFiles:
 
 
 def _records_of(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
-    """The records of these tasks by their ids. That of an entry is under the id of its array."""
+    """The submission records of these tasks, by id. The record of an entry is under the id of its array."""
     originals = {}
     for detail in details:
         submitted_id = detail.array or detail.id
@@ -498,10 +504,16 @@ def _records_of(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
 
 
 def _destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destination:
+    """The destination for a task's files, with the patterns that the user has typed according to `record`.
+
+    Without such a record the daemon's patterns are used, and `start=None` marks them as not trusted.
+    """
     if record is None or not record.fetch:
         return Destination(detail.fetch, start=None, submitted_ns=round(detail.submitted * 1e9))
     checkpoint = None if record.checkpoint is None else set(record.checkpoint)
-    return Destination(record.fetch, ".", record.directory, submitted_ns=record.submitted_ns, checkpoint=checkpoint)
+    return Destination(
+        record.fetch, to=".", start=record.directory, submitted_ns=record.submitted_ns, checkpoint=checkpoint
+    )
 
 
 def _renamed(document: Any, old: str, new: str) -> Any:

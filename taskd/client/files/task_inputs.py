@@ -48,17 +48,22 @@ class TaskInputs(NamedTuple):
     warning: str = ""  # for the user, at each submission
 
     def as_typed(self, name: str) -> str:
-        """A name in the task's directory as the command would write it."""
+        """Convert a name in the task's directory to a path relative to the command's working directory."""
         return posixpath.relpath(f"/{name}", f"/{self.start}")
 
     def has(self, path: str) -> bool:
-        """Whether the command finds something at this relative path."""
+        """Whether this path, relative to the task's working directory, will exist on the worker.
+
+        Any path below `data`, below an entry's own files or below a link is assumed to exist.
+        """
         name = posixpath.normpath(posixpath.join(self.start, path))
         if name == "." or name in self.sent.members:
             return True
         links = (member.name for member in self.sent.members.values() if member.target)
-        tops = {*self.data, *self.entries.reserved_names, *links}
-        return is_within(name, tops) or any(other.startswith(f"{name}/") for other in (*self.sent.members, *tops))
+        subtrees = {*self.data, *self.entries.reserved_names, *links}
+        return is_within(name, subtrees) or any(
+            other.startswith(f"{name}/") for other in (*self.sent.members, *subtrees)
+        )
 
     def returns(self, path: str, fetch: Iterable[str]) -> bool:
         """Whether these patterns would return what the command writes to this relative path."""
@@ -76,7 +81,7 @@ class TaskInputs(NamedTuple):
 
     @property
     def ignored(self) -> list[str]:
-        """The paths that the sent directories have only on this machine, as the command would write them."""
+        """The paths in the sent directories that are left out, relative to the command's working directory."""
         names = list(self.sent.left_out)
         is_repository = bool(self.root) and os.path.isdir(os.path.join(self.root, ".git"))
         if is_repository and ".git" not in self.sent.members:
@@ -181,13 +186,16 @@ def gather(
     return _with_checkpoint(inputs, task) if task.resume else inputs
 
 
-def is_within(name: str, tops: Collection[str]) -> bool:
-    """Whether a name in the task's directory is one of `tops`, or is below one."""
-    return any(step in tops for step in accumulate(name.split("/"), posixpath.join))
+def is_within(name: str, roots: Collection[str]) -> bool:
+    """Whether a name in the task's directory is one of `roots`, or is below one."""
+    return any(ancestor in roots for ancestor in accumulate(name.split("/"), posixpath.join))
 
 
 def warn_of_notes(inputs: TaskInputs) -> None:
-    """Show the notes to the user of a Python program, who sees no list of the files that were left out."""
+    """Issue the notes about a task's files as Python warnings.
+
+    Ignored files inside Python packages get a warning too, because a program shows no list of what was left out.
+    """
     notes = inputs.notes.take_due()
     packages = {posixpath.dirname(name) for name in inputs.sent.members if name.endswith("/__init__.py")}
     if names := [name for name in inputs.sent.left_out if posixpath.dirname(name.rstrip("/")) in packages]:
@@ -198,12 +206,15 @@ def warn_of_notes(inputs: TaskInputs) -> None:
 
 
 def _packed_bytes(files: FileSet) -> int:
-    """The least that the archives of these files take."""
+    """A lower bound for the size of the archives of these files: their contents, and one tar header each."""
     return size_of(files.members.values()) + BLOCK_BYTES * len(files.members)
 
 
 def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[str], data: Collection[str]) -> None:
-    """Add the directories that the patterns of `fetch` begin with, if they exist here. A program may expect them."""
+    """Add to `sent` the local directories that patterns of `fetch` begin with, such as out/ for `out/*.csv`.
+
+    They are added empty. A program that writes its results there may expect them to exist.
+    """
     for pattern in expand_braces(fetch):
         parents, rest = split_parents(pattern.replace(os.sep, "/"))
         base = layout.start.split("/") if layout.start else []
@@ -211,10 +222,10 @@ def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[str]
             continue  # The daemon refuses this pattern.
         name = "/".join(base[: len(base) - parents])
         path = os.path.join(layout.directory, *[".."] * parents)
-        for step in rest.split("/"):
-            name = f"{name}/{step}".lstrip("/")
-            path = os.path.join(path, step)
-            if step in ("", "..") or name in data or not os.path.isdir(path):
+        for component in rest.split("/"):
+            name = f"{name}/{component}".lstrip("/")
+            path = os.path.join(path, component)
+            if component in ("", "..") or name in data or not os.path.isdir(path):
                 break
             if name not in sent.members:
                 sent.add_empty(Source(path, name))
@@ -223,7 +234,10 @@ def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[str]
 
 
 def _with_checkpoint(inputs: TaskInputs, task: TaskDraft) -> TaskInputs:
-    """The inputs of a task that resumes."""
+    """Set `checkpoint` for a task with `resume`: the sent files that its `fetch` matches.
+
+    Also set `warning` if all entries of a sweep would continue from the same checkpoint.
+    """
 
     def matching(files: Iterable[Member], patterns: Iterable[str]) -> list[str]:
         whole = [from_root(inputs.start, pattern) for pattern in with_plain_parents(patterns)]
@@ -251,6 +265,7 @@ def _wants_project(wanted: object) -> bool:
 
 
 def _paths(given: object, name: str) -> list[str]:
+    """Validate the option `name`, which must be None or a list of paths, and return the paths as strings."""
     if given is None:
         return []
     if isinstance(given, str | os.PathLike | Mapping) or not isinstance(given, Iterable):
@@ -270,7 +285,10 @@ class _Layout(NamedTuple):
         return self._in_project(self.directory) or ""
 
     def source(self, path: str) -> Source:
-        """A path in the project keeps its place. Another one arrives in the task's working directory."""
+        """Work out where a path that the user has typed is on this machine, and its name in the task's directory.
+
+        A path inside the project keeps its position there. Any other path arrives in the task's working directory.
+        """
         whole = os.path.join(self.directory, path)
         name = self._in_project(whole)
         if name is None:
@@ -278,6 +296,7 @@ class _Layout(NamedTuple):
         return Source(os.path.normpath(whole) if name and ".." not in path else whole, name)
 
     def _in_project(self, path: str) -> str | None:
+        """The path relative to the project's root, with forward slashes; None if it is not in a project."""
         normal = PurePath(os.path.normpath(path))
         if self.root and normal.is_relative_to(self.root):
             return "/".join(normal.relative_to(self.root).parts)
@@ -285,9 +304,10 @@ class _Layout(NamedTuple):
 
 
 def _arriving_name(path: str) -> str:
-    """As in `rsync -R`, a relative path arrives under that path, or under its part after `/./`.
+    """The name under which a sent path arrives in the task's working directory.
 
-    A path that leads elsewhere arrives under its last name. The name is empty for the contents of a directory.
+    As in `rsync -R`, a relative path keeps its name, or its part after `/./`. An absolute path, or one that begins with
+    `..`, keeps only its last component. The name is empty if the contents of a directory are meant, as with `.`.
     """
     rest = PurePath(os.path.normpath(f"{path}/".replace(os.sep, "/").rpartition("/./")[2]))
     if rest.anchor or ".." in rest.parts:
@@ -296,7 +316,10 @@ def _arriving_name(path: str) -> str:
 
 
 def _shared_data(sources: Iterable[Source], sent: Iterable[Source]) -> dict[str, FileSet]:
-    """The files of `data`, by the path of their link."""
+    """Collect the files of each source of `data`, by the path at which the task gets a link to them.
+
+    Raises InvalidRequest if a source has no name, shares its name, or contains one of the `sent` sources.
+    """
     shared: dict[str, FileSet] = {}
     for source in dict.fromkeys(sources):
         if not source.name or os.path.basename(source.path) in (".", ".."):

@@ -54,9 +54,9 @@ class TransferProgress:
         self._lock = threading.Lock()
 
     def update(self, name: str, moved_bytes: int) -> None:
-        """Record the bytes of one archive. The number may fall, because an upload can start again.
+        """Record how many bytes of one archive were moved, and report the total. It falls if an upload restarts.
 
-        Raises an error after the end of the transfer, which ends the upload of another thread.
+        Raises _GivenUp if the transfer has already ended. That stops an upload that still runs in another thread.
         """
         with self._lock:
             if self._has_ended:
@@ -85,7 +85,7 @@ def two_at_a_time(upload: Callable[[str], None], names: Sequence[str]) -> None:
 
     def upload_some() -> None:
         try:
-            while not errors and (name := _take(waiting)):
+            while not errors and (name := _pop_next(waiting)):
                 upload(name)
         except BaseException as error:
             errors.append(error)
@@ -102,7 +102,8 @@ def two_at_a_time(upload: Callable[[str], None], names: Sequence[str]) -> None:
         raise errors[0]
 
 
-def _take(names: deque[str]) -> str:
+def _pop_next(names: deque[str]) -> str:
+    """Remove and return the first name; empty if none is left. Two threads may call this at once."""
     with suppress(IndexError):
         return names.popleft()
     return ""
