@@ -1,4 +1,4 @@
-"""What a submission has to know beside the project itself. Light enough for tasks that have no project."""
+"""What decides a project's environment, apart from the project itself. This module is cheap to import."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class WorkerSystems(NamedTuple):
-    """What the workers have between them."""
+    """The versions of Python and the processors that at least one worker has."""
 
     pythons: Collection[str] = ()  # minor versions, such as "3.11"
     processors: Collection[str] = ()  # such as "x86_64"

@@ -70,16 +70,22 @@ class CondaEnvironment:
         return max([OLDEST_GLIBC, *(found[1] for found in needs if found)], key=Version)
 
     def has_installed(self, info: Path) -> bool:
-        """Whether the package with this .dist-info or .egg-info is from conda. Its file INSTALLER may say anything."""
+        """Whether conda has installed the package with this .dist-info or .egg-info.
+
+        Conda's own lists of files decide, because the package's file INSTALLER is not reliable.
+        """
         name = Path(os.path.relpath(info, self.prefix)).as_posix()
         return not self._files.isdisjoint((name, f"{name}/METADATA", f"{name}/PKG-INFO"))
 
     def unrecorded_r_packages(self) -> list[str]:
-        """The names of those that `install.packages` has added."""
+        """The names of the R packages that conda does not know, because R's `install.packages` has added them."""
         return [path.parent.name for path in self._unrecorded("lib/R/library/*/DESCRIPTION")]
 
     def contents(self) -> dict[str, bytes | Path]:
-        """Its files in the archive of an environment: see environment_archive.py."""
+        """The files from which a worker rebuilds this environment, by their names in its archive.
+
+        They are micromamba, the list of packages, and any package from a local file: see environment_archive.py.
+        """
         contents: dict[str, bytes | Path] = {environment_archive.MICROMAMBA: find_micromamba()}
         packages = []
         for record in self._in_order_of_installation():
@@ -99,30 +105,33 @@ class CondaEnvironment:
         return contents | {environment_archive.CONDA: msgspec.json.encode(listed)}
 
     def with_logins(self) -> list[str]:
-        """The names of the variables and scripts that lose a password or a token on their way."""
+        """The names of the variables and scripts that have a login in a URL. The login is removed before sending."""
         return [name for name, text in (self._variables() | self._scripts()).items() if without_login(text) != text]
 
     def _variables(self) -> dict[str, str]:
+        """The environment variables that `conda env config vars set` has stored."""
         state = self.prefix / "conda-meta/state"
         return _read(state, _CondaState).env_vars if state.is_file() and state.stat().st_size else {}
 
     def _scripts(self) -> dict[str, str]:
+        """The text of each activation script that belongs to no package, by its file name."""
         return {path.name: path.read_text("utf-8", "replace") for path in self._unrecorded("etc/conda/activate.d/*.sh")}
 
     def _unrecorded(self, pattern: str) -> Iterator[Path]:
+        """The files of the environment that match a glob pattern, and belong to no conda package."""
         paths = sorted(self.prefix.glob(pattern))
         return (path for path in paths if path.relative_to(self.prefix).as_posix() not in self._files)
 
     def _in_order_of_installation(self) -> list[CondaRecord]:
-        """Each package follows those that it depends on, because its installation may run them."""
-        left = {record.name: record for record in self.records}
+        """The packages, each after its dependencies, because its installation may run them."""
+        unvisited = {record.name: record for record in self.records}
         ordered: list[CondaRecord] = []
 
         def add(name: str) -> None:
-            if (record := left.pop(name, None)) is not None:
-                for need in (re.split(r"[ =<>!\[]", need)[0] for need in record.depends):
-                    if (name, need) != ("python", "pip"):  # conda adds this cycle to its records.
-                        add(need)
+            if (record := unvisited.pop(name, None)) is not None:
+                for dependency in (re.split(r"[ =<>!\[]", dependency)[0] for dependency in record.depends):
+                    if (name, dependency) != ("python", "pip"):  # conda adds this cycle to its records.
+                        add(dependency)
                 ordered.append(record)
 
         for record in self.records:
@@ -145,7 +154,10 @@ def is_base(prefix: Path) -> bool:
 
 
 def environment_file(root: Path) -> Path | None:
-    """The environment.yml of a project, under any name; unless it has only Python and a pointer to requirements.txt."""
+    """Find the project's environment.yml for conda, which may have another name; None if there is none.
+
+    A file that lists only Python, its installers and a reference to requirements.txt does not count.
+    """
     for path in sorted(root.glob("*.y*ml"), key=lambda path: (path.stem != "environment", path)):
         with contextlib.suppress(OSError):
             if not path.is_file() or path.stat().st_size >= _FILE_BYTES_MAX:

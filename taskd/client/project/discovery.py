@@ -195,7 +195,11 @@ def directories_upwards(start: Path) -> list[Path]:
 
 
 def _manifest_in(directory: Path) -> Path | None:
-    """A pyproject.toml that has only the settings of tools does not count."""
+    """The file that lists the packages of this directory: its pyproject.toml, its requirements.txt, or None.
+
+    A pyproject.toml comes first if uv can read dependencies from it, or if it has a lock file. One that has only the
+    settings of tools does not count.
+    """
     metadata = read_metadata(directory / PYPROJECT)
     project = metadata.get("project", {})
     if _is_only_for_poetry(metadata):
@@ -210,6 +214,7 @@ def _manifest_in(directory: Path) -> Path | None:
 
 
 def _workspace_of(package: Path, candidates: list[Path]) -> Path:
+    """The root of the nearest uv workspace that has `package` as a member, or else `package` itself."""
     for above in candidates[candidates.index(package) + 1 :]:
         workspace = uv_settings(above / PYPROJECT).get("workspace", {})
         name = package.relative_to(above).as_posix()
@@ -231,8 +236,8 @@ def _pinned_python(directories: list[Path]) -> str:
 
 def _script_in(directory: Path, words: Sequence[str]) -> Path | None:
     """The script of a command, if it has a header: the program itself, or else the first Python file."""
-    for place, word in enumerate(words):
-        is_relative_program = place == 0 and "/" in word and not Path(word).is_absolute()
+    for position, word in enumerate(words):
+        is_relative_program = position == 0 and "/" in word and not Path(word).is_absolute()
         is_script = word.endswith(".py") or is_relative_program
         if is_script and (directory / word).is_file():
             return directory / word if _header_of(directory / word) else None
@@ -240,6 +245,7 @@ def _script_in(directory: Path, words: Sequence[str]) -> Path | None:
 
 
 def _header_of(script: Path) -> str:
+    """The comment lines in a script's `# /// script` block (PEP 723); empty if it has none."""
     with script.open(encoding="utf-8-sig", errors="replace") as file:
         found = _SCRIPT_HEADER.search(file.read(SCRIPT_BYTES_MAX))
     return found[1] if found else ""

@@ -32,13 +32,16 @@ class EggSources:
         self._root = root
 
     def source_of(self, name: str, egg: Path) -> Path | None:
-        """The directory from which an egg with this canonical name was built; None if the project has none."""
+        """The directory from which an egg with this canonical name was built; None if the project has none.
+
+        Directories with the egg's very modules are preferred. Among several, the most recently built one wins.
+        """
         built_ns = {
-            directory: trace.stat().st_mtime_ns
+            directory: egg_info.stat().st_mtime_ns
             for directory in self._directories
-            if (trace := builds_in(directory).get(name)) is not None
+            if (egg_info := builds_in(directory).get(name)) is not None
         }
-        # The user may have deleted what the build has left, or edited the source since.
+        # Either sign may be missing: the user may have deleted the build's .egg-info, or edited the source since.
         identical = [directory for directory in self._directories if _has_modules_of(egg, directory)]
         return max(identical or built_ns, key=lambda directory: built_ns.get(directory, 0), default=None)
 
@@ -109,7 +112,7 @@ def _breadth_first(root: Path) -> Iterator[Path]:
 
 
 def _subdirectories(directory: Path) -> list[Path]:
-    """Without links and hidden directories."""
+    """The sorted subdirectories, without links and hidden ones; empty if the directory cannot be read."""
     with contextlib.suppress(OSError), os.scandir(directory) as dir_entries:
         visible = (it for it in itertools.islice(dir_entries, NAMES_PER_DIRECTORY_MAX) if not it.name.startswith("."))
         return sorted(Path(dir_entry) for dir_entry in visible if dir_entry.is_dir(follow_symlinks=False))

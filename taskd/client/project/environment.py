@@ -166,11 +166,14 @@ def with_notes(error: InvalidRequest, notes: list[ProjectNote]) -> InvalidReques
 def check_settings(project: Project) -> None:
     """Raise InvalidRequest if workers cannot follow uv's settings for a project that has a manifest."""
     _refuse_other_targets(project)
-    indexes.own_indexes(project, ())
+    indexes.own_indexes(project, directories=())  # Raises for an index that is a local directory.
 
 
 def _refuse_other_targets(project: Project) -> None:
-    """Workers run `uv pip`, which has settings that `uv run` ignores."""
+    """Raise InvalidRequest if the project's settings make `uv pip` install elsewhere, or for another system.
+
+    The user may not notice such settings, because `uv run` ignores them. But workers run `uv pip`.
+    """
     for file in (project.settings_directory / name for name in (PYPROJECT, UV_SETTINGS)):
         if names := sorted(_OTHER_TARGETS & set(uv_settings(file).get("pip", ()))):
             raise InvalidRequest(
@@ -180,11 +183,15 @@ def _refuse_other_targets(project: Project) -> None:
 
 
 def _option_lines(project: Project, *, has_wheelhouse: bool) -> list[str]:
-    """The options that uv cannot read from the project's copy, because it gets our list instead of the project's."""
+    """The options about indexes and builds in the project's requirements.txt, as lines for the workers' list.
+
+    They have to be repeated there, because workers install from that list and not from the project's file.
+    """
     assert project.manifest is not None
     if has_wheelhouse:
         return []
-    indexes.own_indexes(project, ())  # The cause is clearer than uv's message about an index that it cannot read.
+    # Raises for an index that is a local directory, with a clearer message than uv's.
+    indexes.own_indexes(project, directories=())
     if project.manifest.name != REQUIREMENTS:
         return []
     builds = [f"{option} {value}" for option, value in options_in(project.manifest) if option in _BUILD_OPTIONS]
@@ -192,6 +199,7 @@ def _option_lines(project: Project, *, has_wheelhouse: bool) -> list[str]:
 
 
 def _own_indexes(project: Project, directories: list[LocalDirectory], pins: list[Pin]) -> list[indexes.Index]:
+    """The indexes in the project's settings for uv, and those of PyTorch that any of the pins come from."""
     of_pytorch = ({"url": url} for url in pytorch_indexes(pins))
     return [*indexes.own_indexes(project, [directory.path for directory in directories]), *of_pytorch]
 
@@ -199,6 +207,10 @@ def _own_indexes(project: Project, directories: list[LocalDirectory], pins: list
 def _contents(
     project: Project, options: list[str], pins: list[Pin], own_indexes: list[indexes.Index]
 ) -> dict[str, bytes | Path]:
+    """The files that tell a worker which packages to install, by their names in the environment's archive.
+
+    They are the list of packages, the local wheels and archives that it refers to, and the choice of indexes.
+    """
     contents: dict[str, bytes | Path] = {}
     # Other settings can mean other builds of the same versions, so they have to give the archive another name.
     settings = ascii([uv_settings(project.settings_directory / name) for name in (PYPROJECT, UV_SETTINGS)])
@@ -233,6 +245,7 @@ def _from_environment(project: Project, local: LocalEnvironment, resolution: Res
 
 
 def _local_package(project: Project, directory: LocalDirectory, local: LocalEnvironment) -> dict[str, Any]:
+    """One item of `local_packages` in the API: a package that workers build from a directory of the project."""
     return {
         "path": _in_project(directory.path, Path(project.sent_root)),
         "is_editable": directory.is_editable,

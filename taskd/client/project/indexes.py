@@ -21,7 +21,7 @@ Index = dict[str, Any]  # a table of `[[tool.uv.index]]`
 def index_lines(project: Project) -> list[str]:
     """The options that give a worker the indexes of a requirements.txt, in addition to its own index."""
     return [
-        f"{option.replace('--index-url', '--extra-index-url')} {_remote(value)}"
+        f"{option.replace('--index-url', '--extra-index-url')} {_require_remote(value)}"
         for option, value in _options(project)
         if option in INDEX_OPTIONS
     ]
@@ -38,11 +38,12 @@ def default_index(project: Project) -> str:
 
 
 def has_extra_index(project: Project) -> bool:
-    """Whether a requirements.txt lets pip choose among several indexes. Otherwise its one index has to come first."""
+    """Whether the project's requirements.txt has --extra-index-url, with which pip treats all indexes as equal."""
     return "--extra-index-url" in dict(_options(project))
 
 
 def _options(project: Project) -> Iterable[tuple[str, str]]:
+    """The name and value of each option in the project's requirements.txt; none for another kind of manifest."""
     assert project.manifest is not None
     return options_in(project.manifest) if project.manifest.name == REQUIREMENTS else ()
 
@@ -59,14 +60,16 @@ def own_indexes(project: Project, directories: Iterable[Path]) -> list[Index]:
 
 
 def _indexes_in(settings: Mapping[str, Any]) -> Iterator[Index]:
+    """Yield the indexes in these settings of uv. Raises InvalidRequest if one, or a `find-links`, is a local path."""
     for location in settings.get("find-links", ()):
-        _remote(location)
+        _require_remote(location)
     urls = [*settings.get("extra-index-url", ()), *filter(None, [settings.get("index-url")])]
     for index in (*settings.get("index", ()), *({"url": url} for url in urls)):
-        yield {**index, "url": _remote(str(index.get("url")))}
+        yield {**index, "url": _require_remote(str(index.get("url")))}
 
 
-def _remote(location: str) -> str:
+def _require_remote(location: str) -> str:
+    """Return the location of an index unchanged. Raises InvalidRequest if it is a path, which workers cannot reach."""
     if not location.startswith(("http://", "https://", "${")):
         text = f"the project takes packages from {without_password(location)}, which the workers do not have"
         raise InvalidRequest(f"{text}: put all its wheels into the directory wheelhouse/ of the project")
@@ -100,7 +103,7 @@ def index_pins(pins: Iterable[Pin], indexes: Sequence[Index]) -> str:
 
 
 def _unused_name(index: Index, others: Iterable[Index]) -> str:
-    """An index keeps its name if it can, because uv finds its login by that name."""
+    """A name for an index that none of `others` has: its own if possible, because uv finds its login by that name."""
     taken = [other["name"] for other in others]
     return str(index["name"]) if index.get("name") not in (None, *taken) else f"taskd-index-{len(taken)}"
 

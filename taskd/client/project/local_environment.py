@@ -49,19 +49,23 @@ class InstalledPackage(NamedTuple):
 
     @property
     def has_record(self) -> bool:
-        """Whether it lists its files in RECORD. The installers that write this list also record any URL."""
+        """Whether the package has a RECORD file. If so, its installer would also have recorded a URL as its origin."""
         return self.info is not None and (self.info / "RECORD").is_file()
 
     @property
     def exact(self) -> str:
-        """The requirement for this very package; empty if it cannot travel. `==2.0` would also match `2.0+cpu`."""
+        """The requirement that installs exactly this package; empty if a worker could not get it.
+
+        That is so for a local directory, a deleted file, a URL with a query, and taskd itself. The requirement uses
+        `===`, because `==2.0` would also match `2.0+cpu`.
+        """
         is_only_here = self.url.startswith("file:") and not path_of_url(self.url).is_file()
         if is_only_here or "?" in self.url or self.name == OWN_DISTRIBUTION:
             return ""
         return f"{self.name} @ {self.url}" if self.url else f"{self.name}==={self.version}"
 
     def is_pinned_by(self, pin: Pin) -> bool:
-        """Whether a line of the same name installs what the user has."""
+        """Whether `pin`, which has this package's name, would install the same version from the same kind of source."""
         if pin.version:
             return pin.version == self.version and not (self.url and self.exact)
         if self.archive_hash and pin.hash_options and self.archive_hash not in pin.hash_options:
@@ -109,7 +113,10 @@ class LocalEnvironment(NamedTuple):
         return {package.name for package in self.directories.values()}
 
     def has_built_without_isolation(self, directory: Path) -> bool:
-        """Whether a setup.py of the project ran in this environment, and a worker can repeat that."""
+        """Whether the package in `directory` was built without build isolation, and a worker can do the same.
+
+        An egg or an .egg-link shows that its setup.py ran with the packages of this environment.
+        """
         package = self.directories.get(directory)
         if package is None or package.info is None or not self.gives_packages:
             return False
@@ -130,7 +137,8 @@ def find_environment(
 ) -> LocalEnvironment:
     """Read the environment in the project's root, or else the activated one. Raises InvalidRequest, OSError.
 
-    `processors` are those of the workers; empty if no worker is known.
+    `processors` are those of the workers; empty if no worker is known. `is_list_usable` is False if the project's list
+    of packages could not be resolved. Then even a virtual environment outside the project gives all its packages.
     """
     if project.is_script:
         return LocalEnvironment()
@@ -145,7 +153,7 @@ def find_environment(
         if (path / "pyvenv.cfg").is_file():
             has_usable_list = _has_readable_list(project) and is_list_usable
             is_for_this_project = path.is_relative_to(project.sent_root) or not has_usable_list
-            return _read(project, path, None, gives_packages=fits_workers and is_for_this_project)
+            return _read_environment(project, path, conda=None, gives_packages=fits_workers and is_for_this_project)
         if (path / "conda-meta").is_dir():
             if is_base(path) and (project.manifest is not None or environment_file(root)):
                 break
@@ -156,7 +164,7 @@ def find_environment(
                     "workers: submit from one of them, or type `conda deactivate` and list the packages in "
                     "requirements.txt"
                 )
-            return _read(project, path, conda, gives_packages=True)
+            return _read_environment(project, path, conda, gives_packages=True)
     return LocalEnvironment()
 
 
@@ -167,10 +175,13 @@ def _has_readable_list(project: Project) -> bool:
     return project.manifest is not None and not why_unreadable(project)
 
 
-def _read(project: Project, path: Path, conda: CondaEnvironment | None, *, gives_packages: bool) -> LocalEnvironment:
+def _read_environment(
+    project: Project, path: Path, conda: CondaEnvironment | None, *, gives_packages: bool
+) -> LocalEnvironment:
+    """List the packages of the environment at `path`, grouped by origin: conda, the project, or anywhere else."""
     python = _python_of(path)
     root = Path(project.sent_root if gives_packages or path.is_relative_to(project.root) else project.root)
-    found = LocalEnvironment(path, python, gives_packages, {}, {}, {}, conda)
+    found = LocalEnvironment(path, python, gives_packages, directories={}, packages={}, from_conda={}, conda=conda)
     egg_sources = eggs.EggSources(root)
     newest: dict[str, InstalledPackage] = {}
     for site in _site_directories(path, python, is_conda=conda is not None):
@@ -196,7 +207,11 @@ def _read(project: Project, path: Path, conda: CondaEnvironment | None, *, gives
 
 
 def _with_origin_of_clone(package: InstalledPackage, environment: Path) -> InstalledPackage:
-    """`pip install -e git+URL` records only its clone in the environment. An unchanged clone stands for its commit."""
+    """Give a package from `pip install -e git+URL` the URL and the commit of its repository, for workers to use.
+
+    pip records only the path of its clone in the environment. A package whose clone was edited is returned unchanged,
+    and so is any other package.
+    """
     clone = path_of_url(package.url).resolve()
     if not package.url.startswith("file:") or not clone.is_relative_to(environment.resolve() / "src"):
         return package
@@ -231,7 +246,10 @@ def _directory_in_project(url: str, root: Path, environment: Path) -> Path | Non
 
 
 def _site_directories(environment: Path, python: str, *, is_conda: bool) -> list[Path]:
-    """Later ones come first in `sys.path`. The Python of conda also sees what `pip install --user` has installed."""
+    """The site-packages directories of an environment. Packages in later ones hide those in earlier ones.
+
+    The Python of conda also sees what `pip install --user` has installed.
+    """
     patterns = ("lib/*/site-packages", "Lib/site-packages")
     sites = [site for pattern in patterns for site in environment.glob(pattern) if not site.parent.is_symlink()]
     if is_conda and not os.environ.get("PYTHONNOUSERSITE"):
@@ -277,7 +295,10 @@ def _installed_ns(info: Path) -> int:
 
 
 def _with_origin(package: InstalledPackage, info: Path) -> InstalledPackage:
-    """See "Recording the Direct URL Origin of installed distributions" in the Python Packaging User Guide."""
+    """The package with the origin from its direct_url.json; unchanged if that file is missing or damaged.
+
+    See "Recording the Direct URL Origin of installed distributions" in the Python Packaging User Guide.
+    """
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
         origin = json.loads((info / "direct_url.json").read_bytes())
         url = re.sub(r"(?<=\?).*", "", origin["url"])  # A query may be a token.

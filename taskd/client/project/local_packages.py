@@ -33,7 +33,7 @@ _VERSIONS = Records("git-versions")  # by directory and state of the repository
 
 
 class LocalDirectory(NamedTuple):
-    """One such package on this machine."""
+    """A directory on this machine from which a package is built."""
 
     path: Path
     is_editable: bool
@@ -48,12 +48,16 @@ class LocalDirectory(NamedTuple):
 
     @property
     def needs_repository(self) -> bool:
-        """Whether a build asks git for a version that it cannot be told, or for the files to copy into the package."""
+        """Whether a build needs .git: for a version that no variable can supply, or to list the package's files."""
         text = self._build_files_text()
         return bool(_NEEDS_REPOSITORY.search(text) or (not self.is_editable and _LISTS_FILES.search(text)))
 
     def version_from_git(self, project: Project, local: LocalEnvironment) -> str:
-        """The version that the package has by hand, if it comes from git; else empty. Raises UvFailed, OSError."""
+        """The package's version on this machine, if its build takes it from git; else empty.
+
+        Workers usually get no .git, so they are told this version. Finding it may take a build, whose result is cached.
+        Raises UvFailed, OSError.
+        """
         has_fixed_version = "version" in read_metadata(self.path / PYPROJECT).get("project", {})
         text = self._build_files_text()
         if (has_fixed_version and "poetry" not in text) or not _TAKES_VERSION.search(text):
@@ -74,23 +78,26 @@ class LocalDirectory(NamedTuple):
 def local_directories(
     project: Project, pins: Sequence[Pin], python: str, local: LocalEnvironment
 ) -> list[LocalDirectory]:
-    """The directories that are installed on Linux with this minor version of Python."""
+    """The packages that a worker with this minor version of Python builds from directories of the project.
+
+    They are the directories among `pins`, and the project itself if it is a package or the user has installed it.
+    """
     editable_by_path = {}
     for pin in pins:
         if pin.path is not None and pin.is_directory and pin.applies(python):
             editable_by_path[Path(os.path.normpath(pin.path))] = pin.is_editable
     assert project.manifest is not None
-    own = project.manifest.parent
-    if own in local.directories:
-        editable_by_path.setdefault(own, local.directories[own].is_editable)
+    project_directory = project.manifest.parent
+    if project_directory in local.directories:
+        editable_by_path.setdefault(project_directory, local.directories[project_directory].is_editable)
     if _is_package(project.manifest):
-        editable_by_path.setdefault(own, True)
+        editable_by_path.setdefault(project_directory, True)
     names = {path: package.name for path, package in local.directories.items()} | _listed_names(project)
     directories = []
     for path, is_editable in editable_by_path.items():
         name = declared_name(path / PYPROJECT, reads_poetry=True) or names.get(path, "")
         directories.append(LocalDirectory(path, is_editable, name))
-    # The user may run the examples of a repository with its published package.
+    # Skip a package whose release the user has installed instead, for example to run the examples of its repository.
     released = {pin.name for pin in pins if pin.version and pin.name in local.packages}
     return [directory for directory in directories if directory.name not in released]
 
@@ -113,7 +120,7 @@ def _is_package(manifest: Path) -> bool:
 
 
 def _git_state(directory: Path) -> bytes:
-    """What a version is made from. Empty without git."""
+    """The output of `git describe`, which changes when a version from git would. Empty without git."""
     command = ["git", "describe", "--tags", "--long", "--dirty", "--always"]
     try:
         return subprocess.run(

@@ -29,7 +29,7 @@ SILENCE_S_MAX = 20.0
 
 
 def find_micromamba() -> Path:
-    """The program in the user's cache. Raises InvalidRequest, OSError.
+    """The path of micromamba in the user's cache, where the first call puts it. Raises InvalidRequest, OSError.
 
     It comes from conda-forge, and from PATH only if nothing can be downloaded. A wrong checksum is an error.
     """
@@ -40,7 +40,7 @@ def find_micromamba() -> Path:
         try:
             content = _download()
         except (OSError, http.client.HTTPException) as error:
-            content = _installed(why_needed=str(error))
+            content = _read_from_path(download_error=str(error))
         os.makedirs(path.parent, 0o700, exist_ok=True)
         replace_file(str(path), Header(path.name, 0o700), [content])
         make_durable([str(path)])
@@ -65,12 +65,13 @@ def _download() -> bytes:
         return program.read()
 
 
-def _installed(why_needed: str) -> bytes:
+def _read_from_path(download_error: str) -> bytes:
+    """The bytes of the micromamba in PATH, as a fallback. Raises InvalidRequest unless it has version 2 or later."""
     if program := shutil.which("micromamba"):
         with contextlib.suppress(OSError, subprocess.SubprocessError):
             if re.match(rb"[2-9]\.", subprocess.check_output([program, "--version"], timeout=SILENCE_S_MAX)):
                 return Path(program).read_bytes()
     raise InvalidRequest(
-        f"workers build a conda environment with micromamba, which cannot be downloaded ({why_needed}): "
+        f"workers build a conda environment with micromamba, which cannot be downloaded ({download_error}): "
         "put it into your PATH once, for example with `conda install 'micromamba>=2'`"
     )

@@ -1,4 +1,4 @@
-"""Names what counts when the user runs the project by hand, but does not reach the worker.
+"""Writes notes for the user about packages and settings that apply on this machine, but do not reach the worker.
 
 Each note is one line, and says what to do instead.
 """
@@ -57,7 +57,7 @@ _BUILD_SETTINGS = ("config-settings", "extra-build-", "no-binary", "no-build", "
 def notes_on(
     project: Project, local: LocalEnvironment, variables: Collection[str], *, uses_index: bool
 ) -> list[ProjectNote]:
-    """The notes that need no resolution. `variables` are the names of those that the task gets."""
+    """The notes that are known before packages are resolved. `variables` names the task's environment variables."""
     notes = [
         *_unread_lists(project, local),
         *_beside_the_environment(project, local, variables),
@@ -76,7 +76,7 @@ def notes_on(
 
 
 def missing_variables(package_list: str, variables: Collection[str]) -> Iterator[ProjectNote]:
-    """Notes on variables in URLs, which uv expands on the worker."""
+    """Yield a note for each ${VARIABLE} in the list of packages that the task lacks. uv expands them on the worker."""
     for name in dict.fromkeys(VARIABLE.findall(package_list)):
         if name not in variables:
             text = f"a URL in the project's requirements uses ${{{name}}}, which the task lacks: add --secret {name}"
@@ -84,7 +84,7 @@ def missing_variables(package_list: str, variables: Collection[str]) -> Iterator
 
 
 def other_python(wanted: str, resolution: Resolution, local: LocalEnvironment) -> Iterator[ProjectNote]:
-    """A note unless each task gets the Python that the user works with, from its worker or from conda."""
+    """Yield a note if workers must download Python, or may use another version than the user's (`wanted`)."""
     if local.brings_python or not resolution.pythons:
         return
     chosen, *others = resolution.pythons
@@ -110,13 +110,15 @@ def other_packages(
     `built` are the names of the packages that the worker builds from the project.
     """
     by_name = {pin.name: pin for pin in pins}
-    own = {name: package.commit[:8] or package.version for name, package in local.packages.items()} | local.from_conda
+    installed = {
+        name: package.commit[:8] or package.version for name, package in local.packages.items()
+    } | local.from_conda
     changed = [
-        f"{name} {_version_text(pin)} instead of {own[name]}"
+        f"{name} {_version_text(pin)} instead of {installed[name]}"
         for name, pin in by_name.items()
         if _replaces_installed(pin, local)
     ]
-    changed += [f"{name} from the project instead of {own[name]}" for name in built if name in local.packages]
+    changed += [f"{name} from the project instead of {installed[name]}" for name in built if name in local.packages]
     parts = [short_list(changed, NAMED_MAX)] if changed else []
     missing = sorted(local.packages.keys() - by_name.keys() - IN_EACH_ENVIRONMENT - {OWN_DISTRIBUTION, *built})
     by_reason: defaultdict[str, list[str]] = defaultdict(list)
@@ -125,7 +127,7 @@ def other_packages(
     if r_packages := local.conda and local.conda.unrecorded_r_packages():
         by_reason["R has installed without conda"] = r_packages
     parts += (f"not {short_list(names, MISSING_NAMED_MAX)}, which {why}" for why, names in by_reason.items())
-    added = sorted(by_name.keys() - own.keys() - {""})
+    added = sorted(by_name.keys() - installed.keys() - {""})
     if added and local.gives_packages and local.python:
         parts.append(f"also {short_list(added, NAMED_MAX)}, which the project needs")
     if parts:
@@ -155,7 +157,7 @@ def _replaces_installed(pin: Pin, local: LocalEnvironment) -> bool:
 def doubtful_origins(pins: Iterable[Pin], project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
     """Notes on packages that the task gets from an index, although the user's copy may be other code.
 
-    They appear at each submission, because such a task succeeds.
+    They are repeated at each submission, because the task may succeed with the wrong code, and nobody would notice.
     """
     from_index = [local.packages[pin.name] for pin in pins if pin.version and pin.name in local.packages]
     built_here = {project.name, *eggs.builds_in(Path(project.root))} if from_index else set()
@@ -176,6 +178,7 @@ def doubtful_origins(pins: Iterable[Pin], project: Project, local: LocalEnvironm
 
 
 def _why_missing(package: InstalledPackage, local: LocalEnvironment) -> str:
+    """Why the task does not get an installed package. The text completes "not PACKAGE, which ..."."""
     if not local.gives_packages:
         return "the project does not list"
     return f"workers cannot get from {package.url}" if package.url else "no index has"
@@ -196,7 +199,11 @@ def other_versions_than_locked(pins: Iterable[Pin], locked: Mapping[str, str]) -
 def _beside_the_environment(
     project: Project, local: LocalEnvironment, variables: Collection[str]
 ) -> Iterator[ProjectNote]:
-    """Notes on what an environment has beside its packages."""
+    """Notes on what the user's environment provides apart from its own packages, and the task does not get.
+
+    That is import paths in .pth files, logins in conda's variables and scripts, a conda environment that is active at
+    the same time, and the packages of the system.
+    """
     if local.path is None:
         return
     added: dict[str, str] = {}  # for each directory, the file that adds it
@@ -222,7 +229,7 @@ def _beside_the_environment(
 
 
 def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
-    """Notes on the files and tables in which the project lists packages that the task does not get from there."""
+    """Notes on lists of packages that taskd does not read, such as environment.yml, Pipfile or Poetry's groups."""
     if local.conda is not None or project.lock or project.is_script:
         return
     is_own = local.gives_packages and local.path is not None and local.path.is_relative_to(project.sent_root)
@@ -257,20 +264,22 @@ def _conda_name(environment_yml: bytes, project: Project) -> str:
 
 
 def _python_path(project: Project, variables: Collection[str]) -> Iterator[ProjectNote]:
+    """Yield a note if the user's PYTHONPATH has directories of the project, and the task has no PYTHONPATH."""
     import_paths = [
         Path(import_path).absolute()
         for import_path in os.environ.get("PYTHONPATH", "").split(os.pathsep)
         if import_path
     ]
-    own = [
+    in_project = [
         os.path.relpath(import_path) for import_path in import_paths if import_path.is_relative_to(project.sent_root)
     ]
-    if own and "PYTHONPATH" not in variables:
-        text = f"your PYTHONPATH does not reach the task: add --env PYTHONPATH={shlex.quote(':'.join(own))}"
+    if in_project and "PYTHONPATH" not in variables:
+        text = f"your PYTHONPATH does not reach the task: add --env PYTHONPATH={shlex.quote(':'.join(in_project))}"
         yield ProjectNote(text, is_repeated=True)
 
 
 def _requirement_options(manifest: Path) -> Iterator[str]:
+    """Yield a note for each option in a requirements.txt that pip follows and uv ignores."""
     options = dict(options_in(manifest)) if manifest.name == REQUIREMENTS else {}
     for option in _IGNORED_BY_UV:
         if option in options:
@@ -278,7 +287,7 @@ def _requirement_options(manifest: Path) -> Iterator[str]:
 
 
 def _build_settings(project: Project) -> Iterator[str]:
-    """Workers read only the settings that are sent."""
+    """Yield a note for each file with uv's build settings that workers do not read: a script, or an outer uv.toml."""
     assert project.manifest is not None
     header = [project.manifest] if project.is_script else []
     for file in (*header, *_uv_files_outside(project)):
@@ -287,18 +296,22 @@ def _build_settings(project: Project) -> Iterator[str]:
 
 
 def _uv_files_outside(project: Project) -> list[Path]:
+    """The paths outside the project at which uv may find settings on this machine."""
     above = [directory / UV_SETTINGS for directory in project.settings_directory.parents]
     named = filter(None, [os.environ.get("UV_CONFIG_FILE")])
-    return [*above, _user_settings() / "uv" / UV_SETTINGS, Path("/etc/uv", UV_SETTINGS), *map(Path, named)]
+    return [*above, _user_config_directory() / "uv" / UV_SETTINGS, Path("/etc/uv", UV_SETTINGS), *map(Path, named)]
 
 
-def _user_settings() -> Path:
+def _user_config_directory() -> Path:
     variable = "APPDATA" if sys.platform == "win32" else "XDG_CONFIG_HOME"
     return Path(os.environ.get(variable) or os.path.expanduser("~/.config"))
 
 
 def _pip_indexes(project: Project, local: LocalEnvironment) -> list[str]:
-    """Without pip's index, uv could take a stranger's package of the same name from PyPI."""
+    """A note on the first index that is configured for pip but not for uv; empty if there is none.
+
+    Without that index, uv could take a stranger's package of the same name from PyPI.
+    """
     assert project.manifest is not None
     files = (project.manifest, project.settings_directory / UV_SETTINGS, *_uv_files_outside(project))
     known = [PYPI, *(value for name, value in os.environ.items() if name.startswith("UV_"))]
@@ -329,12 +342,12 @@ def _pip_options(local: LocalEnvironment) -> Iterator[tuple[str, str, str]]:
 
 
 def _pip_files(local: LocalEnvironment) -> list[Path]:
-    """See "Configuration" in pip's manual."""
+    """The paths at which pip may find its configuration: see "Configuration" in pip's manual."""
     named = os.environ.get("PIP_CONFIG_FILE", "")
     if named == os.devnull:
         return []
     home = Path(os.path.expanduser("~"))
-    directories = [local.path, _user_settings() / "pip", home / ".pip", home / "pip"]
+    directories = [local.path, _user_config_directory() / "pip", home / ".pip", home / "pip"]
     directories += [home / "Library/Application Support/pip", Path("/etc/xdg/pip"), Path("/etc")]
     directories += [Path(shared, "pip")] if (shared := os.environ.get("PROGRAMDATA")) else []
     name = "pip.ini" if sys.platform == "win32" else "pip.conf"

@@ -31,7 +31,7 @@ class ProjectNotes(NamedTuple):
     notes: Sequence[ProjectNote] = ()
 
     def take_due(self) -> list[str]:
-        """The lines to show now. They count as shown from now on."""
+        """Return the notes that are new since the last submission or always repeated, and record all as shown."""
         if not self.project:
             return []
         key = _digest(self.project)
@@ -41,7 +41,7 @@ class ProjectNotes(NamedTuple):
         return [note.text for note in self.notes if note.is_repeated or _digest(note) not in shown]
 
     def explaining(self, last_output: str) -> list[str]:
-        """The lines to show again after a task has failed with this output."""
+        """All notes, if the output of a failed task says that something is missing. They may explain the failure."""
         return [note.text for note in self.notes] if _SOMETHING_MISSING.search(last_output) else []
 
 

@@ -3,6 +3,9 @@
 The project's environment is the list. Its packages are merely looked up, without their dependencies, because many
 environments that work are not consistent. A resolution only tells where declared packages come from, and adds those
 that the environment lacks. It never removes a package.
+
+A package is *declared* if the project's manifest needs it, and *installed* if the user's environment has it. A *pin*
+names one exact version, URL or path. A *special build* has a local version, such as 2.5.1+cu121.
 """
 
 from __future__ import annotations
@@ -50,17 +53,20 @@ class PackageLists:
         self._pytorch_index = _index_of_build(local.packages["torch"].exact) if "torch" in local.packages else ""
 
     def as_installed(self, target: Target) -> list[Pin]:
-        """The list that comes closest to the user's environment."""
+        """The pins for a target: those of the lock file, or else the user's versions plus what else is needed."""
         has_own_settings = self._project.is_script and uv_settings(self._manifest) and not target.wheelhouse
         if self._project.lock is not None or has_own_settings:
             return self._locked(target)
-        declared = self._declared(target)
+        declared = self._resolve_declared(target)
         installed = self._installed(declared, target)
         additions = self._needed_beside(installed, declared, target)
         return _merged(installed, additions, self._needed_by_builds(installed, target))
 
     def is_same_for(self, pins: Sequence[Pin], first: Target, other: Target) -> bool:
-        """Whether another Python or processor needs just the list that was made for the first, and finds wheels."""
+        """Whether the pins that were made for `first` also work on `other`, another Python or processor.
+
+        They do if `other` needs no further package or version, and has a wheel for each package.
+        """
         other = other._replace(only_wheels=True)
         locked = self._exported or []
         if any(pin.applies(first.python) != pin.applies(other.python) for pin in locked):
@@ -80,7 +86,7 @@ class PackageLists:
         return _versions(found) <= _versions(pins) and self._has_locked_wheels(pins, other.python)
 
     def nearest(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
-        """The list for a Python that cannot have the same versions."""
+        """Resolve the packages again for a Python that cannot use `pins`. The user's versions are kept if they fit."""
         if self._exported is not None:
             return self._locked(target)
         installed = []
@@ -108,20 +114,28 @@ class PackageLists:
         return [*as_declared, *looked_up]
 
     def _needed_beside(self, installed: Sequence[Pin], declared: Sequence[Pin], target: Target) -> list[Pin]:
-        """The project's directories; and all declared packages, unless the project's environment has them already."""
+        """The pins to add to the installed ones, so that the task has everything that the project declares.
+
+        If the user's environment already has all direct requirements, these are only the project's directories.
+        Otherwise they are all declared packages, resolved around the installed versions.
+        """
         lacking = [pin for pin in declared if pin not in installed and pin.path not in self._local.directories]
         if not lacking and not self.why_not_declared:
             return list(declared)
         if self._local.gives_packages and not self._local.sees_system:
             present = {pin.name for pin in installed} | self._local.own_names
-            rest = self._declared(target, excluded=present)
+            rest = self._resolve_declared(target, excluded=present)
             if all(pin.is_directory for pin in rest):
                 return [*rest, *self._directory_pins()]
         overrides = [pin for pin in installed if pin not in declared]
-        return self._declared(target, overrides) if overrides else list(declared)
+        return self._resolve_declared(target, overrides) if overrides else list(declared)
 
     def _needed_by_builds(self, installed: Sequence[Pin], target: Target) -> list[Pin]:
-        """The dependencies of special builds, where neither the environment nor the declaration gives them."""
+        """Resolve the dependencies that may be missing because builds of one version need different packages.
+
+        This concerns a usual build that replaces the user's special build, and a build from PyTorch's index if the
+        user's environment does not supply its dependencies.
+        """
         from_indexes = [pin for pin in installed if pin.version]
         substitutes = [pin for pin in from_indexes if not self._local.packages[pin.name].is_pinned_by(pin)]
         of_pytorch = []
@@ -139,10 +153,16 @@ class PackageLists:
             excluded=[*self._local.from_conda, *self._local.own_names, *others],
             extra_indexes=sorted(set(pytorch_indexes(of_pytorch))),
         )
-        return self._read(text)
+        return self._parse_pins(text)
 
-    def _declared(self, target: Target, overrides: Sequence[Pin] = (), excluded: Collection[str] = ()) -> list[Pin]:
-        """What the project declares. If that cannot be resolved, the user's environment is enough, as it is by hand."""
+    def _resolve_declared(
+        self, target: Target, overrides: Sequence[Pin] = (), excluded: Collection[str] = ()
+    ) -> list[Pin]:
+        """Resolve the packages that the project declares.
+
+        If that fails and the user's environment can serve as the list, set `why_not_declared` instead of raising, and
+        return only the project's directories.
+        """
         self.why_not_declared = ""
         try:
             return self._resolve(target, overrides, excluded=excluded)
@@ -182,18 +202,21 @@ class PackageLists:
             overrides=[pin.requirement for pin in overrides if pin not in of_pytorch],
             excluded=[*excluded, *self._local.from_conda, *(pin.name for pin in of_pytorch)],
         )
-        pins = self._read(text)
+        pins = self._parse_pins(text)
         if not is_declared:
             pins += self._directory_pins()
         return pins
 
     def _look_up(self, packages: Iterable[InstalledPackage], target: Target) -> list[Pin]:
-        """The pins of installed packages. One that no index has is left out, unless another build of it is there."""
+        """Find installed packages on the indexes, and return their pins, without dependencies.
+
+        A package that is not found is tried on PyTorch's index, then as the usual build, and is otherwise left out.
+        """
         wanted = {package.name: package.exact for package in packages if package.exact}
         found: list[Pin] = []
         while True:
             try:
-                return found + self._read(uv_commands.look_up(self._project, list(wanted.values()), target))
+                return found + self._parse_pins(uv_commands.look_up(self._project, list(wanted.values()), target))
             except UvFailed as error:
                 if (name := error.unavailable(wanted)) is None:
                     raise
@@ -201,25 +224,29 @@ class PackageLists:
             index = _index_of_build(requirement) or self._pytorch_index
             if index and "===" in requirement and not target.wheelhouse:
                 with contextlib.suppress(UvFailed):
-                    found += self._read(uv_commands.look_up(self._project, [requirement], target, index))
+                    found += self._parse_pins(uv_commands.look_up(self._project, [requirement], target, index))
                     continue
             if special_build := re.fullmatch(r"(?P<usual_build>\S+===.+)\+.+", requirement):
                 wanted[name] = special_build["usual_build"]  # For example, 2.5.1 instead of 2.5.1+cu121.
 
     def _directory_pins(self) -> list[Pin]:
         """The packages that the user has installed from directories of the project."""
-        return self._read("\n".join(self._directory_lines))
+        return self._parse_pins("\n".join(self._directory_lines))
 
-    def _read(self, text: str) -> list[Pin]:
+    def _parse_pins(self, text: str) -> list[Pin]:
+        """Parse uv's output. Its relative paths start at the lock file, or at the manifest if there is no lock."""
         return read_pins(text, (self._project.lock or self._manifest).parent)
 
     # -- With a lock file ----------------------------------------------------------------------------------------------
 
     def _locked(self, target: Target) -> list[Pin]:
-        """The versions of the lock file. The environment only chooses extras and groups, and adds packages."""
+        """The pins from the lock file, or from uv's resolution of a script with its own settings. Sets `_exported`.
+
+        The user's environment changes no locked version. It only chooses extras and groups, and adds packages.
+        """
         lock = self._project.lock
         if lock is None:
-            self._exported = self._read(uv_commands.resolve_script(self._project))
+            self._exported = self._parse_pins(uv_commands.resolve_script(self._project))
             return self._exported
         self._exported = _with_indexes(lock.read_text("utf-8", "replace"), self._export_as_installed(target))
         needed = [pin for pin in self._exported if pin.applies(target.python)]
@@ -247,14 +274,17 @@ class PackageLists:
         downloads = [pin for pin in pins if pin.path is None]
         # Packages from git and other URLs have to be there as wheels, so they are looked up by name.
         wanted = [pin.line if pin.version else pin.name for pin in downloads]
-        return on_this_machine + self._read(uv_commands.look_up(self._project, wanted, target))
+        return on_this_machine + self._parse_pins(uv_commands.look_up(self._project, wanted, target))
 
     def _export_as_installed(self, target: Target) -> list[Pin]:
-        """Export each extra and group whose packages the user has. Of two that conflict, the closer one is taken."""
+        """Export the lock file, with each extra and dependency group whose packages the user has installed.
+
+        If two of these conflict, the one with more of the user's versions is taken.
+        """
         installed = {name: package.version for name, package in self._local.packages.items()} | self._local.from_conda
 
         def export(options: Sequence[str]) -> list[Pin]:
-            return self._read(uv_commands.export(self._project, options, with_hashes=not target.wheelhouse))
+            return self._parse_pins(uv_commands.export(self._project, options, with_hashes=not target.wheelhouse))
 
         def needed(pins: Iterable[Pin]) -> dict[str, str]:
             return {pin.name: pin.version for pin in pins if pin.name and pin.applies(target.python)}

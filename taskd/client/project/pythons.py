@@ -36,7 +36,7 @@ def wanted_python(project: Project, local: LocalEnvironment) -> str:
 
 
 class PythonChooser:
-    """For one project that has a manifest. Methods raise InvalidRequest, OSError."""
+    """Chooses the Python and the packages for a project with a manifest. Methods raise InvalidRequest, OSError."""
 
     def __init__(
         self, project: Project, local: LocalEnvironment, lists: PackageLists, workers: WorkerSystems, wheelhouse: str
@@ -46,53 +46,66 @@ class PythonChooser:
         self._lists = lists
         self._workers = workers
         self._wheelhouse = wheelhouse
-        self._of_workers = _fitting(project, workers.pythons)
-        own = platform.machine() if local.gives_packages else "x86_64"
-        self._processor = own if own in workers.processors else min(workers.processors, default=own)
+        self._worker_pythons = _fitting(project, workers.pythons)
+        preferred = platform.machine() if local.gives_packages else "x86_64"
+        self._processor = preferred if preferred in workers.processors else min(workers.processors, default=preferred)
 
     def choose(self, decided: str) -> Placeable:
-        """`decided` is the minor version that the task must have; empty if it is open."""
+        """Choose the version of Python, and resolve the packages for it.
+
+        `decided` is a minor version that the task must have. If it is empty, the user's version is taken, provided that
+        workers have it or can download it, and otherwise the nearest one that they have.
+        """
         wanted = wanted_python(self._project, self._local)
         if self._local.brings_python:
             pins = self._lists.as_installed(self._target(wanted))
             return Placeable(pins, [wanted], [self._processor], may_download_python=True)
         if not (wanted or decided):
-            return self._first_that_resolves(self._of_workers or self._downloadable())
+            return self._first_that_resolves(self._worker_pythons or self._require_downloadable())
         wanted = wanted or decided
         pins = self._lists.as_installed(self._target(wanted))
         if decided not in ("", wanted):
-            return self._in_place_of(wanted, pins, [decided])
+            return self._choose_substitute(wanted, pins, [decided])
         if not decided and wanted not in self._workers.pythons:
-            if self._of_workers and (self._wheelhouse or not uv_commands.can_download(self._project, wanted)):
-                return self._in_place_of(wanted, pins, self._of_workers)
-            self._downloadable(wanted)
-        return self._with_others(wanted, pins)
+            if self._worker_pythons and (self._wheelhouse or not uv_commands.can_download(self._project, wanted)):
+                return self._choose_substitute(wanted, pins, self._worker_pythons)
+            self._require_downloadable(wanted)
+        return self._with_compatible_systems(wanted, pins)
 
     def _first_that_resolves(self, pythons: list[str]) -> Placeable:
-        """The packages may need a newer Python than the oldest, or the wheelhouse may be for another one."""
+        """Choose the first of these versions of Python for which the packages can be resolved.
+
+        The packages may need a newer Python than the oldest, or the wheelhouse may be for another one.
+        """
         for python in pythons[:-1]:
             try:
-                return self._with_others(python, self._lists.as_installed(self._target(python)))
+                return self._with_compatible_systems(python, self._lists.as_installed(self._target(python)))
             except UvFailed as error:
                 if not (self._wheelhouse or error.is_about_python):
                     raise
-        return self._with_others(pythons[-1], self._lists.as_installed(self._target(pythons[-1])))
+        return self._with_compatible_systems(pythons[-1], self._lists.as_installed(self._target(pythons[-1])))
 
-    def _in_place_of(self, wanted: str, pins: list[Pin], pythons: list[str]) -> Placeable:
-        """Take the nearest Python that gets the same list, or else simply the nearest. A newer one runs more code."""
-        own = Version(wanted).minor
-        pythons = sorted(pythons, key=lambda it: (Version(it).minor < own, abs(Version(it).minor - own)))
+    def _choose_substitute(self, wanted: str, pins: list[Pin], pythons: list[str]) -> Placeable:
+        """Choose one of `pythons` in place of `wanted`, for which `pins` were made.
+
+        The nearest version that can use the same pins wins. If none can, the packages are resolved again for the
+        nearest. Newer versions come before older ones, because they are more likely to run the user's code.
+        """
+        wanted_minor = Version(wanted).minor
+        pythons = sorted(
+            pythons, key=lambda it: (Version(it).minor < wanted_minor, abs(Version(it).minor - wanted_minor))
+        )
         for python in pythons:
             if self._lists.is_same_for(pins, self._target(wanted), self._target(python)):
-                return self._with_others(python, pins)
-        return self._with_others(pythons[0], self._lists.nearest(pins, self._target(pythons[0])))
+                return self._with_compatible_systems(python, pins)
+        return self._with_compatible_systems(pythons[0], self._lists.nearest(pins, self._target(pythons[0])))
 
-    def _with_others(self, python: str, pins: list[Pin]) -> Placeable:
+    def _with_compatible_systems(self, python: str, pins: list[Pin]) -> Placeable:
         """The list for `python`, with all other Pythons and processors of the workers that can use the same list."""
         first = self._target(python)
         pythons = [python]
         if self._project.pinned_python != python:
-            for other in self._of_workers:
+            for other in self._worker_pythons:
                 if other != python and self._lists.is_same_for(pins, first, self._target(other)):
                     pythons.append(other)
         processors = [self._processor]
@@ -103,11 +116,15 @@ class PythonChooser:
         return Placeable(pins, pythons, processors, may_download_python=python not in self._workers.pythons)
 
     def _target(self, python: str) -> Target:
+        """The target for this minor version. It includes the user's interpreter, if that has the same version."""
         program = self._local.path / "bin/python" if self._local.path and python == self._local.python else None
         return Target(python, self._processor, self._wheelhouse, str(program) if program and program.exists() else "")
 
-    def _downloadable(self, wanted: str = "") -> list[str]:
-        """The fitting versions that uv knows. Raises InvalidRequest if workers cannot get the wanted one, or any."""
+    def _require_downloadable(self, wanted: str = "") -> list[str]:
+        """The versions that suit the project and that uv can download; only `wanted`, if that is given.
+
+        Raises InvalidRequest if there are none, or if a wheelhouse keeps the workers from downloading.
+        """
         known = uv_commands.downloadable_pythons(self._project)
         candidates = [wanted] if wanted else _fitting(self._project, known)
         pythons = [python for python in candidates if python in known]

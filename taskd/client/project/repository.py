@@ -23,7 +23,9 @@ REST_NAMES_MAX = 50_000  # Each submission looks at up to this many, which takes
 
 
 def with_repository(project: Project, named: Iterable[str], words: Iterable[str]) -> tuple[Project, list[ProjectNote]]:
-    """The project with its `repository`; or as it is, with a note on the reason. Raises OSError.
+    """Set the project's `repository` if a git repository around it can be sent too. Raises OSError.
+
+    Returns the project, and a note with the reason if there is such a repository but it is not sent.
 
     Args:
         project: The project.
@@ -32,6 +34,7 @@ def with_repository(project: Project, named: Iterable[str], words: Iterable[str]
     """
     root = Path(project.root)
     top = directories_upwards(root)[-1]
+    # The search stops below the home directory, but a repository there deserves a note too.
     if top.parent == Path.home() and not (top / ".git").exists():
         top = top.parent
     if top == root or not (top / ".git").exists():
@@ -69,7 +72,7 @@ def _check_rest(top: Path, root: Path, named: Collection[Path]) -> None:
 
 
 def _is_reached(root: Path, directory: Path, rules: IgnoreRules) -> bool:
-    """Whether the files of `root` are among those of this directory above it."""
+    """Whether sending `directory` would include `root` below it: nothing on the way is ignored or is a link."""
     for name in root.relative_to(directory).parts:
         directory /= name
         if directory.is_symlink() or is_never_sent(str(directory)) or rules.exclude(name, is_directory=True):
@@ -79,7 +82,10 @@ def _is_reached(root: Path, directory: Path, rules: IgnoreRules) -> bool:
 
 
 def _sizes_in(directory: Path, top: Path, rules: IgnoreRules, skipped: Collection[Path]) -> Iterator[int]:
-    """The bytes that each name adds. Raises InvalidRequest or OSError for a file that could not be sent."""
+    """Walk a directory, and yield one size in bytes for each name: 0 unless it is a file that would be sent.
+
+    `top` is the root of the repository. Raises InvalidRequest or OSError for a file that could not be sent.
+    """
     if len(directory.parts) - len(top.parts) + 2 >= DEPTH_MAX:
         raise InvalidRequest(f"it has more than {DEPTH_MAX} levels of directories")
     for path in sorted(directory.iterdir()):
@@ -100,7 +106,7 @@ def _sizes_in(directory: Path, top: Path, rules: IgnoreRules, skipped: Collectio
         if is_directory:
             yield from _sizes_in(path, top, rules.inside(str(path)), skipped)
         elif is_file:
-            os.close(os.open(path, os.O_RDONLY))
+            os.close(os.open(path, os.O_RDONLY))  # Raises if the file cannot be read.
         elif stat.S_ISLNK(status.st_mode) and leads_out(path.relative_to(top).as_posix(), path.readlink().as_posix()):
             raise InvalidRequest(
                 f"the link {path} leads out of the repository. Name it with --data, or leave it out in .taskdignore"

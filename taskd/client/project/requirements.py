@@ -60,7 +60,7 @@ class Pin(NamedTuple):
 
     @property
     def requirement(self) -> str:
-        """What asks uv for this very package."""
+        """The requirement that makes uv choose exactly this package, without hashes."""
         return f"{self.name}==={self.version}" if self.version else self.line.removesuffix(self.hash_options)
 
     @property
@@ -135,14 +135,14 @@ def with_hashes_of(path: Path, pins: Iterable[Pin], python: str) -> list[Pin]:
     lines: dict[str, list[str]] = defaultdict(list)
     for file in with_includes(path):
         for line in _lines_of(file):
-            lines[_package_in(line)].append(line)
+            lines[_package_key(line)].append(line)
     hashed = []
     lacking = []
     for pin in pins:
-        own = _hashes_for(pin, lines[_package_in(pin.line)]) or _hashes_for(pin, lines[pin.name])
-        options = "".join(f" --hash={it}" for it in dict.fromkeys(own))
-        hashed.append(pin._replace(line=pin.line.removesuffix(pin.hash_options) + options) if own else pin)
-        if not own and "#sha256=" not in pin.line and pin.applies(python):
+        hashes = _hashes_for(pin, lines[_package_key(pin.line)]) or _hashes_for(pin, lines[pin.name])
+        options = "".join(f" --hash={it}" for it in dict.fromkeys(hashes))
+        hashed.append(pin._replace(line=pin.line.removesuffix(pin.hash_options) + options) if hashes else pin)
+        if not hashes and "#sha256=" not in pin.line and pin.applies(python):
             lacking.append(pin.path.name if pin.path else pin.name)
     if lacking and ("--require-hashes", "") in options_in(path):
         raise InvalidRequest(
@@ -163,8 +163,8 @@ def _hashes_for(pin: Pin, lines: Iterable[str]) -> list[str]:
     return hashes
 
 
-def _package_in(line: str) -> str:
-    """What a line and uv's answer to it have in common: a URL, or the canonical name of a package or of a file."""
+def _package_key(line: str) -> str:
+    """A key that matches a user's requirement with uv's pin for it: its URL, or the name of its package or file."""
     requirement = re.split(r"\s--|[;#]", line)[0].strip()
     if url := re.search(r"https?://[^\s\[]+", requirement):
         return unquote(url[0])
@@ -205,6 +205,7 @@ def options_in(path: Path) -> Iterator[tuple[str, str]]:
 
 
 def _lines_of(path: Path) -> list[str]:
+    """The logical lines of a requirements file, without comments and blank lines; none if the file is missing."""
     content = path.read_bytes() if path.exists() else b""
     is_utf_16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))  # `pip freeze >FILE` in PowerShell writes this.
     lines = _joined_lines(content.decode("utf-16" if is_utf_16 else "utf-8-sig", "replace"))
@@ -212,6 +213,7 @@ def _lines_of(path: Path) -> list[str]:
 
 
 def _joined_lines(text: str) -> list[str]:
+    """Split a text into lines. A line that ends with a backslash continues on the next one."""
     return re.sub(r"\s*\\\r?\n\s*", " ", text).splitlines()
 
 

@@ -94,8 +94,8 @@ def resolution_of(
     installed = local.packages.values() if local.gives_packages else ()
     kept = [it for it in installed if it.name in pins and it.is_pinned_by(pins[it.name])]
     has_lost_special_build = any(_is_special_build(package) for package in installed if package not in kept)
-    if any(_can_move(pin, project, local) for pin in found.pins):
-        expires_utc = 0.0  # The record still keeps the versions of the other packages.
+    if any(_can_change(pin, project, local) for pin in found.pins):
+        expires_utc = 0.0  # Expired at once. The next resolution still prefers these versions.
     elif lists.why_not_declared or has_lost_special_build:
         expires_utc = time.time() + DOUBTFUL_KEPT_S
     else:
@@ -115,7 +115,7 @@ def resolution_of(
 
 
 def _is_special_build(package: InstalledPackage) -> bool:
-    """Whether a package that can travel comes from a URL, or has a local version such as 2.5.1+cu121."""
+    """Whether a package that workers could get comes from a URL, or has a local version such as 2.5.1+cu121."""
     if not package.exact:
         return False
     return bool(package.url) or "+" in package.version
@@ -138,8 +138,12 @@ def versions_in_other_lists(project: Project) -> dict[str, str]:
     return versions
 
 
-def _can_move(pin: Pin, project: Project, local: LocalEnvironment) -> bool:
-    """Whether a package comes from a branch, a tag or a URL, and nothing of the user's fixes its content."""
+def _can_change(pin: Pin, project: Project, local: LocalEnvironment) -> bool:
+    """Whether the content of a package may change between submissions, so that its resolution must not be reused.
+
+    That is so for a branch, a tag or a URL, unless the user has installed it, locked it, or declared its commit or
+    hash.
+    """
     assert project.manifest is not None
     is_from_url = not pin.version and pin.path is None
     is_installed = pin.name in local.packages and local.packages[pin.name].is_pinned_by(pin)

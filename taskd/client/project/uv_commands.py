@@ -58,9 +58,9 @@ class UvFailed(InvalidRequest):
         return "Python" in self.output
 
     def unavailable(self, requirements: Mapping[str, str]) -> str | None:
-        """After `look_up`: the package that cannot be had. None for other errors, such as one of the network.
+        """The name of the requirement that `look_up` could not find; None if uv failed for another reason.
 
-        uv has no such report for programs. It quotes the requirement.
+        `requirements` are by name. uv has no report for programs, so its message is searched for each of them.
         """
         text = " ".join(self.output.split())
         sign = "===?" if "No solution found" in text else " @ "
@@ -123,6 +123,7 @@ def resolve(
     if not (inputs or more):
         return ""
     lists = {
+        # uv prefers the versions that its output file already has.
         "--output-file": [f"{name}=={version}" for name, version in preferred.items()],
         "--overrides": overrides,
         "--excludes": excluded,
@@ -137,7 +138,7 @@ def resolve(
 
 
 def look_up(project: Project, requirements: Sequence[str], target: Target, index: str = "") -> str:
-    """These packages without their dependencies, from the project's indexes or from this one. Raises UvFailed."""
+    """Pin these packages without their dependencies, from `index` or else the project's indexes. Raises UvFailed."""
     if not requirements:
         return ""
     lines = list(requirements)
@@ -146,13 +147,15 @@ def look_up(project: Project, requirements: Sequence[str], target: Target, index
         arguments += ["--default-index", index]
     elif not target.wheelhouse:
         lines = [*option_lines(project), *requirements]
-    return _compile(project, lines, arguments, {}, target, "the packages of your environment cannot be looked up")
+    return _compile(
+        project, lines, arguments, lists={}, target=target, what="the packages of your environment cannot be looked up"
+    )
 
 
 def require_build_tools(project: Project, requirements: Sequence[str], target: Target) -> None:
     """Raise UvFailed unless the target's wheelhouse has these packages and their dependencies."""
     try:
-        _compile(project, requirements, (), {}, target, "")
+        _compile(project, requirements, arguments=(), lists={}, target=target, what="")
     except UvFailed as error:
         tools = ", ".join(dict.fromkeys(requirements))
         raise UvFailed(_lack_in_wheelhouse(f"what builds the project ({tools})", target), error.output) from None
@@ -175,7 +178,7 @@ def downloadable_pythons(project: Project) -> dict[str, str]:
 
 
 def can_download(project: Project, python: str) -> bool:
-    """Whether this machine reaches the server of that Python. The workers are in the same network."""
+    """Guess whether workers can download this Python, by trying its URL from here. They are in the same network."""
     with contextlib.suppress(KeyError, OSError, ValueError, http.client.HTTPException):
         url = downloadable_pythons(project)[python]
         request = urllib.request.Request(url, headers={"User-Agent": "taskd"}, method="HEAD")  # noqa: S310  # uv's URL
@@ -189,6 +192,7 @@ def _lack_in_wheelhouse(what: str, target: Target) -> str:
 
 
 def _options_for(target: Target) -> list[str]:
+    """The options of `uv pip compile` that select the target's platform, and the source of its packages."""
     options = ["--only-binary", ":all:"] if target.only_wheels else []
     options += ["--python", target.interpreter] if target.interpreter else []
     is_known = target.processor in ("x86_64", "aarch64")
@@ -225,9 +229,10 @@ def _compile(
     *,
     are_indexes_equal: bool = False,
 ) -> str:
-    """Resolve these lines of a requirements.txt, and the files among the arguments.
+    """Run `uv pip compile` on these requirements and on the files among `arguments`, and return its output.
 
-    `lists` has the lines for options that take a file. uv prefers the versions that its output file already has.
+    `lists` maps options that take a file to the lines of that file. `what` begins the message of UvFailed. If uv
+    complains about an early patch version of the target's Python, a late one is tried.
     """
     assert project.manifest is not None
     options = [*arguments, *_PLAIN_OUTPUT, *_options_for(target)]
@@ -261,14 +266,14 @@ def _compile(
 
 
 def _own_python(project: Project) -> list[str]:
-    """Options that let uv use our Python if it fits the project. Otherwise uv may have to download one."""
+    """Options that give uv the interpreter of this process if it suits the project, which may save a download."""
     version = ".".join(map(str, sys.version_info[:3]))
     is_usable = not getattr(sys, "frozen", False) and version in SpecifierSet(project.requires_python.split("||")[-1])
     return ["--python", sys.executable] if is_usable else []
 
 
 def _cache_options() -> list[str]:
-    """Options for a user whose cache directory cannot be made, such as a system user. uv would end with an error."""
+    """`--no-cache` if the user's cache directory cannot be created, as for a system user. uv would fail otherwise."""
     try:
         os.makedirs(paths.cache_directory(), 0o700, exist_ok=True)
     except OSError:
@@ -277,6 +282,7 @@ def _cache_options() -> list[str]:
 
 
 def _run(project: Project, arguments: Sequence[str], what: str, variables: Mapping[str, str] | None = None) -> str:
+    """Run uv in the manifest's directory, and return its output. Raises UvFailed, whose message begins with `what`."""
     assert project.manifest is not None
     directory = project.manifest.parent
     refuse_foreign_files(directory, os.stat(project.root).st_uid, filter(None, (project.manifest, project.lock)))
