@@ -131,7 +131,7 @@ class Result(TaskResult, frozen=True):
 
 
 def decode_wait_line(line: bytes) -> Result:
-    """Decode a line of the answer to a wait. A line that only tells progress or an error has an empty `state`."""
+    """Decode one line of a stream of results. A line that is not a result, such as progress, gets an empty `state`."""
     try:
         return decode_result(line)
     except msgspec.ValidationError:

@@ -1,4 +1,8 @@
-"""Arrays: their ids, and their items as they are sent. The command line loads this, so it imports little."""
+"""Arrays: their ids, and their items as they are sent. The command line loads this, so it imports little.
+
+The id of an array or an entry is a UUID of version 8, so its character 14 is "8". The top bit of the next hexadecimal
+digit is set only for an entry, whose last six digits are its number.
+"""
 
 from __future__ import annotations
 
@@ -51,15 +55,18 @@ def entry_ids(array: dict[str, Any]) -> Iterator[str]:
 
 
 def may_name_several(text: str) -> bool:
-    """Whether a text has the form of `last.1-20` or `grid lr=0.1`. It can still be the name of a task."""
+    """Whether a text may select several entries, like `last.1-20` or `grid lr=0.1`. It may also be a task's name."""
     numbers = NUMBER_CHOICE.search(text)
     has_several_numbers = numbers is not None and not numbers[0].removeprefix(".").isdigit()
     return has_several_numbers or NEXT_CHOICE.search(text) is not None
 
 
 def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:
-    """Items as compressed blocks of JSON. `encode` makes the JSON of a list. `items` is read block by block, because a
-    million objects would take much memory. Raises ValueError for no items and for too many."""
+    """Encode the items of an array for the API: blocks of JSON, compressed and in base64.
+
+    `encode` makes the JSON of a list. `items` is read block by block, because a million objects would take much memory.
+    Raises ValueError for no items and for too many.
+    """
     rest = iter(items)
     blocks = list[str]()
     size = 0

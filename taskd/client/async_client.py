@@ -307,7 +307,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         yield batch
         body = batch._batch.close()
         if batch._batch.tasks:
-            batch._batch.on_accepted(await self._accept(body, self.files.packer.has_named_files))
+            batch._batch.on_accepted(await self._send_submission(body, self.files.packer.has_named_files))
 
     async def submit_many(self, task: object, params: Iterable[Mapping[str, Any]], /) -> list[AsyncHandle]:
         """See `Client.submit_many`."""
@@ -367,12 +367,13 @@ class AsyncClient(AnyClient[AsyncTransport]):
     async def _submit(
         self, head: bytes, params: Mapping[str, Any] | None = None, *, has_files: bool = False
     ) -> AsyncHandle:
+        """Submit one task, or add it to the open batch. `head` is its JSON from `submission.head`."""
         task_id, body = submission.one(head, params)
         handle = AsyncHandle(self, task_id)
         if self._batch.is_open:
             self._batch.tasks[handle] = body
         else:
-            answer = await self._accept(body, has_files)
+            answer = await self._send_submission(body, has_files)
             (handle.id,) = answers.decode_acted(answer).ids  # Arrays get ids from the leader.
         return handle
 
@@ -385,7 +386,8 @@ class AsyncClient(AnyClient[AsyncTransport]):
             return options
         return await asyncio.to_thread(self.files.named, options, command=command, is_array=is_array)
 
-    async def _accept(self, body: bytes, has_files: bool) -> bytes:
+    async def _send_submission(self, body: bytes, has_files: bool) -> bytes:
+        """Send the JSON of tasks, and return the answer. With files this runs in a thread, because uploads block."""
         call = endpoints.submit(body)
         if has_files:
             return await asyncio.to_thread(self.files.submit, call)

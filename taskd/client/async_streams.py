@@ -24,14 +24,14 @@ class AsyncResultMultiplexer:
         self._deadline = deadline
         self._readers: set[asyncio.Task[None]] = set()
         self._arrived: asyncio.Queue[list[Result] | asyncio.Task[None]] = asyncio.Queue()  # results, and ended readers
-        self._refused = 0  # the number of readers that wait because the daemon is full
+        self._refused_readers = 0  # the number of readers that wait because the daemon is full
         self._full_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     async def results(self) -> AsyncGenerator[Result, None]:
         """The results, in the order of the window. Raises TimeoutError."""
         try:
             while True:
-                while not self._refused and self._window.has_capacity:  # Submit tasks until the window is full.
+                while not self._refused_readers and self._window.has_capacity:  # Submit tasks until the window is full.
                     if (chunk := self._window.next_chunk()) is not None:
                         reader = asyncio.create_task(self._read(ResultReader(chunk, decode_wait_line)))
                         reader.add_done_callback(self._arrived.put_nowait)
@@ -51,7 +51,7 @@ class AsyncResultMultiplexer:
             await asyncio.gather(*self._readers, return_exceptions=True)
 
     async def _read(self, reader: ResultReader[Result]) -> None:
-        """Read all results of a chunk, over one connection after the other."""
+        """Put all results of one chunk into `_arrived`. Reconnect whenever the response breaks off or ends early."""
         retry_budget = RetryBudget(self._transport.retry_timeout_s)
         while reader.open:
             stream = await self._open(reader)
@@ -81,27 +81,34 @@ class AsyncResultMultiplexer:
                 await self._pause_after_early_end(reader)
 
     async def _open(self, reader: ResultReader[Result]) -> AsyncStream:
-        """Send the next request. If the daemon is overloaded, this waits until tasks of any client end."""
+        """Send a reader's next request, and repeat it while the daemon refuses it as overloaded.
+
+        The retry budget is spent only while all readers are refused. Otherwise some of this window's tasks were
+        accepted, and will make room when they end.
+        """
         while True:
             try:
                 return await self._transport.open(reader.next_call(self._deadline), self._deadline)
             except ApiError as error:
                 if error.code != "overloaded":
                     raise
-                self._refused += 1
+                self._refused_readers += 1
                 try:
                     delay_s: float | None = FULL_DELAY_S
-                    if self._refused == len(self._readers):
+                    if self._refused_readers == len(self._readers):
                         delay_s = self._full_retry_budget.next_delay_s(time.monotonic())
                     if delay_s is None:
                         raise
                     await asyncio.sleep(self._deadline.pause_s(delay_s))
                 finally:
-                    self._refused -= 1
+                    self._refused_readers -= 1
 
     async def _pause_after_early_end(self, reader: ResultReader[Result]) -> None:
-        """The response ended with results missing: the wait has expired, or a task does not exist."""
-        self._deadline.left_s()
+        """Prepare to ask again after a response has ended with results missing.
+
+        Either the daemon's wait has expired, or a task does not exist, which raises ApiError.
+        """
+        self._deadline.left_s()  # Raises TimeoutError if the time is up.
         if not reader.has_progressed:
             call = endpoints.task(next(iter(reader.open)))
             await self._transport.request(call, self._deadline)  # Raises if the task does not exist.

@@ -64,7 +64,7 @@ class AsyncStream:
         return bytes(body)
 
     async def finish(self) -> None:
-        """Stop reading a response that has no more data. If it ends at once, its connection is reused."""
+        """Drain a response that has no more data, so that its connection can be reused. Close it after FINISH_S."""
         try:
             async with asyncio.timeout(FINISH_S):
                 while await self.read():
@@ -164,6 +164,7 @@ class AsyncTransport(AnyTransport):
     async def _with_retries(
         self, call: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Awaitable[Answer]]
     ) -> Answer:
+        """Await `attempt`, and repeat it after transient errors until `retry_timeout_s` or the deadline is over."""
         retry_budget = RetryBudget(self.retry_timeout_s)
         while True:
             try:
@@ -175,6 +176,7 @@ class AsyncTransport(AnyTransport):
             await asyncio.sleep(pause_s)
 
     async def _open(self, call: HttpRequest) -> AsyncStream:
+        """Send a call and return its response. Only a call that is safe to repeat may use an idle connection."""
         if call.is_repeatable:
             try:
                 return await self._exchange(call, may_reuse=True)
@@ -214,6 +216,7 @@ class AsyncTransport(AnyTransport):
         *,
         may_reuse: bool,
     ) -> aiohttp.ClientResponse:
+        """Make one request with aiohttp, and translate its errors. Without `may_reuse`, it gets a new connection."""
         if self._is_closed:
             raise ValueError(CLOSED)
         session = self._session(may_reuse)
@@ -238,7 +241,7 @@ class AsyncTransport(AnyTransport):
         session = self._sessions.get(may_reuse)
         if session is not None:
             return session
-        path = self.path
+        path = self.path  # The first use also sets `_remote`.
         headers = {"User-Agent": f"taskd/{VERSION}", "Content-Type": "application/json"}
         connector: aiohttp.BaseConnector
         if self._remote is None:

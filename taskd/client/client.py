@@ -668,6 +668,7 @@ class Client(AnyClient[Transport]):
         return _values(multiplexer, return_exceptions)
 
     def _submit(self, head: bytes, params: Mapping[str, Any] | None = None) -> Handle:
+        """Submit one task, or add it to the open batch. `head` is its JSON from `submission.head`."""
         task_id, body = submission.one(head, params)
         handle = Handle(self, task_id)
         if self._batch.is_open:
@@ -902,12 +903,14 @@ class Client(AnyClient[Transport]):
 
 
 def _values(multiplexer: ResultMultiplexer, return_exceptions: bool) -> Iterator[Any]:
+    """Yield the values for `Client.map`. This generator is separate, so that `map` submits before any iteration."""
     with closing(multiplexer):
         for result in multiplexer.results():
             yield (result.exception() or result.result) if return_exceptions else result.value()
 
 
 def _completed(ended: list[Handle], by_id: dict[str, list[Handle]], multiplexer: ResultMultiplexer) -> Iterator[Handle]:
+    """Yield the handles that have already ended, and then those in `by_id` as their results arrive."""
     yield from ended
     with closing(multiplexer):
         for result in multiplexer.results():

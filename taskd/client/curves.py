@@ -12,7 +12,11 @@ PAUSE_S = 0.5
 
 
 def is_being_read(before: Sequence[TaskCurves], now: Sequence[TaskCurves]) -> bool:
-    """Whether to ask again. A command that prints faster than its worker reads is not waited for."""
+    """Whether workers are still scanning output for metrics, so that the curves should be requested again.
+
+    `before` and `now` are two successive answers. An unfinished task counts only while its unread output shrinks,
+    because it may print faster than its worker reads.
+    """
     unread_before = {task.id: task.unread_bytes for task in before}
     unread = (task for task in now if task.unread_bytes)
     return any(it.state not in UNFINISHED or it.unread_bytes < unread_before.get(it.id, inf) for it in unread)

@@ -47,7 +47,10 @@ async def default_async_client() -> AsyncClient:
 
 
 async def _close_at_shutdown(client: AsyncClient, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
-    """An event loop has no hook for its end, but `asyncio.run` closes all async generators that have started."""
+    """Close the client when its event loop shuts down. The caller must advance this generator to its `yield`.
+
+    An event loop has no hook for its end, but `asyncio.run` closes all async generators that have started.
+    """
     try:
         yield
     finally:

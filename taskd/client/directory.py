@@ -10,7 +10,7 @@ from taskd.system import mounts
 
 
 def current_directory(*, is_required: bool = False) -> dict[str, Any] | None:
-    """The path of the current directory as a shell shows it, and what workers recognize it by.
+    """A task's field `submit_dir`: the current directory's path, and the inode and owner that identify it.
 
     A directory on a network file system is always `required`, because a worker that lacks it has not mounted it yet.
     The private directory of a task never is, because it is removed when that task ends.
@@ -26,7 +26,7 @@ def current_directory(*, is_required: bool = False) -> dict[str, Any] | None:
         # For an automounted home, only the path through the link is the same on all machines.
         if not path.startswith("/") or os.path.realpath(path) != real:
             path = real
-        path.encode()
+        path.encode()  # Raises if the path is not valid UTF-8.
         found = os.stat(real)
     except (OSError, UnicodeEncodeError):
         return None

@@ -102,7 +102,7 @@ class TaskDraft(NamedTuple):
 
     @classmethod
     def from_options(cls, options: Mapping[str, Any]) -> Self:
-        """The options of a Python client, for the code that it shares with the command line. Ignores other keys."""
+        """Make a draft from a Python client's options, to use code of the command line. Other keys are ignored."""
         return cls(**{name: value for name, value in options.items() if name in cls._fields})
 
     @property

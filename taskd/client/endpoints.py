@@ -1,4 +1,8 @@
-"""Every request that the clients make. The command line loads this module, so it imports little."""
+"""Every request that the clients make. The command line loads this module, so it imports little.
+
+The functions only build an HttpRequest, which a transport then sends. Their docstrings say what the daemon does or
+answers.
+"""
 
 from __future__ import annotations
 
@@ -96,8 +100,10 @@ def end_executor(executor_id: str) -> HttpRequest:
 
 
 def lists_of(tasks: Iterable[bytes], is_linked: Callable[[], bool] = lambda: False) -> Iterator[tuple[int, bytes]]:
-    """Tasks (JSON) as lists to submit, each with its length. `tasks` is read no further than needed. `is_linked` says
-    whether any task so far waits for another one of them. All tasks then stay in one list.
+    """Join the JSON of tasks into request bodies of a bounded size. Yields (number of tasks, body).
+
+    `tasks` is read no further than needed. `is_linked` says whether any task so far waits for another one of them. All
+    tasks then stay in one request.
 
     Raises ValueError for a task or for linked tasks that are larger than any request.
     """
@@ -150,11 +156,12 @@ def plan(body: bytes) -> HttpRequest:
 def tasks(*, cursor: str = "", limit: int = PAGE_TASKS_MAX, **filters: Unpack[Filters]) -> HttpRequest:
     """One page of tasks, newest first."""
     names = {"states": "state", "queues": "queue", "types": "type", "labels": "label", "array": "in"}
-    fields = {names.get(name, name): _words(value) for name, value in filters.items()}
+    fields = {names.get(name, name): _filter_text(value) for name, value in filters.items()}
     return HttpRequest("GET", "/v1/tasks" + query(**fields, cursor=cursor, limit=limit))
 
 
-def _words(value: object) -> str:
+def _filter_text(value: object) -> str:
+    """The value of a filter as text for a query: "a,b" for a list, and "key=value,..." for a mapping."""
     if isinstance(value, Mapping):
         value = [f"{key}={text}" for key, text in value.items()]
     return value if isinstance(value, str) else ",".join(cast(Iterable[str], value or ()))
@@ -171,7 +178,7 @@ def task_with_stored(task_id: str) -> HttpRequest:
 
 
 def result(task_id: str) -> HttpRequest:
-    """The result of this very task, or its state so far. Unlike `results`, this does not lead to a retry."""
+    """The result of this very task, or its state so far. Unlike `results`, this never answers for its retry."""
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/result")
 
 
@@ -199,7 +206,7 @@ def directory(task_id: str) -> HttpRequest:
 
 
 def pack_directory(task_id: str, patterns: Sequence[str], attempt: int | None = None) -> HttpRequest:
-    """Files in the directory of a command."""
+    """Have the worker pack the matching files in a command's directory into an archive."""
     target = f"/v1/tasks/{quote(task_id)}/directory/archive{query(attempt=attempt)}"
     return HttpRequest("POST", target, encode({"patterns": list(patterns)}), timeout_s=SEARCH_S)
 
@@ -252,7 +259,10 @@ def output(
 
 
 def cancel_once(*ids: str) -> HttpRequest:
-    """Cancel tasks in a way that never counts as a second cancel, which would give up their files."""
+    """Cancel tasks, without any further effect on those that are already being cancelled.
+
+    A second plain `cancel` would stop waiting for the files of such a task.
+    """
     return cancel({"ids": list(ids), "states": ["unfinished"]})
 
 
@@ -278,7 +288,7 @@ def requeue_jobs(attempts: Mapping[str, int]) -> HttpRequest:
 
 
 def retry_plan(selection: Selection) -> HttpRequest:
-    """The tasks of a retry whose files this user can replace."""
+    """Ask which tasks a retry would repeat whose files this user may replace. Nothing is retried."""
     return HttpRequest("POST", "/v1/tasks/retry-plan", encode(selection))
 
 
@@ -344,7 +354,10 @@ def usage(since: float | str | datetime, until: float | str | datetime | None, b
 
 
 def past_time_text(moment: float | str | datetime) -> str:
-    """A time of `usage` in the form of the API. A duration stays, so that it counts from the clock of the leader."""
+    """Format `since` or `until` of `usage` for the API. A date or a time of day gets the local time zone.
+
+    A duration such as "7d" stays a duration, so that the leader subtracts it from its own clock.
+    """
     from taskd.formats.values import in_local_zone  # noqa: PLC0415  # Most commands start faster without it.
 
     if isinstance(moment, str):

@@ -65,7 +65,7 @@ class Grid:
 
 
 def check_use(names: Sequence[str], task: TaskDraft) -> str:
-    """A note if a task with these options seems to misspell a placeholder; otherwise empty.
+    """Check how a task uses the parameters `names`. Return a note if one seems misspelled or unused, or else "".
 
     Raises ValueError for a placeholder in an option that is the same for all tasks.
     """
@@ -114,6 +114,7 @@ def _check_fixed_options(names: Sequence[str], task: TaskDraft) -> None:
 
 
 def _read_axis(text: str, directory: str) -> Axis:
+    """Parse one `--each`: either NAME=VALUES, or the path of a CSV file."""
     name, equals, listed = text.partition("=")
     path = os.path.join(directory, text)
     if text.lower().endswith(".csv") and (not equals or os.path.isfile(path)):
@@ -153,7 +154,7 @@ def _values_of(part: ListedValue, directory: str) -> list[str]:
     if not re.search(r"[*?[]", text):
         return [_with_slashes(text) if exists else text]
     if re.fullmatch(r"\[.*,.*\]", text):
-        return [text]  # A list such as [64,128] must not depend on a file with the name 4.
+        return [text]  # As a glob, a list such as [64,128] would match a file with the name 4.
     paths = sorted(glob.glob(os.path.expanduser(text), root_dir=directory or None, recursive=True))
     if exists and not re.search(r"[*?]", text):
         paths = [text]  # An exact name such as "Film [1080p].avi".
@@ -172,7 +173,10 @@ def _value_for_file(path: str) -> str:
 
 
 def _note_on(name: str, parts: Sequence[ListedValue], values: Sequence[str], directory: str) -> str:
-    """A note about the first value without quotes that is probably meant in another way."""
+    """A note if the list for `name` probably does not mean what the user intended; otherwise empty.
+
+    Suspicious are an empty value, stray spaces, a pattern without a match, a malformed range, and overlapping ranges.
+    """
     counts = Counter(values)
     for part in parts:
         text = part.text

@@ -58,7 +58,7 @@ class ResponseReader:
         self._ends_with_connection = False
         self._buffer = bytearray()
         self._parts: list[bytes] = []
-        self._reading = self._read()
+        self._reading = self._read_response()
 
     def feed(self, data: bytes) -> list[bytes]:
         """Take in bytes and return the parts of the body in them. Empty `data` means that the connection has ended."""
@@ -77,10 +77,11 @@ class ResponseReader:
 
     # In these methods, each `yield` waits for more bytes.
 
-    def _read(self) -> Generator[None, None, None]:
+    def _read_response(self) -> Generator[None, None, None]:
+        """Parse the status line, the headers and the body. Each `yield` waits for `feed` to bring more bytes."""
         code = "1"
         while code.startswith("1"):  # An interim response. The final response follows.
-            head = yield from self._until(b"\r\n\r\n", HEAD_BYTES_MAX)
+            head = yield from self._read_until(b"\r\n\r\n", HEAD_BYTES_MAX)
             status_line, *lines = head.split("\r\n")
             version, _, rest = status_line.partition(" ")
             code = rest[:3]
@@ -102,29 +103,30 @@ class ResponseReader:
         elif length is not None:
             if not (length.isascii() and length.isdigit()):
                 raise ProtocolError(f"the length of the answer is not a number: {length[:80]!r}")
-            yield from self._take(int(length))
+            yield from self._read_body(int(length))
         else:
             self.is_reusable = False
             self._ends_with_connection = True
-            yield from self._take(sys.maxsize)
+            yield from self._read_body(sys.maxsize)
         self.is_complete = True
 
     def _read_chunks(self) -> Generator[None, None, None]:
+        """Parse a body in chunked transfer encoding, including its trailers."""
         size = -1
         while size:
-            line = yield from self._until(b"\r\n", LINE_BYTES_MAX)
+            line = yield from self._read_until(b"\r\n", LINE_BYTES_MAX)
             digits = line.partition(";")[0].strip()
             if not digits or digits.strip(_HEXADECIMAL):
                 raise ProtocolError(f"not the size of a chunk: {digits[:80]!r}")
             size = int(digits, 16)
-            yield from self._take(size)
+            yield from self._read_body(size)
             if size:
-                yield from self._until(b"\r\n", 2)
-        while (yield from self._until(b"\r\n", LINE_BYTES_MAX)):
+                yield from self._read_until(b"\r\n", 2)
+        while (yield from self._read_until(b"\r\n", LINE_BYTES_MAX)):
             pass  # Headers may follow the last chunk.
 
-    def _until(self, delimiter: bytes, bytes_max: int) -> Generator[None, None, str]:
-        """The text before a delimiter. The delimiter must end within `bytes_max` bytes."""
+    def _read_until(self, delimiter: bytes, bytes_max: int) -> Generator[None, None, str]:
+        """Consume the buffer through a delimiter, which must end within `bytes_max`. Return the text before it."""
         while (end := self._buffer.find(delimiter)) < 0 and len(self._buffer) < bytes_max:
             yield
         if not 0 <= end <= bytes_max - len(delimiter):
@@ -133,8 +135,8 @@ class ResponseReader:
         del self._buffer[: end + len(delimiter)]
         return text
 
-    def _take(self, size: int) -> Generator[None, None, None]:
-        """Add `size` bytes to the parts of the body."""
+    def _read_body(self, size: int) -> Generator[None, None, None]:
+        """Move `size` bytes from the buffer to the parts of the body, and yield whenever the buffer is empty."""
         while size:
             if self._buffer:
                 part = bytes(self._buffer[:size])

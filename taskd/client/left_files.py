@@ -1,6 +1,7 @@
-"""The one line about the files that commands have left on their workers.
+"""Writes the line that tells the user about files that commands have left on their workers.
 
-A result says what was left at the end. The workers are asked whether they still have it, and for the largest name.
+A result says what was left when its task ended. The workers are asked whether they still have the files, and for the
+name of the largest.
 """
 
 from __future__ import annotations
@@ -60,21 +61,23 @@ def left_files_line(api: Transport, results: Sequence[Result]) -> str:
     if not any(files.notable for files in left.values()):
         return ""
     ids = sorted(left, key=lambda task_id: -left[task_id].largest_bytes)
-    places: dict[str, DirectoryView] = {}
+    locations: dict[str, DirectoryView] = {}
     deadline = Deadline(ASKING_S_MAX)
     with suppress(TaskdError, TimeoutError):
         for start in range(0, len(ids), LOCATED_MAX):
-            places |= locate(api, ids[start : start + LOCATED_MAX], deadline)
+            locations |= locate(api, ids[start : start + LOCATED_MAX], deadline)
     by_state = defaultdict[str, list[str]](list)
     for task_id in ids:
-        by_state["lost" if left[task_id].lost else _state_of(places.get(task_id))].append(task_id)
+        by_state["lost" if left[task_id].lost else _state_of(locations.get(task_id))].append(task_id)
 
     parts = []
     for state, (singular, plural, phrase) in _PHRASES.items():
         if group := by_state[state]:
             count = sum(left[task_id].count for task_id in group)
             size = format_size(sum(left[task_id].bytes for task_id in group))
-            workers = sorted({places[task_id].worker_name for task_id in group if task_id in places}) or ["the workers"]
+            workers = sorted({locations[task_id].worker_name for task_id in group if task_id in locations}) or [
+                "the workers"
+            ]
             subject = f"1 file ({size}) {singular}" if count == 1 else f"{count:,} files ({size}) {plural}"
             parts.append(f"{subject} {phrase.format(workers=short_list(workers, NAMED_MAX))}")
     if kept := by_state["kept"]:
@@ -83,15 +86,17 @@ def left_files_line(api: Transport, results: Sequence[Result]) -> str:
     return "; ".join(parts)
 
 
-def _state_of(place: DirectoryView | None) -> str:
-    if place is None:
+def _state_of(location: DirectoryView | None) -> str:
+    """The key in _PHRASES for a task's directory. `location` is None if the daemon has not reported on it."""
+    if location is None:
         return "unknown"
-    if place.state == "in_use":
+    if location.state == "in_use":
         return "kept"
-    return place.state if place.state in _PHRASES else "unknown"
+    return location.state if location.state in _PHRASES else "unknown"
 
 
 def _how_to_fetch(api: Transport, result: Result, *, is_only_task: bool) -> str:
+    """The end of the line: the command that fetches the task's largest file, whose name the worker is asked for."""
     task = short_id(result.array or result.id)
     if result.array and is_only_task:
         task += f".{result.index}"
@@ -99,7 +104,7 @@ def _how_to_fetch(api: Transport, result: Result, *, is_only_task: bool) -> str:
         listing = decode_listing(api.request(endpoints.directory(result.id), Deadline(ASKING_S_MAX)))
         name = listing.files[0].name
         command = f"taskd fetch {task} {shlex.quote(_as_argument(name))}"
-        if any(step.startswith(".") for step in name.split("/")):
+        if any(component.startswith(".") for component in name.split("/")):
             command += f" --to task-{task}"  # The worker has chosen the name, and it could be `.bashrc` or `..`.
         return f": {command}" if is_only_task and listing.count == 1 else f", the largest is {name}: {command}"
     return f": taskd fetch {task} PATTERN"

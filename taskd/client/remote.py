@@ -29,7 +29,7 @@ class Remote:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         """Read an access file. Raises ConfigError."""
-        fields = _read(Path(path))
+        fields = _read_access_file(Path(path))
         parts = urlsplit(fields["url"])
         try:
             port = parts.port or 443
@@ -90,7 +90,7 @@ class Remote:
         )
 
 
-def _read(path: Path) -> Mapping[str, str]:
+def _read_access_file(path: Path) -> Mapping[str, str]:
     text = read_private(path)
     if text is None:
         raise ConfigError(f"there is no access file {path}; `taskd token create` writes one")

@@ -125,7 +125,7 @@ class RetryBudget:
 
         Raises the error if a retry cannot help or the budget is used up, and TimeoutError after the deadline.
         """
-        # Waiting cures no denial. One more attempt is made, because a new socket is private for an instant.
+        # Denied access is retried only once: waiting does not help, except that a new socket is briefly private.
         is_denied = bool(error.details.get("is_denied"))
         if is_denied and self._was_denied:
             raise error
@@ -137,7 +137,7 @@ class RetryBudget:
         return deadline.pause_s(delay_s)
 
     def restore(self) -> None:
-        """The daemon answered: the next failure gets the whole budget again."""
+        """Reset the budget and the delay, because the daemon has answered."""
         self._was_denied = False
         self._used_up_at = None
         self._delay_s = DELAY_FIRST_S
@@ -174,7 +174,7 @@ def is_worth_repeating(error: TaskdError, is_repeatable: bool, has_answered: boo
 
 
 def trouble_connecting(error: OSError, otherwise: NoDaemon) -> NoDaemon | OSError:
-    """The error to raise if connecting failed. A local lack of file descriptors is not reported as NoDaemon."""
+    """The error to raise if connecting failed: `otherwise`, unless this machine has run out of file descriptors."""
     if error.errno not in (errno.EMFILE, errno.ENFILE):
         return otherwise
     where = "this process" if error.errno == errno.EMFILE else "this machine"

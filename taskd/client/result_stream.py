@@ -46,7 +46,7 @@ Decoded = TypeVar("Decoded", bound=ResultLine)
 
 def wait_for_result(transport: Transport, task_id: str) -> Json:
     """Wait without a time limit until one task has ended, and return its result. Raises ApiError, NoDaemon."""
-    with closing(ResultStream(transport, Chunk([task_id], None), ENDLESS, _decode_json)) as stream:
+    with closing(ResultStream(transport, Chunk([task_id], body=None), ENDLESS, _decode_json)) as stream:
         while True:
             if results := stream.read():
                 return results[0].document
@@ -143,9 +143,12 @@ class ResultStream(Generic[Decoded]):
             self._stream = None
 
     def _on_early_end(self) -> None:
-        """The response ended with results missing: the wait has expired, or a task does not exist."""
+        """Prepare to ask again after the response has ended with results missing.
+
+        Either the daemon's wait has expired, or a task does not exist, which raises ApiError.
+        """
         self.close()
-        self._deadline.left_s()
+        self._deadline.left_s()  # Raises TimeoutError if the time is up.
         if not self._reader.has_progressed:
             call = endpoints.task(next(iter(self._reader.open)))
             self._transport.request(call, self._deadline)  # Raises if the task does not exist.
@@ -166,25 +169,28 @@ class ResultReader(Generic[Decoded]):
         self._lines = LineSplitter()
         self.has_progressed = False  # whether a result or a progress report has arrived since the last request
         self._has_asked = False
-        self._is_timed = False  # whether the daemon ends its response at the deadline
+        self._ends_at_deadline = False  # whether the daemon ends its response at the deadline
 
     def next_call(self, deadline: Deadline) -> HttpRequest:
         """The next request: first the submission, then waits for the missing results. Raises TimeoutError if the time
         is up. The first wait is always sent, because the tasks may have ended already."""
-        is_poll = self._submission is None and not self._has_asked
-        left_s = deadline.silence_s(0.0) if is_poll else deadline.left_s()
+        is_first_wait = self._submission is None and not self._has_asked
+        left_s = deadline.silence_s(0.0) if is_first_wait else deadline.left_s()
         self._lines = LineSplitter()
         self.has_progressed = False
         self._has_asked = True
-        self._is_timed = self._submission is None
+        self._ends_at_deadline = self._submission is None
         if self._submission is not None:
             return endpoints.submit(self._submission, is_stream=True)
         return endpoints.wait(list(self.open), left_s)
 
     def silence_s(self, deadline: Deadline) -> float | None:
-        """How long to wait for more data. Data that has already arrived is read even after the deadline, and so is the
-        end of an answer that the daemon itself ends at the deadline."""
-        return deadline.silence_s(ANSWER_S if self._is_timed else RECEIVED_S)
+        """The timeout for the next read: the time left, but never zero. None without a deadline.
+
+        After the deadline, data that has already arrived is still read. A wait gets ANSWER_S, because the daemon ends
+        that response at the deadline, and the end needs time to arrive.
+        """
+        return deadline.silence_s(ANSWER_S if self._ends_at_deadline else RECEIVED_S)
 
     def feed(self, data: bytes) -> list[Decoded]:
         """Take in bytes and return the new results in them. Raises ApiError if the daemon reports an error."""
@@ -200,6 +206,7 @@ class ResultReader(Generic[Decoded]):
         return results
 
     def _on_other_line(self, line: bytes) -> None:
+        """Handle a line that is not a result: the acceptance of the submission, or a report of progress."""
         document = json.loads(line)
         if "ids" in document:
             self._submission = None  # The tasks are accepted, so further requests only wait for results.

@@ -158,27 +158,31 @@ def failure_lines(results: Sequence[Result], reasons_max: int) -> list[str]:
 
 
 def _own_values(result: Result, message: str) -> dict[str, str]:
-    """Only the words of a program can name its values. Those of taskd, such as "exit code 3", do so by chance."""
+    """The entry's own values that occur in its error message, by placeholder, so that similar errors are grouped.
+
+    Empty for a message that `reason_of` has made up, such as "exit code 3", which contains a value only by chance.
+    """
     values = own_values(result.parameters, result.index) if result.reason or result.error else {}
     return {placeholder: value for placeholder, value in values.items() if value in message}
 
 
 def _name_entries(failed: Sequence[Result], results: Sequence[Result]) -> str:
+    """Describe the failed entries among all `results`: by what they share ("all 4 with lr=0.1"), or as a list."""
     if len(failed) == len(results) > 1:
         return f"all {len(failed):,}"
     if len(failed) > 1:
         common = set(failed[0].parameters.items()).intersection(*(result.parameters.items() for result in failed))
         # A parameter with only one value in the whole array explains nothing.
-        telling = {pair for pair in common if any(pair not in result.parameters.items() for result in results)}
-        if telling:
-            alike = sum(telling <= result.parameters.items() for result in results)
+        distinctive = {pair for pair in common if any(pair not in result.parameters.items() for result in results)}
+        if distinctive:
+            matching_count = sum(distinctive <= result.parameters.items() for result in results)
             which = parameters_text(
-                {name: text for name, text in failed[0].parameters.items() if (name, text) in telling}
+                {name: text for name, text in failed[0].parameters.items() if (name, text) in distinctive}
             )
-            if alike == len(failed):
-                return f"all {alike:,} with {which}"
+            if matching_count == len(failed):
+                return f"all {matching_count:,} with {which}"
             if len(failed) > NAMED_MAX:
-                return f"{len(failed):,} of the {alike:,} with {which}"
+                return f"{len(failed):,} of the {matching_count:,} with {which}"
     names = [parameters_text(result.parameters) or f".{result.index}" for result in failed[:NAMED_MAX]]
     more = f" and {len(failed) - NAMED_MAX:,} more" if len(failed) > NAMED_MAX else ""
     return ", ".join(names) + more

@@ -44,7 +44,10 @@ class TaskReference(Generic[_Client]):
 
 
 def final_result(handle: TaskReference[Any]) -> Result | None:
-    """The known result of a handle. That of a sweep is forgotten, because a retry may have reopened the sweep."""
+    """Return the cached result of a handle, or None if the daemon has to be asked.
+
+    For a sweep this clears the cache and returns None, because a retry may have reopened the sweep.
+    """
     if handle.known_result is not None and is_array(handle.id):
         handle.known_result = None
     return handle.known_result
@@ -103,7 +106,7 @@ class MapWindow:
 
     def on_results(self, results: list[Result]) -> list[Result]:
         """Take in results, and return those that the user gets now: one for each call."""
-        due = self._due(results)
+        due = self._release_in_order(results)
         if self._calls is None:
             return due
         call_results: list[Result] = []
@@ -112,7 +115,11 @@ class MapWindow:
             call_results += result.each(call_count)
         return call_results
 
-    def _due(self, results: list[Result]) -> list[Result]:
+    def _release_in_order(self, results: list[Result]) -> list[Result]:
+        """Count these tasks as ended, and return the results that the user can get now.
+
+        With `is_ordered`, a result is held until those of all earlier tasks have arrived.
+        """
         self._open_count -= len(results)
         if not self._is_ordered:
             return results

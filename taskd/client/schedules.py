@@ -87,6 +87,7 @@ class Scheduled(Generic[Sent]):
         return self._put(submission.command(command, self._files.named(wanted, command=command)))
 
     def _put(self, head: bytes) -> Sent:
+        """Create or replace the schedule. `head` is the JSON of its task, without the closing brace."""
         zone = self._times.get("zone") or default_zone(has_cron="cron" in self._times)
         body = {**self._times, "zone": zone, "tasks": msgspec.Raw(head + b"}")}
         return self._send(endpoints.schedule("PUT", self._name, body=to_json(body, "")))

@@ -28,7 +28,7 @@ class ResultMultiplexer:
         self._window = window
         self._deadline = deadline
         self._streams: list[ResultStream[Result]] = []
-        self._full_until = 0.0
+        self._overloaded_until = 0.0
         self._full_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     def fill(self) -> None:
@@ -62,27 +62,35 @@ class ResultMultiplexer:
             stream.close()
 
     def _open_streams(self) -> None:
+        """Send the request of each stream that has no connection.
+
+        Shortly after the daemon was overloaded, none is sent as long as another stream can be read.
+        """
         for stream in self._streams:
-            may_wait = any(other.is_open for other in self._streams)
-            if stream.is_open or (may_wait and time.monotonic() < self._full_until):
+            has_open_stream = any(other.is_open for other in self._streams)
+            if stream.is_open or (has_open_stream and time.monotonic() < self._overloaded_until):
                 continue
             try:
                 stream.open()
             except ApiError as error:
-                self._on_refusal(error, may_wait)
+                self._on_refusal(error, has_open_stream)
             else:
                 self._full_retry_budget.restore()
 
-    def _on_refusal(self, error: ApiError, may_wait: bool) -> None:
-        """If the daemon is overloaded, wait until tasks of any client end. Raises any other error."""
+    def _on_refusal(self, error: ApiError, has_open_stream: bool) -> None:
+        """Back off after the daemon has refused a request as overloaded. Any other error is raised.
+
+        With an open stream, the caller goes on reading results. Without one, this sleeps, or raises the error if the
+        retry budget is used up.
+        """
         if error.code != "overloaded":
             raise error
-        if not may_wait:
+        if not has_open_stream:
             delay_s = self._full_retry_budget.next_delay_s(time.monotonic())
             if delay_s is None:
                 raise error
             time.sleep(self._deadline.pause_s(delay_s))
-        self._full_until = time.monotonic() + FULL_DELAY_S
+        self._overloaded_until = time.monotonic() + FULL_DELAY_S
 
     def _next_ready(self) -> ResultStream[Result]:
         """A stream with data to read. Raises TimeoutError."""
@@ -100,7 +108,7 @@ class ResultMultiplexer:
 
 
 def _readable_in_steps(streams: list[ResultStream[Result]]) -> list[ResultStream[Result]]:
-    """Like `readable`, for as long as the streams may be silent. Ctrl-C is always noticed."""
+    """Wait for readable streams until their timeout; empty after it. Short steps let Python notice Ctrl-C."""
     # Without a deadline, `silence_s` is None for all streams.
     left_s = max(stream.silence_s or math.inf for stream in streams)
     while left_s > WAIT_STEP_S:

@@ -1,4 +1,8 @@
-"""Encodes tasks as JSON: their work and options, and many tasks in few requests. It sends nothing."""
+"""Encodes tasks as JSON: their work and options, and many tasks in few requests. It sends nothing.
+
+A *head* is the JSON of a task without its id and its closing brace. It is encoded once for many tasks, and `one`
+completes it for each.
+"""
 
 from __future__ import annotations
 
@@ -160,7 +164,7 @@ class Batch:
         self.tasks: dict[Any, bytes] = {}  # the JSON of each task, by its handle
 
     def close(self) -> bytes:
-        """The body of the request. Raises ValueError if the tasks do not fit into one request."""
+        """Stop collecting, and return the body of the request. Raises ValueError if the tasks do not fit into it."""
         self.is_open = False
         return next((body for _, body in lists_of(self.tasks.values(), is_linked=lambda: True)), b"[]")
 
@@ -186,7 +190,7 @@ def checked(options: Mapping[str, Any]) -> dict[str, Any]:
     unknown = options.keys() - OPTION_NAMES
     if unknown:
         raise TypeError(f"no such option: {', '.join(sorted(unknown))}; available: {', '.join(sorted(OPTION_NAMES))}")
-    return {name: _plain(name, value) for name, value in options.items() if value is not None}
+    return {name: _api_value(name, value) for name, value in options.items() if value is not None}
 
 
 def head(type: str, options: Mapping[str, Any], **work: Any) -> bytes:
@@ -221,7 +225,10 @@ def array(task: object, fields: Mapping[str, Any]) -> bytes:
 def _command_items(
     each: Iterable[Any], argv: Sequence[object], array: dict[str, Any], fields: Mapping[str, Any]
 ) -> Iterator[str | list[str]]:
-    """The items of a command. If they are dicts, their keys are put into `array`. Raises ValueError."""
+    """Yield the items of a command's array as text, or as lists of text if they are dicts. Raises ValueError.
+
+    The keys of the first dict are stored in `array["names"]`, and a warning is logged if the command misuses them.
+    """
     for number, item in enumerate(each, 1):
         if number == 1 and isinstance(item, Mapping):
             array["names"] = list(item)
@@ -236,10 +243,13 @@ def _command_items(
 
 
 def _block_json(items: list[Any]) -> bytes:
+    """Encode one block of an array's items as JSON."""
     try:
         return to_json(items, "each")
     except ValueError:
-        for item in items:  # The index within the block is not the entry's number, so name only the param.
+        # This error names an index within the block, which is not the entry's number. Encode each item alone, to raise
+        # an error that names only the param.
+        for item in items:
             to_json(item, "params")
         raise
 
@@ -277,7 +287,7 @@ def chunks(head: bytes, params: Iterable[Mapping[str, Any]], calls: int = 1) -> 
     form, and ValueError for NaN, infinity or a task larger than any request.
     """
     ids: list[str] = []
-    sizes: dict[str, int] = {}
+    call_counts: dict[str, int] = {}
     rest = iter(params)
 
     def tasks() -> Iterator[bytes]:
@@ -286,22 +296,23 @@ def chunks(head: bytes, params: Iterable[Mapping[str, Any]], calls: int = 1) -> 
             task_id, task = one(head, item)
             ids.append(task_id)
             if calls > 1:
-                sizes[task_id] = len(item)
+                call_counts[task_id] = len(item)
             yield task
 
     for count, body in lists_of(tasks()):
-        yield Chunk(ids[:count], body, calls=sizes or None)
+        yield Chunk(ids[:count], body, calls=call_counts or None)
         del ids[:count]
 
 
 def groups_of(ids: Iterable[str], on_news: OnNews | None = None) -> Iterator[Chunk]:
-    """Submitted tasks to wait for, in requests of a bounded size."""
+    """Split the ids of submitted tasks into chunks that each fit into one request."""
     rest = iter(ids)
     while group := list(islice(rest, IDS_MAX)):
-        yield Chunk(group, None, on_news)
+        yield Chunk(group, body=None, on_news=on_news)
 
 
-def _plain(name: str, value: Any) -> Any:
+def _api_value(name: str, value: Any) -> Any:
+    """Convert the Python value of the option `name` to the form that the API takes."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, datetime):
@@ -313,7 +324,7 @@ def _plain(name: str, value: Any) -> Any:
     if name == "backoff":
         if not isinstance(value, Mapping):
             return {"initial": value}
-        return {part: _plain(part, amount) for part, amount in value.items()}
+        return {part: _api_value(part, amount) for part, amount in value.items()}
     if name == "notify":
         return notify_address(value)
     if name == "cwd":

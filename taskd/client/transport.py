@@ -98,7 +98,7 @@ class Stream:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def finish(self) -> None:
-        """Stop reading a response that has no more data. If it ends at once, its connection is reused."""
+        """Drain a response that has no more data, so that its connection can be reused. Close it after FINISH_S."""
         try:
             while self.read(FINISH_S):
                 pass
@@ -131,6 +131,7 @@ class Stream:
         self.close()  # An iterator over results that was never started does not close its stream.
 
     def _release_if_complete(self) -> None:
+        """Once the whole response has arrived, return the connection to the pool, or close it if not reusable."""
         if self._reader.is_complete and self._connection is not None:
             connection = self._connection
             self._connection = None
@@ -170,6 +171,7 @@ class AnyTransport:
         self._has_answered = True
 
     def _timeout_error(self, call: HttpRequest, deadline: Deadline) -> NoDaemon:
+        """The error to raise if the daemon was silent for longer than a call allows."""
         deadline.left_s()  # Raises TimeoutError if the caller's own deadline has passed.
         text = f"the daemon at {self.path} has not answered within {call.timeout_s or TIMEOUT_S:g} s"
         if (call.method, call.target.partition("?")[0]) == ("POST", "/v1/tasks"):
@@ -243,7 +245,7 @@ class Transport(AnyTransport):
     def close(self) -> None:
         """Close all connections, also those of open streams. Calls from now on raise ValueError."""
         with self._lock:
-            self._leave_to_parent()
+            self._forget_inherited_connections()
             self._is_closed = True
             idle = self._idle
             self._idle = []
@@ -260,6 +262,7 @@ class Transport(AnyTransport):
         self.close()
 
     def _with_retries(self, call: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Answer]) -> Answer:
+        """Call `attempt`, and repeat it after transient errors until `retry_timeout_s` or the deadline is over."""
         retry_budget = RetryBudget(self.retry_timeout_s)
         while True:
             try:
@@ -273,11 +276,12 @@ class Transport(AnyTransport):
                 time.sleep(pause_s)
 
     def _open(self, call: HttpRequest) -> Stream:
+        """Send a call and return its response. Only a call that is safe to repeat may use an idle connection."""
         if self._is_closed:
             raise ValueError(CLOSED)
         if call.is_repeatable:
             # An idle connection may have been closed unnoticed. Then the next connection is tried.
-            while (kept := self._take()) is not None:
+            while (kept := self._take_idle()) is not None:
                 try:
                     return self._exchange(kept, call)
                 except ConnectionLost:
@@ -314,7 +318,7 @@ class Transport(AnyTransport):
             connection.close()
             raise
         self._has_answered = True
-        stream = Stream(connection, reader, parts, self._keep)
+        stream = Stream(connection, reader, parts, self._return_to_pool)
         with self._lock:
             self._streams.add(stream)
             is_closed = self._is_closed
@@ -326,7 +330,7 @@ class Transport(AnyTransport):
         return stream
 
     def _connect(self, timeout_s: float) -> socket.socket:
-        path = self.path
+        path = self.path  # The first use also sets `_remote`.
         if self._remote is not None:
             return self._remote.connect(timeout_s)
         try:
@@ -342,19 +346,20 @@ class Transport(AnyTransport):
             raise self._connect_error(error) from None
         return connection
 
-    def _take(self) -> socket.socket | None:
+    def _take_idle(self) -> socket.socket | None:
         with self._lock:
-            self._leave_to_parent()
+            self._forget_inherited_connections()
             return self._idle.pop() if self._idle else None
 
-    def _leave_to_parent(self) -> None:
+    def _forget_inherited_connections(self) -> None:
         """In a forked child, drop the inherited connections. Otherwise parent and child would mix their requests."""
         if self._pid != os.getpid():
             self._pid = os.getpid()
             self._idle = []
             self._streams = weakref.WeakSet()
 
-    def _keep(self, connection: socket.socket) -> None:
+    def _return_to_pool(self, connection: socket.socket) -> None:
+        """Keep a connection for later calls. Close it if the pool is full or closed, or after a fork."""
         with self._lock:
             if not self._is_closed and len(self._idle) < IDLE_MAX and self._pid == os.getpid():
                 self._idle.append(connection)
@@ -363,7 +368,7 @@ class Transport(AnyTransport):
 
 
 def _receive(connection: socket.socket, reader: ResponseReader, timeout_s: float | None) -> list[bytes]:
-    """Wait for bytes and read them. Raises TimeoutError, ConnectionLost, ProtocolError."""
+    """Wait for bytes, and return the parts of the body in them. Raises TimeoutError, ConnectionLost, ProtocolError."""
     try:
         data = _receive_in_steps(connection, timeout_s)
         connection.settimeout(timeout_s)  # An upload may follow, which must not inherit the length of a step.
@@ -375,7 +380,7 @@ def _receive(connection: socket.socket, reader: ResponseReader, timeout_s: float
 
 
 def _receive_in_steps(connection: socket.socket, timeout_s: float | None) -> bytes:
-    """Like `recv`, but Ctrl-C is always noticed."""
+    """Like `recv` with a timeout, but in short waits, between which Python notices Ctrl-C."""
     left_s = math.inf if timeout_s is None else timeout_s
     while left_s > WAIT_STEP_S:
         connection.settimeout(WAIT_STEP_S)
@@ -387,9 +392,10 @@ def _receive_in_steps(connection: socket.socket, timeout_s: float | None) -> byt
 
 
 def connect_in_turn(connection: socket.socket, path: str, timeout_s: float) -> None:
-    """Connect a Unix socket, which has this timeout afterwards. Raises OSError, TimeoutError.
+    """Connect a Unix socket, and wait up to `timeout_s` if the listener's backlog is full.
 
-    If the listener's queue is full, Linux lets only a blocking socket wait for a place in it.
+    Linux lets only a blocking socket wait for that, so the second try blocks, with SO_SNDTIMEO as its limit. The socket
+    has `timeout_s` as its timeout afterwards. Raises OSError, TimeoutError.
     """
     connection.settimeout(timeout_s)
     try:

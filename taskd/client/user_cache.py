@@ -60,5 +60,6 @@ class Records:
         return found
 
     def _paths(self) -> tuple[str, str]:
+        """The paths of the current file, and of the older file that it replaces when it is full."""
         path = os.path.join(paths.cache_directory(), self._name)
         return path, f"{path}.1"

@@ -20,7 +20,10 @@ class WaitNotes:
         self._due_at: float | None = None  # None: there is nothing more to say about the subject
 
     def line_for(self, why: Json, now: float) -> str:
-        """The line for an answer of `explain`; empty if the answer is no news. `now` is monotonic."""
+        """The line to print for an answer of `explain`; empty if nothing is due. `now` is monotonic.
+
+        A new reason is printed at once, but a usual step only after USUAL_STEP_S. Only steps of the setup are repeated.
+        """
         if why["reason"] in BRIEF_REASONS:
             return ""
         text: str = why["text"]

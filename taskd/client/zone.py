@@ -65,6 +65,7 @@ def _names_in(setting: str) -> Iterator[str]:
 
 
 def _matches_local_clock(name: str) -> bool:
+    """Whether this zone has the same offset from UTC as the local clock, at every hour of the next year."""
     from importlib.resources import files  # noqa: PLC0415  # as above
     from zoneinfo import ZoneInfo  # noqa: PLC0415  # as above
 

@@ -78,7 +78,7 @@ def copy_process(
 
 
 def _read(file: int) -> bytes | None:
-    """None if there is nothing to read now. Raises StreamBroken."""
+    """Read the next bytes of the input: empty at its end, and None if there are none yet. Raises StreamBroken."""
     try:
         return os.read(file, CHUNK_BYTES)
     except BlockingIOError:

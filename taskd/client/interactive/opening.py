@@ -50,7 +50,9 @@ class OpenStream(NamedTuple):
 
 
 def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStream:
-    """The arguments are the fields of `OpenRequest` in supervisor/shim/sessions.py.
+    """Open a stream to the shim of a running task, through the local daemon, and wait until the shim accepts it.
+
+    `request` has the fields of `OpenRequest` in supervisor/shim/sessions.py.
 
     Raises ApiError, NoDaemon, ConnectionLost, StreamBroken, StreamRefused.
     """
@@ -88,7 +90,7 @@ def wait_until_running(transport: Transport, task_id: str, warn: Callable[[str],
 
 
 def read_fields(content: bytes) -> Json:
-    """The object in a frame. The task's user can write anything there."""
+    """Decode the JSON object in a frame. Empty if it is malformed: the task's user can write anything there."""
     try:
         fields = json.loads(content)
     except (ValueError, RecursionError):
@@ -97,6 +99,7 @@ def read_fields(content: bytes) -> Json:
 
 
 def exit_code_in(fields: Json) -> int:
+    """The exit code in the fields of a frame; STREAM_FAILED if it is missing or invalid."""
     code = fields.get("exit_code")
     if isinstance(code, int) and 0 <= code <= 255:
         return code
@@ -104,6 +107,7 @@ def exit_code_in(fields: Json) -> int:
 
 
 def _first_frames(end: StreamEnd) -> list[tuple[int, bytes]]:
+    """Send what is buffered, and wait for the shim's first frames. Raises StreamBroken if none arrive in time."""
     deadline = time.monotonic() + ANSWER_TIMEOUT_S
     while not end.is_closed and (left_s := deadline - time.monotonic()) > 0:
         wait_for([end.fileno()], [end.fileno()] if end.wants_to_write else [], left_s)

@@ -44,7 +44,7 @@ class PortForwarder:
         self._port = port
         self._last_warning = ""
         self._forwarding: set[socket.socket] = set()
-        self._free_places = threading.Semaphore(CONNECTIONS_MAX)
+        self._connection_slots = threading.Semaphore(CONNECTIONS_MAX)
 
     def start(self) -> None:
         threading.Thread(target=self._listen, daemon=True).start()
@@ -56,7 +56,8 @@ class PortForwarder:
             time.sleep(PAUSE_S_MIN)
 
     def _listen(self) -> None:
-        described = self._describe()
+        """Wait until the task listens, then listen locally, and forward each connection in a thread of its own."""
+        described = self._wait_for_task_port()
         if described is None:
             return
         try:  # With the same number on both sides, the addresses that the program prints work here too.
@@ -64,10 +65,11 @@ class PortForwarder:
         except OSError:
             listener = socket.create_server((LOOPBACK, 0))
         self._on_listening(listener.getsockname()[1], described.worker)
-        while self._free_places.acquire():
+        while self._connection_slots.acquire():
             threading.Thread(target=self._forward, args=[self._accept(listener)], daemon=True).start()
 
     def _accept(self, listener: socket.socket) -> socket.socket:
+        """Accept the next local connection. Closing it sends a reset, until all of the task's data has arrived."""
         while True:
             try:
                 connection = listener.accept()[0]
@@ -75,13 +77,13 @@ class PortForwarder:
                 self._forwarding.add(connection)
                 return connection
             except OSError as error:
-                self._report(f"a connection cannot be accepted: {error.strerror}")
+                self._warn_if_new(f"a connection cannot be accepted: {error.strerror}")
                 time.sleep(PAUSE_S_MIN)
 
-    def _describe(self) -> OpenStream | None:
+    def _wait_for_task_port(self) -> OpenStream | None:
         """Wait until the task listens, and return the shim's answer with the port. None if the task has ended.
 
-        If this process listened earlier on the worker's own machine, it would take the port from the task.
+        The local port must not be opened before that: on the worker's own machine, it would take the task's port.
         """
         pause_s = PAUSE_S_MIN
         while True:
@@ -93,16 +95,19 @@ class PortForwarder:
                 if described.port:
                     return described
                 if self._port:
-                    self._report(f"waiting until a program of the task's user listens on port {self._port}")
+                    self._warn_if_new(f"waiting until a program of the task's user listens on port {self._port}")
                 elif pause_s == PAUSE_S_MAX:
-                    self._report("the task does not listen on its port yet: write {port} where its command takes one")
+                    self._warn_if_new(
+                        "the task does not listen on its port yet: write {port} where its command takes one"
+                    )
             except TaskdError as error:
                 if not (isinstance(error, ApiError) and error.status == 409):  # The task has just ended.
-                    self._report(f"the port is not forwarded yet: {error.message}")
+                    self._warn_if_new(f"the port is not forwarded yet: {error.message}")
             time.sleep(pause_s)
             pause_s = min(pause_s * 1.2, PAUSE_S_MAX)
 
     def _forward(self, connection: socket.socket) -> None:
+        """Forward one local connection over a new stream until it ends, and then free its slot."""
         try:
             with connection:
                 stream = open_stream(self._transport, self._task_id, kind="port", port=self._port)
@@ -110,14 +115,14 @@ class PortForwarder:
                 ForwardedConnection(stream, connection).run()
         except StreamRefused as error:
             port = self._port or "{port}"
-            self._report(f"the task's port does not answer ({error.message}): it must listen on {LOOPBACK}:{port}")
+            self._warn_if_new(f"the task's port does not answer ({error.message}): it must listen on {LOOPBACK}:{port}")
         except TaskdError as error:
-            self._report(f"a connection cannot be forwarded: {error.message}")
+            self._warn_if_new(f"a connection cannot be forwarded: {error.message}")
         finally:
             self._forwarding.discard(connection)
-            self._free_places.release()
+            self._connection_slots.release()
 
-    def _report(self, text: str) -> None:
+    def _warn_if_new(self, text: str) -> None:
         if text != self._last_warning:
             self._last_warning = text
             self._warn(text)
@@ -135,7 +140,7 @@ class ForwardedConnection:
         self._is_shut_down = False
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setblocking(False)
-        self._take(stream.frames)
+        self._buffer_frames(stream.frames)
 
     def run(self) -> None:
         """Copy until both directions have ended. If the stream breaks, the connection is reset, so that the local
@@ -143,7 +148,7 @@ class ForwardedConnection:
         end = self._end
         with contextlib.suppress(OSError), contextlib.closing(end):  # The local program may reset its connection.
             while True:
-                self._write()
+                self._write_to_local()
                 if end.is_closed and self._is_receiving:
                     return
                 has_more_to_send = self._is_sending or end.wants_to_write
@@ -157,16 +162,18 @@ class ForwardedConnection:
                     end.send(FrameKind.DATA if data else FrameKind.EOF, data)
                     self._is_sending = bool(data)
                 if end.fileno() in ready:
-                    self._take(end.receive())
+                    self._buffer_frames(end.receive())
 
-    def _take(self, frames: list[tuple[int, bytes]]) -> None:
+    def _buffer_frames(self, frames: list[tuple[int, bytes]]) -> None:
+        """Buffer the task's data for the local connection, and note when that data has ended."""
         for kind, content in frames:
             if kind == FrameKind.DATA and self._is_receiving:
                 self._unwritten += content
             elif kind == FrameKind.EOF:
                 self._is_receiving = False
 
-    def _write(self) -> None:
+    def _write_to_local(self) -> None:
+        """Write buffered data to the local connection. After the task's last byte, shut down that direction cleanly."""
         if self._unwritten:
             with contextlib.suppress(BlockingIOError):
                 del self._unwritten[: self._connection.send(self._unwritten)]
@@ -176,6 +183,10 @@ class ForwardedConnection:
             self._is_shut_down = True
 
     def _wait(self) -> set[int]:
+        """Wait until either side is ready, and return the readable descriptors.
+
+        A side is not read while the buffer towards the other side is full.
+        """
         end = self._end
         local = self._connection.fileno()
         readers = []

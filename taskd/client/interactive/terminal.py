@@ -49,7 +49,7 @@ def use_terminal(
     Raises ApiError, also if the task has ended meanwhile; NoDaemon, ConnectionLost, StreamBroken, StreamRefused.
     """
     kind = "terminal"
-    has_ended_in_order = False
+    has_exited_normally = False
     try:
         while True:
             stream = _open(transport, task_id, kind=kind, name=name, argv=argv)
@@ -58,17 +58,18 @@ def use_terminal(
             kind = "attach"
             with contextlib.suppress(StreamBroken), _raw_mode(), _size_changes() as changes:
                 on_ready = {changes: partial(_send_size, stream, changes)}
-                exit_code = copy_process(stream, 0, _write, on_ready, SILENCE_S)
-                has_ended_in_order = exit_code <= 128
+                exit_code = copy_process(stream, input_file=0, write=_write, on_ready=on_ready, silence_s=SILENCE_S)
+                has_exited_normally = exit_code <= 128  # A higher code means that a signal has killed the program.
                 return exit_code
             warn("the connection was lost, and the terminal is waiting; connecting again. Ctrl-C gives up")
     finally:
-        if kind == "attach" and not has_ended_in_order:
+        if kind == "attach" and not has_exited_normally:
             with contextlib.suppress(OSError):
                 _write(FrameKind.DATA, _RESET_SCREEN)
 
 
 def _open(transport: Transport, task_id: str, **request: object) -> OpenStream:
+    """Open a stream to the task's terminal, and try again for a while after errors that may pass."""
     deadline = time.monotonic() + (ATTACH_AGAIN_S if request["kind"] == "attach" else FIRST_ATTACH_S)
     while True:
         try:
@@ -82,7 +83,7 @@ def _open(transport: Transport, task_id: str, **request: object) -> OpenStream:
 
 @contextlib.contextmanager
 def _raw_mode() -> Iterator[None]:
-    """Keys such as Ctrl-C go to the remote terminal."""
+    """Put the user's terminal into raw mode for the block, so that keys such as Ctrl-C go to the remote terminal."""
     before = termios.tcgetattr(0)
     try:
         tty.setraw(0, termios.TCSADRAIN)
@@ -113,6 +114,7 @@ def _size_changes() -> Iterator[int]:
 
 
 def _send_size(stream: OpenStream, changes: int) -> None:
+    """Empty the pipe from `_size_changes`, and send the window's new size to the remote terminal."""
     os.read(changes, 4096)
     stream.end.send_json(FrameKind.RESIZE, **_size())
 
@@ -123,8 +125,9 @@ def _size() -> dict[str, int]:
 
 
 def _write(kind: int, data: bytes) -> None:
+    """Write all of `data` to stdout. The kind of frame is ignored, because a terminal has only one output."""
     while data:
         try:
             data = data[os.write(1, data) :]
-        except BlockingIOError:  # Another program has left the terminal in this mode.
+        except BlockingIOError:  # Another program has left the terminal in non-blocking mode.
             select.select([], [1], [])
