@@ -16,6 +16,7 @@ from taskd.net.connection import BANNER
 from taskd.net.tls import Authority, Credentials, Key, SchedulerKey, _derive
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FrameReader, encode
+from taskd.system.linux import memfd_create
 
 WAIT_S = 20.0
 _addresses = itertools.count(1)
@@ -145,7 +146,7 @@ def authority_of(key: Key, node: msg.NodeInfo) -> Authority:
 
 def show(context: ssl.SSLContext, pem: bytes) -> None:
     """Have a context show this certificate."""
-    descriptor = os.memfd_create("certificate")
+    descriptor = memfd_create("certificate")
     os.write(descriptor, pem)
     context.load_cert_chain(f"/proc/self/fd/{descriptor}")
     os.close(descriptor)

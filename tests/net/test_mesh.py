@@ -29,6 +29,7 @@ from taskd.net.tls import Authority, Credentials, _derive
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FRAME_BYTES_MAX, FrameReader, encode
 from taskd.protocol.versions import VersionRefusal
+from taskd.system.linux import memfd_create
 from tests.net.peers import KEY, OTHER_KEY, WAIT_S, Node, Peers, until
 
 TERM = msg.Term(3, 1, 99)
@@ -485,7 +486,7 @@ async def test_a_worker_key_does_not_make_a_scheduler(peers: Peers) -> None:
     """Somebody with a worker's key listens and shows a certificate that says scheduler: nobody believes it."""
     authority = Authority(_derive(KEY.worker_key.secret, b"worker authority"), "worker")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    descriptor = os.memfd_create("certificate")
+    descriptor = memfd_create("certificate")
     os.write(descriptor, authority.issue(f"taskd://{KEY.fingerprint}/scheduler/9"))
     context.load_cert_chain(f"/proc/self/fd/{descriptor}")
     os.close(descriptor)
@@ -516,7 +517,7 @@ async def test_a_worker_that_claims_to_be_a_scheduler_is_not_taken_in(peers: Pee
     info = msg.NodeInfo(9, "false", ("worker",), bytes(16), 1, "1.0")
     context = Credentials(KEY.worker_key, info).client
     authority = Authority(_derive(KEY.worker_key.secret, b"worker authority"), "worker")
-    descriptor = os.memfd_create("certificate")
+    descriptor = memfd_create("certificate")
     os.write(descriptor, authority.issue(f"taskd://{KEY.fingerprint}/scheduler/9"))
     context.load_cert_chain(f"/proc/self/fd/{descriptor}")
     os.close(descriptor)

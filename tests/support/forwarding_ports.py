@@ -22,6 +22,6 @@ def forwarded(lab: Replicas, directory: Path, *command: str) -> Iterator[str]:
     words = taskd(lab, "run", "--port", "--", *command)
     with subprocess.Popen(words, cwd=directory, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         try:
-            yield next(found[0] for line in process.stderr if (found := re.search(r"http://\S+/(?= leads)", line)))
+            yield next(found[0] for line in process.stderr if (found := re.search(r"http://\S+/(?= forwards)", line)))
         finally:
             process.terminate()
