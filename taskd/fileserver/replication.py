@@ -268,11 +268,11 @@ class Copies:
         Archives that only the other has are added to `lacking`, with their times of last use. We also adopt the
         leader's times of last use, and renew our old archives that have not expired on the other scheduler.
         """
-        on_their_way = {*self._arriving, *self._copying}
+        on_their_way = self._in_transit()
         # List our own archives first. Otherwise an archive that arrives in between would seem to be missing on the
         # other scheduler.
         ours = {name: used_utc for name, used_utc, _ in await asyncio.to_thread(self._store.all)}
-        on_their_way |= {*self._arriving, *self._copying}
+        on_their_way |= self._in_transit()
         try:
             theirs = await self._listing_of(port)
         except Unavailable as error:
@@ -290,14 +290,16 @@ class Copies:
         only_ours = self._unexpired(ours) - theirs.keys() - on_their_way - self._copying.keys()
         lacking.update((name, theirs[name]) for name in only_theirs)
         if only_ours:
-            return (
-                f"{port.name} lacks {_archive_count_text(len(only_ours))}: if that persists, make room for them there"
-            )
-        return (
-            f"the leader still has to fetch {_archive_count_text(len(only_theirs))} from {port.name}"
-            if only_theirs
-            else ""
-        )
+            archives = _archive_count_text(len(only_ours))
+            return f"{port.name} lacks {archives}: if that persists, make room for them there"
+        if only_theirs:
+            return f"the leader still has to fetch {_archive_count_text(len(only_theirs))} from {port.name}"
+        return ""
+
+    def _in_transit(self) -> set[str]:
+        """The archives that this node is receiving, or sending to the standbys."""
+        # A copy that has just failed and asked for a comparison stays in `_copying` for one more turn of the loop.
+        return {name for name, copying in self._copying.items() if not copying.done()} | self._arriving.keys()
 
     def _unexpired(self, used_by_name: dict[str, float]) -> set[str]:
         """The names of the archives that have not expired."""
