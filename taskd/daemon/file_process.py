@@ -255,6 +255,8 @@ class FileProcessMonitor:
         except OSError as error:  # `run` tries again.
             log("error", "the process that moves files cannot be started", reason=str(error))
             self._start_error = str(error)
+            self._control = None
+            daemon_end.close()
         else:
             self._start_error = ""
             self._is_replaced = False
