@@ -1,6 +1,6 @@
 """`python -I -S isolated.py`: taskd with only the packages in the environment's own directories.
 
-The system's service starts this way. Python then reads no `.pth` files, with which an editable installation adds a
+The system service starts this way. Python then reads no `.pth` files, with which an editable installation adds a
 directory of its author. With -S it also ignores the virtual environment, so this script finds that as `site` does.
 
 The command `taskd` cannot be isolated: pip rewrites that script, and Python reads `.pth` files before its first line.

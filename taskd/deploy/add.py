@@ -282,7 +282,7 @@ class Addition:
 
 
 def _settings_of(here: ManagedMachine) -> dict[str, Any]:
-    """The settings of this machine, by `section.key`. Only root may be able to read those of the system's service."""
+    """The settings of this machine, by `section.key`. Only root may be able to read those of the system service."""
     if here.scope == "system":
         found: dict[str, Any] = json.loads(here.taskd("config", "show", "--json"))
         return found

@@ -23,7 +23,7 @@ class AddedMachine(Struct, frozen=True):
     Attributes:
         name: The name of its nodes.
         is_scheduler: Whether it may have the scheduler key.
-        scope: The service that it was given. Only a machine with the system's service may get a password for sudo.
+        scope: The service that it was given. Only a machine with the system service may get a password for sudo.
     """
 
     name: str

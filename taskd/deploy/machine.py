@@ -81,7 +81,7 @@ class ManagedMachine:
     def python(self) -> str:
         """The Python that would run a copy there; empty if there is none.
 
-        The system's service cannot use one in a home directory. This machine's user service uses the running Python.
+        The system service cannot use one in a home directory. This machine's user service uses the running Python.
         """
         if self.scope == "system":
             return self.facts.system_python

@@ -15,7 +15,7 @@ from taskd.system import paths
 
 
 class ServiceDaemons:
-    """The units of both roles, of the system's service or of this user's. All methods can raise StepFailed."""
+    """The units of both roles, of the system service or of this user's. All methods can raise StepFailed."""
 
     def __init__(self, *, is_system: bool) -> None:
         self.is_system = is_system

@@ -12,20 +12,20 @@ from taskd.system import paths
 
 
 def system_service(root: Path = Path("/")) -> paths.Places | None:
-    """The directories of the system's service, if it is enabled. Tests pass another `root` of the file system."""
+    """The directories of the system service, if it is enabled. Tests pass another `root` of the file system."""
     if not system_roles(root):
         return None
     return paths.Places(*(str(root / place.lstrip("/")) for place in paths.SYSTEM))
 
 
 def system_roles(root: Path) -> list[str]:
-    """The roles of the system's service that start with the machine."""
+    """The roles of the system service that start with the machine."""
     wanted = list((root / "etc/systemd/system").glob("*.wants"))
     return [role for role in ROLES if any((wants / unit(role)).is_symlink() for wants in wanted)]
 
 
 def system_program(root: Path) -> list[str]:
-    """The command that starts the daemons of the system's service; empty if its unit is gone or cannot be read."""
+    """The command that starts the daemons of the system service; empty if its unit is gone or cannot be read."""
     for directory in ("etc/systemd/system", "usr/lib/systemd/system"):
         with contextlib.suppress(OSError):
             return program_in_unit((root / directory / unit("")).read_text())

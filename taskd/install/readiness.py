@@ -89,7 +89,7 @@ class Readiness:
         return None
 
     def _check_command(self) -> Missing | None:
-        """For the system's service: what keeps other users from running the same version as `taskd`, if anything."""
+        """For the system service: what keeps other users from running the same version as `taskd`, if anything."""
         if not self.daemons.is_system:
             return None  # The only user has just typed a command that works.
         command = installed_command(is_system=True)

@@ -67,7 +67,7 @@ def _as_typed(program: Sequence[str]) -> str:
 
 
 def _first_use() -> str:
-    """The next step after installing the system's service, which only members of the group `taskd` can use.
+    """The next step after installing the system service, which only members of the group `taskd` can use.
 
     A user who typed sudo has just been added, which takes effect at the next login. Root may have to add someone.
     """

@@ -1,4 +1,4 @@
-"""What an installation is to do, for the system's service and for a user's."""
+"""What an installation is to do, for the system service and for a user's."""
 
 from __future__ import annotations
 

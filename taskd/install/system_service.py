@@ -1,6 +1,6 @@
-"""Installs and removes the system's service, which all users of a machine can share.
+"""Installs and removes the system service, which all users of a machine can share.
 
-If the user who has typed sudo already runs taskd, by hand or as a user's service, the system's service *takes over*
+If the user who has typed sudo already runs taskd, by hand or as a user's service, the system service *takes over*
 that user's key, tasks and node ids. `user_places` are that user's directories, or None if there is nothing to take
 over. The *package* is the Debian package, and the *template* is the unit file taskd@.service.
 """

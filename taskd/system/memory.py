@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-RESERVE_BASE_BYTES = 320 << 20  # for the kernel, the system's services, a scheduler and a worker
+RESERVE_BASE_BYTES = 320 << 20  # for the kernel, the system services, a scheduler and a worker
 RESERVE_BYTES_MAX = 4 << 30
 
 

@@ -1,4 +1,4 @@
-"""The group whose members may use the socket of the system's service, and the commands that add them."""
+"""The group whose members may use the socket of the system service, and the commands that add them."""
 
 from __future__ import annotations
 

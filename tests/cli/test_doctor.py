@@ -46,7 +46,7 @@ def test_the_doctor_looks_at_the_state_of_another_user(monkeypatch: pytest.Monke
 
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The files of a machine with the system's service, which is down."""
+    """The files of a machine with the system service, which is down."""
     monkeypatch.setattr("taskd.cli.commands.doctor_machine._discovery", lambda settings: Finding("ok", "discovery", ""))
     with open_directory() as root:
         for directory in ("etc/systemd/system/multi-user.target.wants", "etc/taskd", "var/lib"):

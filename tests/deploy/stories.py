@@ -1,6 +1,6 @@
 """For each how-to guide, what its reader already has. tests/deploy/test_guides.py types the guides with these.
 
-lab1 to lab3 are a cluster of the system's service, and anna is its administrator. lab4 has taskd for anna
+lab1 to lab3 are a cluster of the system service, and anna is its administrator. lab4 has taskd for anna
 alone, and no daemon.
 """
 

@@ -162,7 +162,7 @@ def test_a_machine_that_has_lost_its_python_is_repaired(lab: Lab) -> None:
 
 
 def test_a_first_machine_with_uvs_python_needs_no_download_of_it(lab: Lab) -> None:
-    """The system's service cannot use a Python in a home directory, and lab4 has no other."""
+    """The system service cannot use a Python in a home directory, and lab4 has no other."""
     lab.anna("taskd node remove lab4")
     lab[4].run("cp /mnt/uv /usr/local/bin && mkdir /etc/uv && cp /mnt/mirror/uv.toml /etc/uv")
     lab.anna(". /mnt/mirror.sh && cp -r /mnt/taskd . && /mnt/uv tool install --python 3.11 ./taskd", number=4)

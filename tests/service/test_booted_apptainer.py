@@ -1,4 +1,4 @@
-"""The guide's recipe for Apptainer, with the real program, under the system's service."""
+"""The guide's recipe for Apptainer, with the real program, under the system service."""
 
 from __future__ import annotations
 

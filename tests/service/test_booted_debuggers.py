@@ -1,4 +1,4 @@
-"""Under the system's service, debuggers, profilers and sanitizers work as by hand, and only on the owner's tasks."""
+"""Under the system service, debuggers, profilers and sanitizers work as by hand, and only on the owner's tasks."""
 
 from __future__ import annotations
 

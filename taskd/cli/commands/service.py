@@ -235,7 +235,7 @@ def _check_handlers(steps: Steps, program: Program, roles: tuple[Role, ...]) -> 
 
 
 def _check_for_system(paths: list[str]) -> None:
-    """Raises ConfigError unless the system's service can reach these files, and only root can change them."""
+    """Raises ConfigError unless the system service can reach these files, and only root can change them."""
     from taskd.install.unit_files import check_reachable, check_trusted
 
     check_reachable(paths)
