@@ -15,6 +15,7 @@ SEEDS ?= 100
 N ?= 50000
 NAME =
 BIN := $(VENV)/bin
+MARKDOWN := $(wildcard *.md) docs examples
 WEB := packaging/web
 PIP_INSTALL := -m pip install --disable-pip-version-check --quiet --constraint constraints.txt
 # Copies, not hard links: a test that changes an installed file or its owner must not change uv's cache.
@@ -74,6 +75,7 @@ help:
 check: $(VENV)/.develops ## Lint, and check formatting, types and generated files
 	$(BIN)/ruff check .
 	@$(BIN)/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
+	@$(BIN)/mdformat --check $(MARKDOWN) || { echo "run: make format"; exit 1; }
 	$(BIN)/mypy
 	$(BIN)/python packaging/pins.py --check
 	@cd $(WEB) && sha256sum --check --quiet libraries.sha256 || { echo "run: make web-libs"; exit 1; }
@@ -86,9 +88,10 @@ check: $(VENV)/.develops ## Lint, and check formatting, types and generated file
 test: $(VENV)/.develops ## Run the main test suite (3 min)
 	$(PYTEST_IN_PARALLEL) -m 'not slow' $(ARGS)
 
-format: $(VENV)/.develops ## Format the code
+format: $(VENV)/.develops ## Format the code and the Markdown
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
+	$(BIN)/mdformat $(MARKDOWN)
 
 # A warning or a broken link fails the build.
 docs: $(VENV)/.documents ## Generate the reference, and build the manual in build/docs

@@ -12,11 +12,13 @@ import json
 import os
 import posixpath
 import re
+import tomllib
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
 import click
+import mdformat
 import msgspec
 
 import taskd.client
@@ -346,9 +348,15 @@ def generated() -> dict[Path, str]:
     for name, blocks in PAGES.items():
         page = Path(os.path.normpath(REFERENCE / name))
         introduction = page.read_text(encoding="utf-8").partition(MARKER)[0]
-        texts[page] = "\n\n".join([introduction.rstrip(), MARKER, *blocks()]) + "\n"
+        texts[page] = formatted("\n\n".join([introduction.rstrip(), MARKER, *blocks()]))
     texts[ROOT / "llms.txt"] = llms_text(texts[REFERENCE / "agents.md"])
     return texts
+
+
+def formatted(markdown: str) -> str:
+    """The text as `make format` would leave it."""
+    options = tomllib.loads((ROOT / ".mdformat.toml").read_text())
+    return mdformat.text(markdown, options=options, extensions={"gfm", "tables"})
 
 
 def llms_text(page: str) -> str:

@@ -7,7 +7,7 @@ import textwrap
 from typing import NamedTuple
 
 _FENCE = re.compile(
-    r"^(?: *<!-- not typed by tests: (?P<reason>[^\n]+) -->\n)? *```(?P<language>\S*)\n(?P<text>.*?)^ *```$",
+    r"^(?: *<!-- not typed by tests: (?P<reason>[^\n]+) -->\n+)? *```(?P<language>\S*)\n(?P<text>.*?)^ *```$",
     re.MULTILINE | re.DOTALL,
 )
 
