@@ -68,7 +68,7 @@ async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
             GpuUsage("0", "GeForce-RTX-4090", 24564 << 20, 1200 << 20, 0.35, is_used_outside=False),
             GpuUsage("1", "GeForce-RTX-4090", 24564 << 20, 1200 << 20, 0.35, is_used_outside=True),
         )
-        assert (devices.withheld_amount, monitor.inventory.problems()) == (1000, [])
+        assert (devices.unoffered_amount, monitor.inventory.problems()) == (1000, [])
         assert devices.applied(NOTHING_OFFERED).withheld_because == f"in use outside taskd by {name}"
     for script in (
         "exec yes",
@@ -77,19 +77,19 @@ async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
     ):  # Without an answer, the last one counts.
         smi.before(script)
         await monitor.refresh()
-        assert (devices.withheld_amount, len(monitor.inventory.problems())) == (1000, 1)
+        assert (devices.unoffered_amount, len(monitor.inventory.problems())) == (1000, 1)
     smi.heal()
     await monitor.refresh()
-    assert (devices.withheld_amount, monitor.inventory.problems()) == (0, [])
+    assert (devices.unoffered_amount, monitor.inventory.problems()) == (0, [])
 
 
 async def test_a_dead_process_counts_only_if_it_keeps_its_memory(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
     monitor, devices = monitor_of(supervisor)
     smi.processes((0, NO_SUCH_PID, 9000, "[Not Found]"))
     await monitor.refresh()
-    assert devices.withheld_amount == 0
+    assert devices.unoffered_amount == 0
     await monitor.refresh()
-    assert devices.withheld_amount == (1000 if sees_all_processes() else 0)
+    assert devices.unoffered_amount == (1000 if sees_all_processes() else 0)
 
 
 def test_a_process_that_survives_its_task_keeps_the_gpu() -> None:
@@ -106,7 +106,7 @@ async def test_a_hanging_nvidia_smi_is_killed(supervisor: SupervisorClient, smi:
     while not monitor.inventory.problems():
         await monitor.open()
     assert "does not answer" in monitor.inventory.problems()[0].text
-    assert devices.withheld_amount == 0
+    assert devices.unoffered_amount == 0
     smi.before("")
     monitor, _ = monitor_of(supervisor)
     while not monitor.usage():  # The supervisor only starts the next one when the last one is gone.

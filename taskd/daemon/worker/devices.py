@@ -84,7 +84,7 @@ class Devices:
         return replace(picked, names=tuple(names_by_uuid.get(uuid, uuid) for uuid in picked.uuids))
 
     @property
-    def withheld_amount(self) -> int:
+    def unoffered_amount(self) -> int:
         """The thousandths of GPUs that are not offered. The share of a withheld GPU that attempts use stays in the
         offer until they end. Otherwise that share would count twice, and another GPU would stay idle."""
         if not self._gpus.withheld:
@@ -93,16 +93,21 @@ class Devices:
         return min(self._gpus.amount, sum(max(0, WHOLE_DEVICE - taken[name]) for name in self._gpus.withheld))
 
     def applied(self, offer: Offer) -> Offer:
-        """The offer with this worker's GPUs: how many are available, withheld, or withheld but still used by tasks."""
+        """The offer with this worker's GPUs.
+
+        The share of withheld GPUs that attempts still use is *draining*, and stays in the capacity until they end.
+        The idle share is not offered. `Offer.withheld_gpus` counts only that idle share.
+        """
         if not self._gpus.amount:
             return offer
-        withheld = self.withheld_amount
+        withheld_total = min(self._gpus.amount, WHOLE_DEVICE * len(self._gpus.withheld))
+        withheld_idle = self.unoffered_amount
         return replace(
             offer,
-            capacity={**offer.capacity, "gpus": self._gpus.amount - withheld},
-            withheld_gpus=withheld,
+            capacity={**offer.capacity, "gpus": self._gpus.amount - withheld_idle},
+            withheld_gpus=withheld_idle,
             withheld_because=self._gpus.withheld_because,
-            draining_gpus=min(self._gpus.amount, WHOLE_DEVICE * len(self._gpus.withheld)) - withheld,
+            draining_gpus=withheld_total - withheld_idle,
         )
 
     def into(self, begin: Begin) -> Begin | ErrorInfo:

@@ -191,7 +191,7 @@ class WorkerRunners:
             deliveries = [it.key for it in started if it.progress is not None and it.progress.is_delivery]
             for key in (*deliveries, *(attempt.key for attempt in ended)):
                 self._devices.release(key)
-            if self._devices.withheld_amount:
+            if self._devices.unoffered_amount:
                 self._report_offer_if_gpus_changed()  # before the node starts other attempts in the freed slots
         self._post_event(ev.Progressed(started, ended))
 
