@@ -86,26 +86,28 @@ class Forwarder:
 
     async def _run(self) -> None:
         """Poll the table and forward its tasks for ever, reconnecting after errors. Each change is logged once."""
-        last_error: str | None = ""  # None while all is well; empty at first, so that the first success is logged
-        is_done = True
+        is_working = False  # The last poll has succeeded.
+        last_error = ""
+        is_awaiting_replication = False  # Some rows stay until their submitted tasks are on a second disk.
         while True:
             try:
                 async with connected(self._url) as database:
                     while True:
-                        was_done = is_done
-                        is_done = await self._forward(database)
-                        if was_done and not is_done:
+                        was_awaiting_replication = is_awaiting_replication
+                        is_awaiting_replication = not await self._forward(database)
+                        if is_awaiting_replication and not was_awaiting_replication:
                             self._say("tasks are on one disk only, so their rows stay: see `taskd cluster status`")
-                        if last_error is not None:
+                        if not is_working:
                             self._say(f"forwarding tasks of these types: {', '.join(self._types)}")
-                            last_error = None
+                            is_working = True
                         self._log_count_if_due()
-                        await asyncio.sleep(POLL_S if is_done else AGAIN_S)
+                        await asyncio.sleep(AGAIN_S if is_awaiting_replication else POLL_S)
             except ConfigError:
                 raise
             except TaskdError as error:
-                if error.message != last_error:
+                if is_working or error.message != last_error:
                     self._say(f"{error.message.rstrip('.')}; trying again until it works")
+                is_working = False
                 last_error = error.message
             await asyncio.sleep(AGAIN_S)
 
