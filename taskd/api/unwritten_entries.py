@@ -105,12 +105,17 @@ async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:
 async def watch_entries(ids: list[bytes], service: Service) -> Watch:
     """Watch for the end of these tasks. Entries that have no row yet end with their array at the latest."""
     entries = [task_id for task_id in ids if is_entry(task_id)]
-    absent = set(entries).difference(await service.tasks.states(entries)) if entries else set()
-    if not absent:
+    without_row = set(entries).difference(await service.tasks.states(entries)) if entries else set()
+    if not without_row:
         return await service.tasks.watch(ids)
-    arrays = {array.id: to_come for array, _, to_come in await _arrays_of(list(absent), service)}
-    wanted = set(ids) - absent.difference(*arrays.values())  # without the ids that no array has
-    return _EntriesWatch(await service.tasks.watch(list(wanted | arrays.keys())), wanted, arrays)
+    wanted = set(ids) - without_row
+    # An entry without a row exists only if an array has its number.
+    to_come_by_array: dict[bytes, list[bytes]] = {}
+    for array, _spec, entries_to_come in await _arrays_of(list(without_row), service):
+        to_come_by_array[array.id] = entries_to_come
+        wanted.update(entries_to_come)
+    watch = await service.tasks.watch(list(wanted | to_come_by_array.keys()))
+    return _EntriesWatch(watch, wanted, to_come_by_array)
 
 
 class _EntriesWatch:

@@ -291,18 +291,20 @@ class Executor(futures.Executor):
         return pickled, pickler.names, output.new_bytes
 
     def _send(self, call: PickledCall, future: Future[Any]) -> None:
-        """Add a call to the last batch if that batch is not sent yet. Otherwise send the call in a new batch."""
-        last, function = self._last_batch or (None, None)
-        if last is not None and function == call.function:
-            sizer = last.sizer
-            if last.add(call, sizer.next_size(sizer.open_calls), future):
+        """Add a call to the last batch if that batch is unsent and has room. Otherwise send it in a new batch."""
+        last_batch, last_function = self._last_batch or (None, None)
+        if last_batch is not None and last_function == call.function:
+            sizer = last_batch.sizer
+            if last_batch.add(call, size_max=sizer.next_size(sizer.open_calls), future=future):
                 return
+            # Batches grow only after results have shown that the calls are short. So wait for a result a few times
+            # early on. Otherwise a fast loop of `submit` would first make thousands of batches with one call each.
             if pause_s := sizer.pause_s():
-                futures.wait([last], pause_s)
+                futures.wait([last_batch], timeout=pause_s)
         else:
             sizer = BatchSizer(self._max_workers, self._batch_size)
         batch = CallBatch(sizer, self._manager.cancel)
-        batch.add(call, size_max=1, future=future)
+        batch.add(call, size_max=1, future=future)  # The first call always fits. Later calls bring their own limit.
         self._last_batch = batch, call.function
         self._manager.send(batch)
 

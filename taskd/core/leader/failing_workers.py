@@ -97,14 +97,18 @@ class FailingWorkers:
 def _is_worth_listing(work: Work, breaker: Breaker, *, has_waiting_tasks: bool) -> bool:
     """Whether an open breaker should be shown to users.
 
-    Until a trial or several successes elsewhere, it may only mean a few bad inputs. It is then left out if the work
-    fails everywhere, or if it concerns calls of which none are waiting.
+    A few bad inputs in a row also open a breaker, so an open breaker alone does not prove that its worker is broken.
     """
-    if breaker.trial_count or breaker.successes_elsewhere >= FAILURES_MAX:
+    has_evidence_against_worker = breaker.trial_count > 0 or breaker.successes_elsewhere >= FAILURES_MAX
+    if has_evidence_against_worker:
         return True
-    if work.is_hopeless and not breaker.is_confirmed:
+    has_later_success_elsewhere = breaker.is_confirmed
+    if work.is_hopeless and not has_later_success_elsewhere:
         return False  # The work fails everywhere, and this worker is only ahead of the others.
-    return work.kind != "calls" or has_waiting_tasks
+    if work.kind == "calls":
+        # Unlike a sweep, calls have no end. A few bad ones must not leave an idle cluster degraded for CALLS_LISTED_S.
+        return has_waiting_tasks
+    return True
 
 
 def _describe(work: Work, node_id: int, breaker: Breaker) -> FailingWorker:

@@ -19,8 +19,12 @@ STATES_AT_ONCE = 2000
 def read_arrays(
     context: LeaderContext, ids: list[bytes], then: Callable[[dict[bytes, TaskRow], float], None], now: float
 ) -> None:
-    """Call `then` with the current rows of all arrays in the sweeps of these arrays or entries."""
-    known = dict.fromkeys(ids)
+    """Call `then` with the current rows of all arrays in the sweeps of these arrays or entries.
+
+    First follow the links between arrays, until no new array appears. Then read all rows again in a single read,
+    because only the rows of the last read are known to be current.
+    """
+    known = dict.fromkeys(ids)  # an ordered set
 
     def read(wanted: list[bytes], now: float) -> None:
         """Read these rows, and follow their links to further arrays."""
@@ -29,8 +33,11 @@ def read_arrays(
             """Read the newly linked arrays. When there are no more, read all rows together, and pass them on."""
             new = {array: None for row in rows.values() for array in linked_arrays(row) if array not in known}
             known.update(new)
-            if len(wanted) < len(known):
-                read(list(new or known), now)  # Only the rows of the last read are known to be current.
+            has_read_all_together = len(wanted) == len(known)
+            if new:
+                read(list(new), now)
+            elif not has_read_all_together:
+                read(list(known), now)
             else:
                 then({task_id: row for task_id, row in rows.items() if is_array(task_id)}, now)
 

@@ -315,18 +315,23 @@ class Installer:
         return end
 
     def _tidy_cache(self, step: SetupStep) -> None:
-        """Remove what killed runs have left, and the builds from the directories of attempts.
+        """Free space in uv's cache, and keep files that a task has changed out of new installations.
 
-        uv has no command for these builds. While another uv uses the cache, all this is left to a later attempt.
+        While another uv uses the cache, locking it fails, and all this is left to a later attempt.
         """
-        with contextlib.suppress(OSError), open(f"{self._cache}/.lock", "rb") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            for kind in ("editable", "path"):
-                for name in glob.glob(f"sdists-v*/{kind}", root_dir=self._cache):
-                    shutil.rmtree(f"{self._cache}/{name}")
-            self._unlink_shared_files()
-            lock.close()
+        with contextlib.suppress(OSError):
+            with open(f"{self._cache}/.lock", "rb") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                self._remove_builds_of_attempts()
+                self._unlink_shared_files()  # A task may have changed them through its hard links.
+            # Pruning removes what killed runs have left. uv takes the same lock for that, so ours is released first.
             self._run(_Run(step, ["cache", "prune"], self._places.attempt.top, {"UV_LOCK_TIMEOUT": "0"}))
+
+    def _remove_builds_of_attempts(self) -> None:
+        """Remove the cached builds whose sources were in the directories of attempts. uv has no command for that."""
+        for kind in ("editable", "path"):
+            for name in glob.glob(f"sdists-v*/{kind}", root_dir=self._cache):
+                shutil.rmtree(f"{self._cache}/{name}")
 
     def _unlink_shared_files(self) -> None:
         """Remove uv's index of unpacked files, so that a changed file cannot get into a new installation.

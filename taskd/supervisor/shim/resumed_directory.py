@@ -59,6 +59,9 @@ class ResumedDirectory:
     def fill(self, staging: Staging) -> None:
         """Restore the state of earlier attempts if necessary, merge the sent files into it, and save the history.
 
+        The plan's kind says where that state is: in a "copy" to restore, already in the directory, or nowhere, if the
+        task starts from the "beginning".
+
         The sent files are first unpacked elsewhere, because the task may have its own versions of them. Afterwards
         `staging` knows which files are still as they were sent.
         """
@@ -70,19 +73,16 @@ class ResumedDirectory:
             staging.unpack_sent(self._stored)
         sent = SentFiles(top, unpacked, history, self._on_bytes)
         if self._plan.kind == "copy":
-            staging.require_bytes(restored_bytes(self.index))
-            os.rmdir(self._directory.work)
-            restore(
-                top, self.index, dict(zip(self._plan.packs, self._stored.copy[1:], strict=True)), sent, self._on_bytes
-            )
-        if self.is_replaced:
+            self._restore_copy(staging, sent)
+        if self.is_replaced:  # A link is in place of the private directory, and may lead to another attempt's files.
             raise ProtocolError("its directory is a link")
         if self._plan.kind == "beginning":
             sent.move_all()
         else:
-            sent.lay_over(lambda name: matches(_in_work(name), self._patterns))
+            sent.lay_over(is_result=lambda name: matches(_in_work(name), self._patterns))
         remove_contents(unpacked)
         os.makedirs(f"{self._directory.work}/{self._transfer.directory}", exist_ok=True)
+        # These names are relative to the top, so a name without a slash is not inside the private directory.
         staging.set_sent([_in_work(name) for name in sent.unchanged() if b"/" in name])
         history.tops = list(dict.fromkeys([*history.tops, os.fsencode(top)]))[-TOPS_MAX:]
         make_durable([f"{top}/{os.fsdecode(name)}" for name in sent.mended])  # The history says that they are there.
@@ -123,6 +123,14 @@ class ResumedDirectory:
     def is_replaced(self) -> bool:
         """Whether a later attempt on another worker of this machine has taken the path: see FormerPaths."""
         return os.path.islink(self._directory.work)
+
+    def _restore_copy(self, staging: Staging, sent: SentFiles) -> None:
+        """Replace the empty private directory with the state in the copy of an earlier attempt."""
+        staging.require_bytes(restored_bytes(self.index))
+        os.rmdir(self._directory.work)
+        pack_descriptors = self._stored.copy[1:]  # The first descriptor is the index.
+        packs_by_name = dict(zip(self._plan.packs, pack_descriptors, strict=True))
+        restore(self._directory.top, self.index, packs_by_name, sent, self._on_bytes)
 
     def _save_history(self) -> None:
         """Write the history into the top, for an attempt that continues there."""
