@@ -634,3 +634,10 @@ def test_retry_makes_new_tasks(taskd: Taskd, daemon: FakeDaemon) -> None:
     ran = taskd("retry", first, last)
     assert (ran.code, len(ran.out.split()), ran.err) == (0, 1, "taskd: 1 task of 2 has not ended\n")
     assert taskd("retry", "--queue", "none") == (0, "", "")
+
+
+def test_wait_prints_results_in_the_order_of_its_arguments(taskd: Taskd, daemon: FakeDaemon) -> None:
+    ids = [taskd("submit", "--", "true").out.strip() for _ in range(2)]
+    for named in (ids, ids[::-1]):
+        lines = taskd("wait", *named, "--json").out.splitlines()
+        assert [json.loads(line)["id"] for line in lines] == named

@@ -57,6 +57,7 @@ def wait(
             states = ["unfinished"] + ENDED_STATES * ("labels" in filters)
             found = session.tasks({"states": states, **filters}, deadline=deadline)
             wanted = [task.id for task in found if task.type != "notify" or "types" in filters]
+            wanted.reverse()  # A search lists the newest first.
     except TimeoutError:
         if not quiet:
             warn("the daemon did not find these tasks in time")
@@ -65,7 +66,7 @@ def wait(
         warn("no tasks match")
         return 1 if "labels" in filters else 0
     run = filters.get("labels", {}).get("run", "")
-    waiting = Waiting(session, wanted[::-1], is_quiet=quiet or as_json, run=run)  # A search lists the newest first.
+    waiting = Waiting(session, wanted, is_quiet=quiet or as_json, run=run)
     waiting.run(deadline)
     if as_json:
         waiting.print_json()
