@@ -176,8 +176,7 @@ class CommandRunner:
             self._ends.lacks_files(key, error)
             return
         files = streams + files
-        # A task's record keeps only some reports. With more attempts than that, short output needs its file too.
-        capture.keeps_short = spec.retries >= REPORTS_KEPT or spec.resumes
+        capture.keeps_short = _may_drop_report(spec)
         capture.author = OutputAuthor(owner_digest(spec.owner, spec.origin))
         self._running[key.fence] = capture
         if _prints_result(spec):
@@ -230,7 +229,7 @@ class CommandRunner:
         found = []
         for name, (kept, started_utc) in held_notes(self._supervisor).items():
             self._running[name] = self._output.resumed(kept.key)
-            self._running[name].keeps_short = kept.spec.resumes
+            self._running[name].keeps_short = _may_drop_report(kept.spec)
             self._running[name].author = OutputAuthor(owner_digest(kept.spec.owner, kept.spec.origin))
             if _prints_result(kept.spec):
                 self._printing_results.add(name)
@@ -302,6 +301,11 @@ def _directory_of(key: AttemptKey, spec: TaskSpec) -> str:
     return ""
 
 
+def _may_drop_report(spec: TaskSpec) -> bool:
+    """Whether the task may have more attempts than its record keeps reports. Short output then needs its file too."""
+    return spec.retries >= REPORTS_KEPT or spec.resumes
+
+
 def _prints_result(spec: TaskSpec) -> bool:
     """Whether the last line of stdout may be the task's result. That holds for entries of a sweep with parameters."""
     return spec.entry is not None and bool(spec.entry.parameters)
@@ -355,6 +359,7 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
         origin=spec.origin,
         resources=spec.resources,
         grace_s=spec.grace_s,
+        retries=spec.retries,
         env=env,
         entry=entry,
         exclusive=spec.exclusive,

@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from taskd.core.tasks.spec import Outcome
+from taskd.core.tasks.spec import REPORTS_KEPT, Outcome
 from taskd.ipc.frames import FRAME_BYTES_MAX
 from tests.runner.programs import DAEMON, HIDDEN
 from tests.support.asking import AskingFiles, asking_files
@@ -298,3 +298,15 @@ async def test_an_attempt_that_hangs_on_a_disk_ends_when_it_is_killed_or_out_of_
         assert stage.ended[late].error.type == "Overdue"
         disk.answers.set()
         assert (await stage.end_of(first)).outcome is Outcome.OK
+
+
+async def test_the_next_worker_keeps_short_output_that_the_record_may_forget(directory: Path) -> None:
+    worker = uuid.uuid4().hex
+    async with Stage(directory, worker=worker) as first:
+        first.keeps_tasks = True
+        key = first.start(shell=WAITS, retries=REPORTS_KEPT)
+        pid = int(await first.follow(key).line())
+    async with Stage(directory, worker=worker) as second:
+        let_go(pid, 1)
+        await second.end_of(key)
+        assert await second.follow(key).rest() == f"{pid}\nend\n".encode()
