@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -90,9 +90,17 @@ def _secret(text: str) -> tuple[str, str]:
     return _pair(text) if "=" in text else (text, text)
 
 
-def _document(text: str) -> Any:
+class JsonDocument(NamedTuple):
+    """The parsed JSON of an option, and whether reading it has used up standard input."""
+
+    value: object
+    is_from_stdin: bool
+
+
+def _document(text: str) -> JsonDocument:
     """Parse JSON that is given directly, as @FILE, or as - for standard input."""
-    if text == "-":
+    is_from_stdin = text == "-"
+    if is_from_stdin:
         text = sys.stdin.read()
     elif text.startswith("@"):
         try:
@@ -101,7 +109,7 @@ def _document(text: str) -> Any:
         except (OSError, UnicodeDecodeError) as error:
             raise ValueError(f"{text[1:]} cannot be read: {error}") from None
     try:
-        return json.loads(text)
+        return JsonDocument(json.loads(text), is_from_stdin)
     except ValueError as error:
         raise ValueError(f"it is not JSON: {error}") from None
 

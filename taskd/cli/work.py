@@ -26,6 +26,7 @@ from taskd.cli.parameters import (
     SECRET,
     SIZE,
     VARIABLE,
+    JsonDocument,
     count,
     without_conflicts,
 )
@@ -52,7 +53,7 @@ class WorkOptions(NamedTuple):
     command: tuple[str, ...] = ()
     shell: str | None = None
     task_type: str | None = None
-    params: object = None
+    params: JsonDocument | None = None
     url: str | None = None
     http_method: str | None = None
     http_header: tuple[tuple[str, str], ...] = ()
@@ -67,8 +68,10 @@ class WorkOptions(NamedTuple):
 
     @property
     def reads_stdin(self) -> bool:
-        """Whether the tasks, or the items of their sweep, come from standard input."""
-        return "-" in (self.from_json, self.each_line)
+        """Whether the tasks, their params or the items of their sweep come from standard input."""
+        if self.params is not None and self.params.is_from_stdin:
+            return True
+        return "-" in (self.from_json, self.from_toml, self.each_line)
 
 
 def _option(*names: str, **settings: Any) -> Callable[[str], Callable[[Function], Function]]:

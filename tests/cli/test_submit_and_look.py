@@ -641,3 +641,13 @@ def test_wait_prints_results_in_the_order_of_its_arguments(taskd: Taskd, daemon:
     for named in (ids, ids[::-1]):
         lines = taskd("wait", *named, "--json").out.splitlines()
         assert [json.loads(line)["id"] for line in lines] == named
+
+
+@pytest.mark.parametrize(
+    ("words", "text"), [("--from-toml -", '[task.a]\nshell = "true"'), ("--type echo --params -", "{}")]
+)
+def test_standard_input_is_not_read_twice(taskd: Taskd, stdin: Callable[[str], None], words: str, text: str) -> None:
+    stdin(text)
+    ran = taskd("submit", "--input", "-", *words.split())
+    assert "standard input can only be read once" in ran.err
+    assert ran.code == 2

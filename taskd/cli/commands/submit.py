@@ -242,7 +242,8 @@ def with_work(
     """
     _check_one_way(work, verb, ways)
     _check_words(work.command, verb)
-    if work.params is not None and not (work.task_type or work.url):
+    params = work.params.value if work.params is not None else None
+    if params is not None and not (work.task_type or work.url):
         raise click.UsageError("--params requires --type or --http")
     if (work.http_method or work.http_header) and not work.url:
         raise click.UsageError("--http-method and --http-header require --http")
@@ -251,14 +252,14 @@ def with_work(
     if work.shell:
         return task._replace(shell=work.shell)
     if work.task_type:
-        return task._replace(type=work.task_type, params=work.params)
+        return task._replace(type=work.task_type, params=params)
     if work.url:
         target = HttpField(url=work.url)
         if work.http_method:
             target["method"] = work.http_method.upper()
         if work.http_header:
             target["headers"] = dict(work.http_header)
-        return task._replace(type="http", http=target, params=work.params)
+        return task._replace(type="http", http=target, params=params)
     return task  # A file says what its tasks run.
 
 
