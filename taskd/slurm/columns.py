@@ -98,7 +98,7 @@ def cluster(job: Job) -> str:
 
 
 def qos(job: Job) -> str:
-    return job.env.get("SLURM_JOB_QOS", "normal")
+    return job.qos
 
 
 def comment(job: Job) -> str:

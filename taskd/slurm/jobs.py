@@ -111,6 +111,11 @@ class Job(NamedTuple):
         return _STATES.get(self.state, PENDING)
 
     @property
+    def qos(self) -> str:
+        """The job's --qos, or Slurm's default."""
+        return self.env.get("SLURM_JOB_QOS", "normal")
+
+    @property
     def is_unwritten(self) -> bool:
         """Whether this stands for entries that the leader has not created yet. `id` is then that of their array."""
         return self.number == self.array_number
@@ -186,7 +191,7 @@ class JobFilter(NamedTuple):
         pairs: list[tuple[Collection[object] | None, object]] = [
             (self.names, job.name),
             (self.accounts, job.labels.get("account", "")),
-            (self.qualities, job.env.get("SLURM_JOB_QOS", "")),
+            (self.qualities, job.qos),
             (self.partitions, job.queue),
             (self.hosts, job.worker_name),
             (self.states, job.slurm_state),
