@@ -75,7 +75,7 @@ def _machine(node: Json) -> Machine:
     return Machine(
         name=node["name"],
         state=DOWN if is_down else _state(node),
-        reason=node["state"] if is_down else node["drain_reason"] or node["closed"],
+        reason=node["state"] if is_down else _reason(node),
         cpus=int(capacity.get("cpus", 0)),
         cpus_used=round(reserved.get("cpus", 0)),
         memory=int(capacity.get("memory", 0)) >> 20,
@@ -96,6 +96,14 @@ def _state(node: Json) -> NodeState:
         return IDLE
     is_full = node["running"] >= node["slots"] or node["reserved"].get("cpus", 0) >= node["capacity"].get("cpus", 0)
     return ALLOCATED if is_full else MIXED
+
+
+def _reason(node: Json) -> str:
+    """Why a connected worker takes no jobs; empty if it does. For a drain without a message, this is its state."""
+    message: str = node["drain_reason"] or node["closed"]
+    if message or node["state"] == "up":
+        return message
+    return str(node["state"])
 
 
 def _gres(amounts: dict[str, float]) -> str:
