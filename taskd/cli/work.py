@@ -362,10 +362,11 @@ def objects_in(source: str, example: str) -> Iterator[Json]:
     place = "the list"
     try:
         with click.open_file(source, encoding="utf-8-sig") as file:
-            first = next((line for line in file if line.strip()), "")
+            lines = ((number, line) for number, line in enumerate(file, 1) if line.strip())
+            first_number, first = next(lines, (1, ""))
             is_list = first.lstrip().startswith("[")
             items = json.loads(first + file.read()) if is_list else chain([first], file)
-            for number, item in enumerate(items, 1):
+            for number, item in enumerate(items, 1 if is_list else first_number):
                 if is_list:
                     place = f"task {number}"
                     found = item

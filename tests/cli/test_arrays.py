@@ -92,6 +92,7 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
         (("--depend", "afterok:7", "--", "x"), b"", "--after ID"),
         (("nightly.toml",), b"", "taskd submit --from-toml nightly.toml"),
         (("--each-line", "-", "--type", "echo"), b"7\n", "line 1 is not an object such as"),
+        (("--each-line", "-", "--type", "echo"), b"\n\n7\n", "line 3 is not an object such as"),
         (("--after", "afterok:7", "--", "x"), b"", "write --after 7, --after any:7 or"),
     ],
 )
