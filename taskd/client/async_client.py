@@ -13,6 +13,7 @@ from msgspec import UNSET, UnsetType, to_builtins
 
 from taskd.client import answers, endpoints, submission
 from taskd.client.answers import Result, decode_output, decode_schedule
+from taskd.client.arrays import short_id
 from taskd.client.async_streams import AsyncResultMultiplexer
 from taskd.client.async_transport import AsyncTransport
 from taskd.client.client import AnyClient, Client, Handle
@@ -66,7 +67,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
                     call = endpoints.explain(self.id)
                     found = answers.decode_explanation(await self._client.transport.request(call, Deadline(ANSWER_S)))
                     why = f": it is {found.state}: {found.text}"
-            raise TimeoutError(f"task {self.id[-8:]} has not ended in time{why}")
+            raise TimeoutError(f"task {short_id(self.id)} has not ended in time{why}")
         assert self.known_result is not None
         return self.known_result
 

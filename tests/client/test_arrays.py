@@ -10,6 +10,7 @@ from contextlib import suppress
 import pytest
 
 from taskd.client import ApiError, AsyncClient, Client, TaskFailed
+from taskd.client.arrays import entry_id
 from taskd.client.endpoints import LIST_TASKS_MAX, lists_of
 from tests.support.fake_daemon import FakeDaemon
 
@@ -94,3 +95,14 @@ def test_items_are_packed_by_the_thousand(daemon: FakeDaemon) -> None:
         client.array(["true", "{}"], each=(f"ü{n}" for n in range(1001)))
     first, last = (json.loads(zlib.decompress(b64decode(block))) for block in daemon.bodies[0]["array"]["packed"])
     assert (len(first), last) == (1000, ["ü1000"])
+
+
+async def test_a_timeout_names_an_entry_by_its_whole_id(daemon: FakeDaemon) -> None:
+    with Client(daemon.path) as client:
+        entry = entry_id(client.array(["hold", "{}"], numbers="1-2").id, 1)
+        with pytest.raises(TimeoutError, match=entry):
+            client.handle(entry).result(timeout=0)
+    async with AsyncClient(daemon.path) as async_client:
+        handle = await async_client.handle(entry)
+        with pytest.raises(TimeoutError, match=entry):
+            await handle.result(timeout=0)

@@ -190,7 +190,7 @@ def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: o
     retry = Retry(files, "same_files=True", **options)
     retry.run({"ids": [task_id]}, same_files=same_files)
     if not retry.ids:
-        raise ValueError(f"task {task_id[-8:]} has not ended: wait for it or cancel it before you retry it")
+        raise ValueError(f"task {short_id(task_id)} has not ended: wait for it or cancel it before you retry it")
     if text := retry.changes_text():
         _log.info("%s", text)
     if text := retry.warning_text():
