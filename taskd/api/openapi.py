@@ -48,7 +48,7 @@ _ARCHIVE_BODY = {
 }
 _ABOUT = (
     "The HTTP interface of a taskd daemon, on its Unix socket. Any node answers; it relays to the leader what only the "
-    "leader can do. Times are UTC seconds since 1970; requests also take ISO 8601 (UTC where no zone is named). "
+    "leader can do. Times are UTC seconds since 1970; requests also take ISO 8601 with a time zone. "
     "Durations are seconds or text such as 1h30m, sizes bytes or text such as 2GiB. The caller is identified by the "
     "socket's peer credentials. A streamed answer that breaks off ends without its closing chunk."
 )

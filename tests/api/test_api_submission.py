@@ -159,7 +159,7 @@ async def test_an_http_call(service: FakeService) -> None:
         (NOW_UTC + 60, NOW_UTC + 60),
         ("2027-01-15T08:30:00Z", 1_800_001_800.0),
         ("2027-01-15T09:30:00+01:00", 1_800_001_800.0),
-        ("2027-01-15 08:30Z", 1_800_001_800.0),  # UTC where no zone is named, whichever machine answers.
+        ("2027-01-15 08:30Z", 1_800_001_800.0),
         ("+10m", NOW_UTC + 600),
         (0, 0.0),
     ],
