@@ -100,7 +100,7 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "GET", "/v1/tasks/{id}", tasks.show, "Show a task in full", {JSON: (t.TaskDetail,)},
-        (tasks.WITH_RETRIES, tasks.WITH_STORED), errors=_TASK_ERRORS, reads=selection.named_ids,
+        (tasks.WITH_STORED,), errors=_TASK_ERRORS, reads=selection.named_ids,
     ),
     Route(
         "GET", "/v1/tasks/{id}/attempts", tasks.attempts, "All attempts of a task", {JSON: (t.Attempts,)},

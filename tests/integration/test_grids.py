@@ -198,7 +198,7 @@ def test_the_count_with_retries_is_that_of_the_table_of_results(shared: Cluster,
         with Client(head.socket) as client:
             states = Counter(result.state for result in client.handle(ids[0]).results())
         for task_id in ids:
-            count = head.ok("GET", f"/v1/tasks/{task_id}?with_retries=1")["count"]
+            count = head.ok("GET", f"/v1/tasks/{task_id}")["count"]
             assert {word: number for word, number in count.items() if number} == {**states, "total": 12}
 
 
