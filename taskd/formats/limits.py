@@ -11,7 +11,7 @@ WAIT_S_MAX = 86_400.0  # The longest wait in one request. Longer waits take seve
 
 PRIORITY_MAX = 1_000_000
 RETRIES_MAX = 10_000
-DURATION_S_MAX = 10 * 366 * 86_400
+DURATION_S_MAX = 10 * 366 * 86_400  # Ten years. Longer values are typing errors.
 AMOUNT_MAX = 1_000_000  # of a resource
 LIMIT_MAX = 1_000_000  # The highest value of a limit on the tasks that run at the same time.
 DEPENDENCIES_MAX = 1000

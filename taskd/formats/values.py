@@ -10,9 +10,9 @@ import math
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
 
+from taskd.formats.limits import DURATION_S_MAX
 from taskd.formats.sizes import NUMBER
 
-DURATION_S_MAX = 10 * 366 * 86400.0  # Ten years. Longer values are typing errors.
 INSTANT_UTC_MAX = 1e11  # The year 5138. Later values are probably milliseconds.
 
 # Each unit at most once, from long to short: "1h1h" and "5s 3h" are probably mistakes.
