@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from taskd.client.files.parts import LARGE_BYTES, weight_of
 from taskd.client.user_cache import Records
-from taskd.files.archive import HashingWriter, Member, Sink, write
+from taskd.files.archive import HashingWriter, Member, WriteArchive, write
 from taskd.files.tar import NS_PER_S, name_bytes
 
 KNOWN_MAX = 1000
@@ -23,8 +23,6 @@ KNOWN_WITH_ENTRIES_MAX = 50_000  # The limit grows up to this, for the archives 
 RACY_NS = 2 * NS_PER_S
 CHECKED_BYTES = 256 << 20  # Hashing fewer bytes is so quick that a refusal can wait for the upload.
 
-Packer = Callable[[Sink], object]  # Writes an archive, or an input.
-
 _NAMES = Records("archive-names")  # the name and the size of an archive, by the fingerprint of its files
 
 
@@ -32,7 +30,7 @@ class KnownArchive(NamedTuple):
     """An archive that was named, and can be uploaded."""
 
     what: str  # a description for messages
-    pack: Packer
+    pack: WriteArchive
     size_bytes: int
     fingerprint: str = ""  # the key under which its name is remembered, if any
 
@@ -58,7 +56,7 @@ class Archives:
         if least_bytes >= CHECKED_BYTES:
             self._check_size(least_bytes)
 
-    def name(self, what: str, pack: Packer) -> str:
+    def name(self, what: str, pack: WriteArchive) -> str:
         """Hash the archive that `pack` writes, add it to `known`, and return its name. `what` is for messages."""
         hasher = HashingWriter()
         pack(hasher)
