@@ -134,6 +134,13 @@ async def test_the_next_leader_gets_the_very_same_request(cluster: Cluster, trou
     assert all(request == SUBMIT for _, request in cluster.asked)
 
 
+async def test_a_repeated_request_waits_only_for_the_time_that_is_left(cluster: Cluster) -> None:
+    cluster.answers[ONE] = [PeerLost(), DONE]
+    await cluster.relay.ask(ApiRequest("GET", "/v1/tasks/last/result", {"wait": "30"}, CALLER))
+    first_s, second_s = (float(request.query["wait"]) for _, request in cluster.asked)
+    assert 0 < second_s < first_s == 30
+
+
 async def test_a_leader_that_leads_again_is_asked_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_module, "PAUSE_FIRST_S", 0.001)
     cluster.answers[ONE] = [NOT_LEADING, PeerLost(), NOT_LEADING, DONE]

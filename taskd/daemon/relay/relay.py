@@ -78,14 +78,14 @@ class _RelayedRequest:
     async def answer(self) -> ApiResponse:
         """Send the request to the leader, and retry until it or a later leader answers.
 
-        When this is called again for a broken stream, the request's waiting time is reduced by the time that has
-        passed. Raises NoLeader, Unavailable, Stopping.
+        Each time the request is repeated, its waiting time is reduced by the time that has passed since it arrived.
+        Raises NoLeader, Unavailable, Stopping.
         """
-        request = (
-            self.request if self._last_asked is None else shortened(self.request, self._clock() - self._started_at)
-        )
         while True:
             started_at = self._clock()
+            request = self.request
+            if self._last_asked is not None:
+                request = shortened(request, started_at - self._started_at)
             self._last_asked = self._leadership
             response = await self._ask_once(request) if self._last_asked != self._broken_off_by else None
             if response is not None:
