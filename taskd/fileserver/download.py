@@ -98,7 +98,7 @@ async def _send_growing_file(
             return response
     if request.transport is not None:
         request.transport.abort()
-    return response
+    raise ConnectionResetError("the download has broken off")  # It must not count as a request that has succeeded.
 
 
 async def _send_range(

@@ -137,7 +137,7 @@ def test_a_download_fails_when_its_scheduler_is_gone_and_not_after_a_minute_of_s
     with (head.files / NAME).open("wb") as file:
         file.truncate(1_000_000_000)
     with ThreadPoolExecutor(1) as pool:
-        fetch = pool.submit(hand.ask, "GET", NAME, Range="bytes=0-0")
+        fetch = pool.submit(hand.ask, "GET", NAME)
         (arriving,) = eventually(lambda: list(hand.files.glob("*.new")))
         head.freeze()
         sizes = [-1]
@@ -172,7 +172,7 @@ def test_a_client_receives_a_large_archive_while_it_arrives_and_its_end_only_if_
     with closing(HTTPConnection("files")) as connection:
         connection.sock = socket.socket(socket.AF_UNIX)
         connection.sock.connect(hand.socket)
-        connection.request("GET", f"/v1/files/{NAME}")
+        connection.request("GET", f"/v1/files/{NAME}?follow")
         with connection.getresponse() as answer:
             assert answer.read(10) == CONTENT[:10]
             if fault == "the leader dies":
@@ -184,6 +184,15 @@ def test_a_client_receives_a_large_archive_while_it_arrives_and_its_end_only_if_
                 with pytest.raises((IncompleteRead, ConnectionError)):
                     answer.read()
     standby.stop()
+    assert hand.ask("GET", NAME) == (200, CONTENT)
+
+
+def test_other_clients_never_see_the_damage_of_the_leaders_copy(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(download, "FOLLOWED_BYTES_MIN", len(CONTENT))
+    monkeypatch.setattr(download, "FOLLOW_S", 0.0)
+    head, _, hand = cluster(make, 2, 1)
+    assert head.ask("PUT", NAME, CONTENT) == (200, b'{"copies": 2}')
+    (head.files / NAME).write_bytes(CONTENT[::-1])
     assert hand.ask("GET", NAME) == (200, CONTENT)
 
 

@@ -43,7 +43,7 @@ from taskd.errors import (
     TooLarge,
     Unavailable,
 )
-from taskd.files.archive import SIZE_CHECK_NAME, HashingWriter
+from taskd.files.archive import FOLLOW_QUERY, SIZE_CHECK_NAME, HashingWriter
 from taskd.files.patterns import expand_braces
 from taskd.schema.tasks import TaskDetail
 from taskd.system.paths import files_socket
@@ -469,8 +469,10 @@ class TaskFiles:
             NoDaemon: No daemon answers.
         """
         for tries_left in reversed(range(DOWNLOADS_MAX)):
+            # Later tries wait until the node has the whole archive, because only then can it explain a failure.
+            is_first = tries_left == DOWNLOADS_MAX - 1
             try:
-                self._download(name, size, file)
+                self._download(name, size, file, follows=is_first and not self.api.is_remote)
                 return
             except (ConnectionLost, ApiError) as error:
                 if not tries_left or (isinstance(error, ApiError) and error.code != Unavailable.code):
@@ -478,9 +480,11 @@ class TaskFiles:
             file.seek(0)
             file.truncate()
 
-    def _download(self, name: str, size: int, file: BinaryIO) -> None:
+    def _download(self, name: str, size: int, file: BinaryIO, *, follows: bool) -> None:
+        """With `follows`, the file process passes the archive on while it is still fetching it."""
+        query = f"?{FOLLOW_QUERY}" if follows else ""
         received = HashingWriter(file)
-        call = HttpRequest("GET", f"/v1/files/{quote(name)}", timeout_s=None)
+        call = HttpRequest("GET", f"/v1/files/{quote(name)}{query}", timeout_s=None)
         with (
             self._files_transport() as transport,
             transport.open(call) as stream,
