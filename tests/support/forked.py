@@ -100,8 +100,9 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         startup.scheduler_settings = lambda config: msgspec.structs.replace(usual(config), history_age_max_s=year_s)
     if group := env.get("ALTERED_CGROUP"):
         supervisor_main.delegated = lambda *_: Cgroups(Path(group), frozenset())  # type: ignore[attr-defined]
-    if "PYTEST_CURRENT_TEST" in env:
-        # Most tests move no files, and a file process costs more than the rest of a forked daemon.
+    if "PYTEST_CURRENT_TEST" in env and not env["PYTEST_CURRENT_TEST"].startswith("tests/faults/"):
+        # Most tests move no files, and a file process costs more than the rest of a forked daemon. The table of faults
+        # needs all processes as users have them.
         FileProcessMonitor._starts_at_once = lambda self: False  # type: ignore[method-assign]
     _fork_supervisor()
     sys.argv = ["taskd", *arguments]
