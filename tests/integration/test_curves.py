@@ -155,7 +155,7 @@ def test_exec_reaches_a_port(lab: Replicas, client: Client, case: str) -> None:
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         try:
-            address = next(found[1] for line in process.stderr if (found := re.search(r"(http\S+) leads", line)))
+            address = next(found[1] for line in process.stderr if (found := re.search(r"(http\S+) forwards", line)))
             with urllib.request.urlopen(f"{address}page") as answer:
                 assert answer.read() == b"hello\n"
             handle.cancel()
