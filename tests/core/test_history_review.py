@@ -6,6 +6,7 @@ import pytest
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
+from taskd.core.leader import history_review, purge
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.history import HAS_FILES
@@ -85,6 +86,20 @@ def test_each_owner_keeps_the_newest_rows_and_only_whole_sweeps(world: World) ->
     assert listed(world) == everything
     world.run(AGE_S + LATE_S)
     assert listed(world) == {of_bob, single, *newest}
+
+
+@pytest.mark.parametrize("sweeps_in_a_step", [1, 2, 3])
+def test_the_same_sweeps_stay_if_they_are_judged_in_several_steps(
+    world: World, monkeypatch: pytest.MonkeyPatch, sweeps_in_a_step: int
+) -> None:
+    monkeypatch.setattr(history_review, "ROWS_AT_ONCE", sweeps_in_a_step)
+    monkeypatch.setattr(purge, "ARRAYS_MAX", sweeps_in_a_step)
+    notable = []
+    for _ in range(5):
+        notable.append(finished_sweep(world, 2))
+        finished_sweep(world, 2, Report())
+    world.run(2 * AGE_S + LATE_S)
+    assert listed(world) == set().union(*notable[-3:]), "three sweeps of three rows fit into ROWS_MAX"
 
 
 def test_tasks_without_files_do_not_displace_a_result(world: World) -> None:
