@@ -96,25 +96,34 @@ def started(*command: str) -> Iterator[int]:
             process.terminate()
 
 
-def celery(directory: Path, scale: float) -> Iterator[Figure]:
-    """Celery has no pool for coroutines, so the calls that wait get its pool of threads."""
-    count = int(CALLS * scale)
+@contextmanager
+def celery_worker(directory: Path, *options: str) -> Iterator[int]:
+    """Start Redis and a worker, and yield the worker's process id."""
     socket = directory / "redis.sock"
     os.environ["BENCH_REDIS"] = str(socket)
     durable = ["--appendonly", "yes", "--appendfsync", "always", "--dir", str(directory)]
-    worker = [sys.executable, "-m", "celery", "--app=bench.celery_tasks", "worker"]
     with started("redis-server", "--port", "0", "--unixsocket", str(socket), *durable):
         eventually(socket.exists)
-        with started(*worker, "--pool=threads", f"--concurrency={CONCURRENCY}") as pid:
-            celery_tasks().wait_one_second.delay().get()
-            start = time.monotonic()
-            for result in [celery_tasks().wait_one_second.delay() for _ in range(count)]:
-                result.get()
-            yield Figure(f"Celery: {count:,} calls of 1 s, {CONCURRENCY} threads", time.monotonic() - start, "s")
-            yield Figure("  memory of the worker's processes", memory_mib(pid), "MiB")
-        with started(*worker, f"--concurrency={SLOTS}"):
-            yield from noop_rates("Celery", submit_to_celery, scale)
+        with started(sys.executable, "-m", "celery", "--app=bench.celery_tasks", "worker", *options) as pid:
+            yield pid
+
+
+def celery_noops(directory: Path, scale: float) -> Iterator[Figure]:
+    with celery_worker(directory, f"--concurrency={SLOTS}"):
+        yield from noop_rates("Celery", submit_to_celery, scale)
+
+
+def celery_waiting_calls(directory: Path, scale: float) -> Iterator[Figure]:
+    """Celery has no pool for coroutines, so the calls that wait get its pool of threads."""
+    count = int(CALLS * scale)
+    with celery_worker(directory, "--pool=threads", f"--concurrency={CONCURRENCY}") as pid:
+        celery_tasks().wait_one_second.delay().get()
+        start = time.monotonic()
+        for result in [celery_tasks().wait_one_second.delay() for _ in range(count)]:
+            result.get()
+        yield Figure(f"Celery: {count:,} calls of 1 s, {CONCURRENCY} threads", time.monotonic() - start, "s")
+        yield Figure("  memory of the worker's processes", memory_mib(pid), "MiB")
 
 
 if __name__ == "__main__":
-    figures.main("beside_celery", __doc__, [waiting_calls, noops, celery])
+    figures.main("beside_celery", __doc__, [waiting_calls, noops, celery_noops, celery_waiting_calls])

@@ -103,7 +103,7 @@ def background_tasks() -> Iterator[Job]:
     share = BACKGROUND_TASKS / (beside_celery.SUBMITTERS * beside_celery.CALLS)
     with scratch() as directory:
         *_, taskd_rate = beside_celery.noops(directory, share)
-        *_, celery_rate = beside_celery.celery(directory, share)
+        *_, celery_rate = beside_celery.celery_noops(directory, share)
     name = f"{BACKGROUND_TASKS:,} empty tasks from {beside_celery.SUBMITTERS} web processes"
     yield Job(name, "Celery with Redis", BACKGROUND_TASKS / taskd_rate.value, BACKGROUND_TASKS / celery_rate.value)
 
