@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from datetime import date
 from pathlib import Path
 from statistics import median
@@ -188,11 +188,16 @@ def worker_rows() -> Iterator[str]:
 
 
 def queue_rows() -> Iterator[str]:
-    for length in QUEUE_LENGTHS:
-        with scratch() as directory, closing(depth.Queue(directory / "queue", length)) as queue:
-            per_s = median(queue.worked_off_per_s() for _ in range(TURNS))
+    """The queues take turns, so that a change in the machine's speed affects all of them."""
+    with scratch() as directory, ExitStack() as stack:
+        queues = [
+            stack.enter_context(closing(depth.Queue(directory / str(length), length))) for length in QUEUE_LENGTHS
+        ]
+        turns = [{queue: queue.worked_off_per_s() for queue in queues} for _ in range(TURNS)]
+    for queue in queues:
+        per_s = median(turn[queue] for turn in turns)
         restart = f"{queue.figures['restart to leading s']:.1f} s"
-        yield row(f"{length:,}", rate(per_s), restart, f"{queue.figures['RSS MiB, queued']:.0f} MiB")
+        yield row(f"{queue.depth:,}", rate(per_s), restart, f"{queue.figures['RSS MiB, queued']:.0f} MiB")
 
 
 def fleet_rows() -> Iterator[str]:

@@ -31,6 +31,7 @@ from tests.support.cluster import Cluster, free_port
 RESULTS = Path(__file__).parent / "results" / "scale.json"
 COUNTS = (10, 100, 1000)
 TASK = {"argv": ["true"]}
+JOIN_TIMEOUT_S = 300.0  # A thousand workers take half a minute on a slow machine.
 IDLE_S = 10.0
 WARM = 5_000
 FAN_OUT_WORKERS = 200
@@ -56,7 +57,7 @@ def many(
         ]  # fmt: skip
         for first in range(0, count, count // processes):
             started.append(subprocess.Popen([*command, "--first", str(first)]))
-        made.wait_for_workers(count)
+        made.wait_for_workers(count, JOIN_TIMEOUT_S)
         yield made
     finally:
         for workers in started:

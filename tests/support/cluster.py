@@ -254,8 +254,8 @@ class Cluster:
     def head(self) -> Daemon:
         return next(daemon for daemon in self.daemons if "scheduler" in daemon.role)
 
-    def wait_for_workers(self, count: int) -> None:
-        eventually(lambda: self.head.ok("GET", "/v1/cluster")["workers"] >= count)
+    def wait_for_workers(self, count: int, timeout_s: float = START_TIMEOUT_S) -> None:
+        eventually(lambda: self.head.ok("GET", "/v1/cluster")["workers"] >= count, timeout_s)
 
     def close(self) -> None:
         """End all processes, the gentle way first."""
