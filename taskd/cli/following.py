@@ -62,7 +62,7 @@ class _Waiting:
         self._session = session
         self._returns_files = returns_files
         self._id = task_id
-        self._ask_at = 0.0
+        self._next_poll_at = 0.0
         self._seen_running = 0
         self._notes = WaitNotes(f"task {short(task_id)}")
 
@@ -73,20 +73,20 @@ class _Waiting:
         """
         now = time.monotonic()
         has_started = self._seen_running >= SEEN_RUNNING_MAX
-        if (has_started and not self._returns_files) or now < self._ask_at:
+        if (has_started and not self._returns_files) or now < self._next_poll_at:
             return
         try:
             why = self._session.ask(endpoints.explain(self._id))
         except (ConnectionLost, ApiError):
             return  # The stream of output reports errors that last.
         if has_started and why["reason"] != "Delivery":
-            self._ask_at = now + ASK_AGAIN_S
+            self._next_poll_at = now + ASK_AGAIN_S
             return
         is_setup = why["reason"] == "Setup"
         if why["state"] in ("running", "cancelling") and not is_setup:
             self._seen_running += 1
         if why["reason"] not in BRIEF_REASONS | USUAL_STEPS:  # Brief steps are checked again each second.
-            self._ask_at = now + ASK_AGAIN_S
+            self._next_poll_at = now + ASK_AGAIN_S
         if line := self._notes.line_for(why, now):
             warn(clean(line))
 
@@ -152,7 +152,7 @@ class Printer:
     def __init__(self, *, is_raw: bool = False, is_kept: bool = True) -> None:
         """`is_kept` is whether `taskd logs` can print this output again, which is suggested if a write fails."""
         self._advice = ". The task keeps running, and `taskd logs` has its output" if is_kept else ""
-        self._mid_line: set[str] = set()  # streams in the middle of a line
+        self._streams_in_mid_line: set[str] = set()  # streams in the middle of a line
         self._files = {"stdout": sys.stdout, "stderr": sys.stderr}
         self._filters: dict[str, TerminalFilter] = {}
         if not is_raw:
@@ -164,8 +164,8 @@ class Printer:
             return
         self.has_written = True
         if self.tag:
-            start = b"" if stream in self._mid_line else self.tag
-            (self._mid_line.discard if data.endswith(b"\n") else self._mid_line.add)(stream)
+            start = b"" if stream in self._streams_in_mid_line else self.tag
+            (self._streams_in_mid_line.discard if data.endswith(b"\n") else self._streams_in_mid_line.add)(stream)
             data = start + data[:-1].replace(b"\n", b"\n" + self.tag) + data[-1:]
         filter = self._filters.get(stream)
         self._write_unfiltered(stream, data if filter is None else filter.feed(data))
@@ -184,8 +184,8 @@ class Printer:
         """Write the bytes that were held back, such as half a character at the end."""
         for stream, filter in self._filters.items():
             self._write_unfiltered(stream, filter.end())
-        while self._mid_line:
-            self._write_unfiltered(self._mid_line.pop(), b"\n")
+        while self._streams_in_mid_line:
+            self._write_unfiltered(self._streams_in_mid_line.pop(), b"\n")
 
     def _write_unfiltered(self, stream: str, data: bytes) -> None:
         """Write and flush bytes. After an error such as a full disk, warn once and discard the rest of the stream."""

@@ -83,19 +83,19 @@ class _WholeLinePrinter(Printer):
         super().__init__(is_raw=is_raw)
         self.tag = tag
         self._lock = lock
-        self._held = defaultdict[str, bytes](bytes)  # the beginning of a line, by stream
+        self._partial_lines = defaultdict[str, bytes](bytes)  # the beginning of a line, by stream
 
     def write(self, stream: str, data: bytes) -> None:
         """Print the lines that `data` completes, and hold back the rest unless it exceeds HELD_BYTES_MAX."""
-        *lines, self._held[stream] = _LINE_END.split(self._held[stream] + data)
-        if len(self._held[stream]) > HELD_BYTES_MAX:
-            lines.append(self._held.pop(stream))
+        *lines, self._partial_lines[stream] = _LINE_END.split(self._partial_lines[stream] + data)
+        if len(self._partial_lines[stream]) > HELD_BYTES_MAX:
+            lines.append(self._partial_lines.pop(stream))
         with self._lock:
             super().write(stream, b"".join(line + b"\n" for line in lines))
 
     def end(self) -> None:
         """Print the incomplete last line of each stream."""
-        for stream in [stream for stream, held in self._held.items() if held]:
+        for stream in [stream for stream, held in self._partial_lines.items() if held]:
             self.write(stream, b"\n")
         with self._lock:
             super().end()

@@ -62,26 +62,26 @@ class Waiting:
         session.retry_for()
         self._session = session
         self._ids = ids
-        self._run = run
+        self._run_label = run
         self._is_quiet = is_quiet
         self._is_timed_out = False
         self._warnings = Counter[str]()
-        self._with_left_files: dict[str, Result] = {}
+        self._results_with_left_files: dict[str, Result] = {}
         self._printed_details: set[str] = set()
         self._progress = ProgressLine(ids, is_quiet)
         session.before_warning = self._progress.clear
         self.results: dict[str, Result] = {}
         self._sweeps: dict[str, TaskDetail] = {}  # those that have ended, by their ids in `ids`
-        self._causes: dict[str, list[str]] = {}  # the summary's lines about the failures of each sweep
+        self._cause_lines_by_sweep: dict[str, list[str]] = {}  # the summary's lines about the failures of each sweep
         self._advice: list[str] = []
-        self._with_files: list[str] = []  # the tasks and sweeps that have returned files
-        self._returned = returned
-        self._retried = retried
+        self._ids_with_files: list[str] = []  # the tasks and sweeps that have returned files
+        self._fetched_files = returned
+        self._retried_files = retried
 
     def run(self, deadline: Deadline = ENDLESS) -> None:
         """Wait until all tasks have ended or the time is up, then print a summary. Raises ApiError, NoDaemon."""
         # To write the files of each entry of an array when it ends, we wait for the entries too.
-        with_files = self._ids if self._returned else self._retried.writers if self._retried else ()
+        with_files = self._ids if self._fetched_files else self._retried_files.writers if self._retried_files else ()
         array_ids = filter(is_array, with_files)
         details = (self._session.ask(endpoints.task(array_id)) for array_id in array_ids)
         wanted = set(self._ids)
@@ -89,26 +89,26 @@ class Waiting:
         window = MapWindow(groups_of(chain(self._ids, entries), self._progress.on_news), is_ordered=False)
         try:
             with (
-                self._returned or nullcontext(),
+                self._fetched_files or nullcontext(),
                 closing(ResultMultiplexer(self._session.transport, window, deadline).results()) as results,
             ):
                 for result in results:
-                    self._take_files(result)
+                    self._collect_files(result)
                     if result.id in wanted:
                         self._on_end(result)
-                self._take_files_of_retries()
+                self._download_files_of_retries()
         except TimeoutError:
             self._is_timed_out = True
         finally:
             self._progress.clear()
         if with_files or not self._is_quiet:
             print_warnings(self._warnings)
-        if self._returned is not None:
-            if self._run:
-                self._returned.gaps.clear()  # Not all tasks of a TOML file have `fetch`.
-            report_fetched(self._returned)
+        if self._fetched_files is not None:
+            if self._run_label:
+                self._fetched_files.gaps.clear()  # Not all tasks of a TOML file have `fetch`.
+            report_fetched(self._fetched_files)
         if not self._is_quiet:
-            report_left(self._session, list(self._with_left_files.values()))
+            report_left(self._session, list(self._results_with_left_files.values()))
             self._summarise()
 
     @property
@@ -120,7 +120,7 @@ class Waiting:
         code = int(bool(self._failures))
         if len(self._ids) == 1:
             code = exit_code_of(to_builtins(self.results[self._ids[0]]))
-        if code == 0 and self._returned is not None and self._returned.problem:
+        if code == 0 and self._fetched_files is not None and self._fetched_files.problem:
             return OUTPUT_MISSING
         return code
 
@@ -140,27 +140,27 @@ class Waiting:
 
     # -- When a task ends ----------------------------------------------------------------------------------------------
 
-    def _take_files(self, result: Result) -> None:
+    def _collect_files(self, result: Result) -> None:
         """Collect an ended task's warnings and left files for the summary, and download its --fetch files if wanted."""
         self._warnings.update(result.warnings)
         if has_left_files(result):
-            self._with_left_files[result.id] = result
-        if self._retried:
-            self._retried.take(result)
-        elif self._returned:
+            self._results_with_left_files[result.id] = result
+        if self._retried_files:
+            self._retried_files.take(result)
+        elif self._fetched_files:
             is_successful_task = result.is_success and not is_array(result.id)
             if is_successful_task or may_have_results(result):
-                self._returned.take(result)
+                self._fetched_files.take(result)
             else:
-                self._returned.compare(result)
+                self._fetched_files.compare(result)
 
-    def _take_files_of_retries(self) -> None:
+    def _download_files_of_retries(self) -> None:
         """Download the files of the entries that were retried during the wait.
 
         Each retry is passed on under the id of the original entry. Otherwise the two would look like different tasks
         that return the same file names.
         """
-        if not self._returned:
+        if not self._fetched_files:
             return
         for sweep in self._sweeps.values():
             if not sweep.newest_retry:
@@ -168,10 +168,10 @@ class Waiting:
             for entry in self._entries(sweep.id):
                 if entry.array != sweep.id and entry.index is not None:
                     first_id = entry_id(sweep.id, entry.index)
-                    self._take_files(replace(entry, id=first_id, array=sweep.id))
-                    self._with_left_files.pop(first_id, None)
+                    self._collect_files(replace(entry, id=first_id, array=sweep.id))
+                    self._results_with_left_files.pop(first_id, None)
                     if has_left_files(entry):
-                        self._with_left_files[entry.id] = entry
+                        self._results_with_left_files[entry.id] = entry
 
     def _on_end(self, result: Result) -> None:
         """Record the result of an awaited task or sweep, and update the progress. A pipeline also prints a line."""
@@ -179,14 +179,14 @@ class Waiting:
         self._progress.on_origins(result.id, result.origins)
         self._progress.on_end(result.id, result.state)
         if may_have_results(result):
-            self._with_files.append(result.id)
+            self._ids_with_files.append(result.id)
         # A sweep is read at once, because it may be purged before the other tasks end.
         if is_array(result.id) and (sweep := self._session.find(endpoints.task(result.id), TaskDetail)):
             self._sweeps[result.id] = sweep
             self._progress.on_count(result.id, sweep.count or {})
             if not self._is_quiet and result.reason_code != "dependency":
                 self._prepare_sweep_summary(sweep)
-        if self._run and not self._is_quiet and result.reason_code != "dependency":
+        if self._run_label and not self._is_quiet and result.reason_code != "dependency":
             self._progress.clear()
             click.echo(sentence(to_builtins(result)).partition("\n")[0], err=True)
 
@@ -196,22 +196,23 @@ class Waiting:
         A sweep may be large, so its entries are read only if they can add something.
         """
         reserved_bytes = sweep.resources.get("memory")
-        may_have_left_files = sweep.type == "command" and self._returned is None  # Otherwise we have seen each task.
+        # If files are fetched, we have already seen each task.
+        may_have_left_files = sweep.type == "command" and self._fetched_files is None
         is_needed = sweep.state != "succeeded" or reserved_bytes or may_have_left_files or sweep.resume
         entries = self._read_outcomes(sweep) if is_needed else []
         name = short(sweep.sweep or sweep.id)
         self._print_origins(entries, sweep.sweep or sweep.id)
         if may_have_left_files:
-            self._with_left_files |= {entry.id: entry for entry in entries if has_left_files(entry)}
-        self._causes[sweep.id] = self._cause_lines(entries)
+            self._results_with_left_files |= {entry.id: entry for entry in entries if has_left_files(entry)}
+        self._cause_lines_by_sweep[sweep.id] = self._cause_lines(entries)
         if reserved_bytes and (advice := memory_advice(entries, reserved_bytes)):
             self._warnings[advice] = 1
         if failed := [entry for entry in entries if entry.state in RETRIED_STATES]:
             self._advice.append(f"see the output: taskd logs {name}.{failed[0].index}")
-            if not self._run:
+            if not self._run_label:
                 which = f"--in {name}" if any(entry.state == "cancelled" for entry in entries) else name
                 self._advice.append(f"run the failed tasks again: taskd retry {which}{_retry_options(failed)} --wait")
-        if "names" in (sweep.array_spec or ()) and not self._run:
+        if "names" in (sweep.array_spec or ()) and not self._run_label:
             self._advice.append(f"the table of results: taskd results {name}")
 
     def _print_origins(self, entries: Sequence[Result], first_array: str) -> None:
@@ -236,7 +237,7 @@ class Waiting:
             entries.append(replace(entry, result=None, files=None))
             has_files |= may_have_results(entry)
         if has_files:
-            self._with_files.append(sweep.sweep or sweep.id)
+            self._ids_with_files.append(sweep.sweep or sweep.id)
         return entries
 
     def _entries(self, array_id: str) -> Iterator[Result]:
@@ -269,7 +270,7 @@ class Waiting:
         A pipeline has no failures if it has only skipped the steps that were meant for the case of a failure.
         """
         failures = [result for result in self.results.values() if result.state != "succeeded"]
-        only_skipped_steps = self._run and all(result.reason_code == "dependency" for result in failures)
+        only_skipped_steps = self._run_label and all(result.reason_code == "dependency" for result in failures)
         return [] if only_skipped_steps and all(map(self._was_not_needed, failures)) else failures
 
     def _was_not_needed(self, result: Result) -> bool:
@@ -293,8 +294,8 @@ class Waiting:
             note("provisional: a scheduler that is offline may have a different result")
         if self._progress.is_shown:
             self._progress.end()
-        if self._with_files and not (self._returned or self._retried):
-            which = short(self._with_files[0]) if len(self._with_files) == 1 else "ID"
+        if self._ids_with_files and not (self._fetched_files or self._retried_files):
+            which = short(self._ids_with_files[0]) if len(self._ids_with_files) == 1 else "ID"
             click.echo(f"get the returned files: taskd fetch {which}", err=True)
         if len(self._ids) == 1 and not self._progress.is_shown:
             for result in self.results.values():
@@ -305,8 +306,8 @@ class Waiting:
             return
         for advice in self._advice[:FAILURES_SHOWN_MAX]:
             note(advice)
-        if self._failures and self._run:
-            click.echo(f"retry the tasks that did not succeed: taskd retry --label run={self._run}", err=True)
+        if self._failures and self._run_label:
+            click.echo(f"retry the tasks that did not succeed: taskd retry --label run={self._run_label}", err=True)
         causes, effects = self._causes_and_effects()
         if effects:
             names = short_list([clean(it.name) or short(it.id) for it in effects], CANCELLED_NAMED_MAX)
@@ -332,9 +333,9 @@ class Waiting:
         for result in top_level[:FAILURES_SHOWN_MAX]:
             first_line, _, details = sentence(to_builtins(result)).partition("\n")
             if len(self._ids) > 1 or result.reason_code in ("dependency", "administrator"):
-                yield first_line if self._run else f"taskd: {first_line}"
+                yield first_line if self._run_label else f"taskd: {first_line}"
             yield from self._take_unprinted_lines(details)
-            yield from self._causes.get(result.id, ())
+            yield from self._cause_lines_by_sweep.get(result.id, ())
             if len(self._ids) == 1 and result.reason_code == "broken_workers":
                 yield f"taskd: {clean(result.reason)}"
         entries = [result for result in self.results.values() if result.index is not None]

@@ -25,7 +25,7 @@ class AsyncResultMultiplexer:
         self._readers: set[asyncio.Task[None]] = set()
         self._arrived: asyncio.Queue[list[Result] | asyncio.Task[None]] = asyncio.Queue()  # results, and ended readers
         self._refused_readers = 0  # the number of readers that wait because the daemon is full
-        self._full_retry_budget = RetryBudget(transport.retry_timeout_s)
+        self._overload_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     async def results(self) -> AsyncGenerator[Result, None]:
         """The results, in the order of the window. Raises TimeoutError."""
@@ -65,7 +65,7 @@ class AsyncResultMultiplexer:
                     if not reader.open:
                         await stream.finish()
                     if results:
-                        self._full_retry_budget.restore()
+                        self._overload_retry_budget.restore()
                         self._arrived.put_nowait(results)
                     elif not data:
                         break
@@ -96,7 +96,7 @@ class AsyncResultMultiplexer:
                 try:
                     delay_s: float | None = FULL_DELAY_S
                     if self._refused_readers == len(self._readers):
-                        delay_s = self._full_retry_budget.next_delay_s(time.monotonic())
+                        delay_s = self._overload_retry_budget.next_delay_s(time.monotonic())
                     if delay_s is None:
                         raise
                     await asyncio.sleep(self._deadline.pause_s(delay_s))

@@ -57,8 +57,8 @@ class ResponseReader:
         self.is_reusable = False  # when complete: whether the connection can be used again
         self._ends_with_connection = False
         self._buffer = bytearray()
-        self._parts: list[bytes] = []
-        self._reading = self._read_response()
+        self._body_parts: list[bytes] = []
+        self._parser = self._read_response()
 
     def feed(self, data: bytes) -> list[bytes]:
         """Take in bytes and return the parts of the body in them. Empty `data` means that the connection has ended."""
@@ -68,11 +68,11 @@ class ResponseReader:
             self.is_complete = True
         self._buffer += data
         if not self.is_complete:
-            next(self._reading, None)
+            next(self._parser, None)
         if self.is_complete and self._buffer:
             raise ProtocolError("the daemon sent unexpected data after its answer")
-        parts = self._parts
-        self._parts = []
+        parts = self._body_parts
+        self._body_parts = []
         return parts
 
     # In these methods, each `yield` waits for more bytes.
@@ -142,6 +142,6 @@ class ResponseReader:
                 part = bytes(self._buffer[:size])
                 del self._buffer[: len(part)]
                 size -= len(part)
-                self._parts.append(part)
+                self._body_parts.append(part)
             else:
                 yield

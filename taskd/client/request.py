@@ -104,14 +104,14 @@ class RetryBudget:
     def __init__(self, budget_s: float) -> None:
         self._budget_s = budget_s
         self._was_denied = False
-        self._used_up_at: float | None = None
+        self._exhausted_at: float | None = None
         self._delay_s = DELAY_FIRST_S
 
     def next_delay_s(self, now: float) -> float | None:
         """The delay before the next attempt; None if the budget is used up. `now` is monotonic."""
-        if self._used_up_at is None:
-            self._used_up_at = now + self._budget_s
-        left_s = self._used_up_at - now
+        if self._exhausted_at is None:
+            self._exhausted_at = now + self._budget_s
+        left_s = self._exhausted_at - now
         if left_s <= 0:
             return None
         delay_s = min(self._delay_s, left_s)
@@ -139,7 +139,7 @@ class RetryBudget:
     def restore(self) -> None:
         """Reset the budget and the delay, because the daemon has answered."""
         self._was_denied = False
-        self._used_up_at = None
+        self._exhausted_at = None
         self._delay_s = DELAY_FIRST_S
 
 
@@ -147,15 +147,15 @@ class LineSplitter:
     """Splits a stream of bytes into lines. Results and output arrive as one JSON document on each line."""
 
     def __init__(self) -> None:
-        self._rest = b""
+        self._partial_line = b""
 
     def feed(self, data: bytes) -> list[bytes]:
         """Take in bytes, and return the complete lines that are not empty.
 
         Raises ApiError if the last line reports an error of the daemon.
         """
-        *lines, self._rest = (self._rest + data).split(b"\n")
-        if len(self._rest) > LINE_BYTES_MAX:
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        if len(self._partial_line) > LINE_BYTES_MAX:
             raise ProtocolError("a line of the answer is too long")
         if lines and lines[-1].startswith(b'{"error":'):
             raise error_from(503, lines[-1])

@@ -166,19 +166,19 @@ class ResultReader(Generic[Decoded]):
         self.open = dict.fromkeys(chunk.ids)  # ids without a result, in order
         self._on_news = chunk.on_news
         self._submission = chunk.body  # the tasks to submit; None when they are accepted
-        self._lines = LineSplitter()
+        self._line_splitter = LineSplitter()
         self.has_progressed = False  # whether a result or a progress report has arrived since the last request
-        self._has_asked = False
+        self._has_sent_request = False
         self._ends_at_deadline = False  # whether the daemon ends its response at the deadline
 
     def next_call(self, deadline: Deadline) -> HttpRequest:
         """The next request: first the submission, then waits for the missing results. Raises TimeoutError if the time
         is up. The first wait is always sent, because the tasks may have ended already."""
-        is_first_wait = self._submission is None and not self._has_asked
+        is_first_wait = self._submission is None and not self._has_sent_request
         left_s = deadline.silence_s(0.0) if is_first_wait else deadline.left_s()
-        self._lines = LineSplitter()
+        self._line_splitter = LineSplitter()
         self.has_progressed = False
-        self._has_asked = True
+        self._has_sent_request = True
         self._ends_at_deadline = self._submission is None
         if self._submission is not None:
             return endpoints.submit(self._submission, is_stream=True)
@@ -195,7 +195,7 @@ class ResultReader(Generic[Decoded]):
     def feed(self, data: bytes) -> list[Decoded]:
         """Take in bytes and return the new results in them. Raises ApiError if the daemon reports an error."""
         results = []
-        for line in self._lines.feed(data):
+        for line in self._line_splitter.feed(data):
             result = self._decode(line)
             if not result.state:
                 self._on_other_line(line)

@@ -78,14 +78,18 @@ class MapWindow:
         self._is_ordered = is_ordered
         self._open_count = 0
         self._is_exhausted = False
-        self._order: deque[str] = deque()  # ids without a returned result, in order
-        self._held: dict[str, Result] = {}
-        self._calls: dict[str, int] | None = None  # the number of calls in each task, if there are several
+        self._pending_ids: deque[str] = deque()  # ids without a returned result, in order
+        self._reorder_buffer: dict[str, Result] = {}
+        self._call_counts: dict[str, int] | None = None  # the number of calls in each task, if there are several
 
     @property
     def has_capacity(self) -> bool:
         """Whether another chunk can be submitted."""
-        return not self._is_exhausted and self._open_count < WINDOW_TASKS_MAX and len(self._held) < HELD_TASKS_MAX
+        return (
+            not self._is_exhausted
+            and self._open_count < WINDOW_TASKS_MAX
+            and len(self._reorder_buffer) < HELD_TASKS_MAX
+        )
 
     @property
     def is_done(self) -> bool:
@@ -99,19 +103,19 @@ class MapWindow:
             self._is_exhausted = True
             return None
         self._open_count += len(chunk.ids)
-        self._calls = chunk.calls or self._calls
+        self._call_counts = chunk.calls or self._call_counts
         if self._is_ordered:
-            self._order.extend(chunk.ids)
+            self._pending_ids.extend(chunk.ids)
         return chunk
 
     def on_results(self, results: list[Result]) -> list[Result]:
         """Take in results, and return those that the user gets now: one for each call."""
         due = self._release_in_order(results)
-        if self._calls is None:
+        if self._call_counts is None:
             return due
         call_results: list[Result] = []
         for result in due:
-            call_count = self._calls.pop(result.id)
+            call_count = self._call_counts.pop(result.id)
             call_results += result.each(call_count)
         return call_results
 
@@ -123,8 +127,8 @@ class MapWindow:
         self._open_count -= len(results)
         if not self._is_ordered:
             return results
-        self._held.update((result.id, result) for result in results)
+        self._reorder_buffer.update((result.id, result) for result in results)
         due = []
-        while self._order and self._order[0] in self._held:
-            due.append(self._held.pop(self._order.popleft()))
+        while self._pending_ids and self._pending_ids[0] in self._reorder_buffer:
+            due.append(self._reorder_buffer.pop(self._pending_ids.popleft()))
         return due

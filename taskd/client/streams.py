@@ -29,7 +29,7 @@ class ResultMultiplexer:
         self._deadline = deadline
         self._streams: list[ResultStream[Result]] = []
         self._overloaded_until = 0.0
-        self._full_retry_budget = RetryBudget(transport.retry_timeout_s)
+        self._overload_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     def fill(self) -> None:
         """Submit tasks until the window is full."""
@@ -75,7 +75,7 @@ class ResultMultiplexer:
             except ApiError as error:
                 self._on_refusal(error, has_open_stream)
             else:
-                self._full_retry_budget.restore()
+                self._overload_retry_budget.restore()
 
     def _on_refusal(self, error: ApiError, has_open_stream: bool) -> None:
         """Back off after the daemon has refused a request as overloaded. Any other error is raised.
@@ -86,7 +86,7 @@ class ResultMultiplexer:
         if error.code != "overloaded":
             raise error
         if not has_open_stream:
-            delay_s = self._full_retry_budget.next_delay_s(time.monotonic())
+            delay_s = self._overload_retry_budget.next_delay_s(time.monotonic())
             if delay_s is None:
                 raise error
             time.sleep(self._deadline.pause_s(delay_s))

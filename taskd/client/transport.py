@@ -48,7 +48,7 @@ class Stream:
     def __init__(self, connection: socket.socket, reader: ResponseReader, parts: list[bytes], release: Release) -> None:
         self._connection: socket.socket | None = connection
         self._reader = reader
-        self._parts = deque(parts)
+        self._body_parts = deque(parts)
         self._release = release
         self._is_cut_off = False
         self._release_if_complete()
@@ -56,7 +56,7 @@ class Stream:
     @property
     def has_data(self) -> bool:
         """Whether `read` returns at once, because there is data or the body has ended."""
-        if self._parts or self._connection is None:
+        if self._body_parts or self._connection is None:
             return True
         pending = getattr(self._connection, "pending", None)  # Data that TLS has already read; poll does not report it.
         return pending is not None and pending() > 0
@@ -71,14 +71,14 @@ class Stream:
     def read(self, timeout_s: float | None = None) -> bytes:
         """The next part of the body; empty at its end. Raises TimeoutError after `timeout_s` without data,
         ConnectionLost, and ValueError if the client was closed before the end."""
-        while not self._parts:
+        while not self._body_parts:
             if self._is_cut_off and not (self._reader.is_complete and self._reader.is_reusable):
                 self.close()
                 raise ValueError(CLOSED)  # A body that ends with its connection may be incomplete.
             if self._connection is None:
                 return b""
             try:
-                self._parts.extend(_receive(self._connection, self._reader, timeout_s))
+                self._body_parts.extend(_receive(self._connection, self._reader, timeout_s))
             except TimeoutError:
                 raise
             except BaseException as error:
@@ -86,7 +86,7 @@ class Stream:
                 if not (self._is_cut_off and isinstance(error, ConnectionLost)):
                     raise
             self._release_if_complete()
-        return self._parts.popleft()
+        return self._body_parts.popleft()
 
     def read_all(self, timeout_s: float | None, bytes_max: float = math.inf) -> bytes:
         """The whole body, or about `bytes_max` of it."""
@@ -203,7 +203,7 @@ class Transport(AnyTransport):
         super().__init__(socket_path, access, retry_timeout_s)
         self.on_trouble = on_trouble
         self._lock = threading.RLock()  # Reentrant, because a signal handler may cancel a task.
-        self._idle: list[socket.socket] = []
+        self._idle_connections: list[socket.socket] = []
         self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
         self._pid = os.getpid()
 
@@ -247,8 +247,8 @@ class Transport(AnyTransport):
         with self._lock:
             self._forget_inherited_connections()
             self._is_closed = True
-            idle = self._idle
-            self._idle = []
+            idle = self._idle_connections
+            self._idle_connections = []
             streams = list(self._streams)
         for connection in idle:
             connection.close()
@@ -349,20 +349,20 @@ class Transport(AnyTransport):
     def _take_idle(self) -> socket.socket | None:
         with self._lock:
             self._forget_inherited_connections()
-            return self._idle.pop() if self._idle else None
+            return self._idle_connections.pop() if self._idle_connections else None
 
     def _forget_inherited_connections(self) -> None:
         """In a forked child, drop the inherited connections. Otherwise parent and child would mix their requests."""
         if self._pid != os.getpid():
             self._pid = os.getpid()
-            self._idle = []
+            self._idle_connections = []
             self._streams = weakref.WeakSet()
 
     def _return_to_pool(self, connection: socket.socket) -> None:
         """Keep a connection for later calls. Close it if the pool is full or closed, or after a fork."""
         with self._lock:
-            if not self._is_closed and len(self._idle) < IDLE_MAX and self._pid == os.getpid():
-                self._idle.append(connection)
+            if not self._is_closed and len(self._idle_connections) < IDLE_MAX and self._pid == os.getpid():
+                self._idle_connections.append(connection)
                 return
         connection.close()
 

@@ -217,16 +217,16 @@ def load(
     heartbeat_s = config.network.heartbeat_s
     timeout_s = config.network.peer_timeout_s
     if timeout_s < 2 * heartbeat_s:
-        sources.disagree(
+        sources.report_conflict(
             {"network.heartbeat_s": heartbeat_s, "network.peer_timeout_s": timeout_s},
             "the timeout must be at least twice the heartbeat, or one late heartbeat is mistaken for a lost node",
         )
     if bool(config.api.certificate) != bool(config.api.certificate_key):
-        sources.disagree(
+        sources.report_conflict(
             {"api.certificate": config.api.certificate, "api.certificate_key": config.api.certificate_key},
             "name both the certificate and its key, or neither",
         )
-    sources.refuse_open("worker.handler_path", config.worker.handler_path)
+    sources.refuse_world_writable("worker.handler_path", config.worker.handler_path)
     sources.check()
     return config
 

@@ -99,14 +99,14 @@ class Sources:
         """All values of one section, by name."""
         return {_name(key): value for key, value in self._values.items() if _section(key) == section}
 
-    def disagree(self, values: Mapping[str, object], why: str) -> None:
+    def report_conflict(self, values: Mapping[str, object], why: str) -> None:
         """Report values that are valid alone but not together."""
         shown = ", ".join(
             f"{key} = {_shown(value)} ({self._origins.get(key, 'the default')})" for key, value in values.items()
         )
         self._add_problem(next(iter(values)), f"{shown}: {why}")
 
-    def refuse_open(self, key: str, directories: Sequence[str]) -> None:
+    def refuse_world_writable(self, key: str, directories: Sequence[str]) -> None:
         """Record a problem for each of these directories that is world-writable, because taskd runs code from them."""
         for path in directories:
             if os.path.exists(path) and _is_world_writable(path):

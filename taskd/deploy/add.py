@@ -49,10 +49,10 @@ class Addition:
 
     def __init__(self, fleet: Fleet, roles: Sequence[str], join: Sequence[str]) -> None:
         self._fleet = fleet
-        self._here = here = fleet.here
+        self._local_machine = here = fleet.here
         self._console = fleet.console
         self._roles = roles
-        self._join = join
+        self._join_addresses = join
         try:
             self._nodes = list_nodes(here)
         except MachineFailed as error:
@@ -68,7 +68,7 @@ class Addition:
         self._program = Program()
         self._settings = _settings_of(here)
         self._keys: dict[str, str] = {}  # by role
-        self._trusting: list[ManagedMachine] = []  # the machines that get task_user = "self"
+        self._trusting_machines: list[ManagedMachine] = []  # the machines that get task_user = "self"
         self._bundles: dict[ManagedMachine, str] = {}  # see `ManagedMachine.bundle_for`
         self._installed: set[ManagedMachine] = set()
         self._added_before = read_inventory()
@@ -81,7 +81,7 @@ class Addition:
         fleet = self._fleet
         fleet.connect(destinations, avoids_sudo=avoids_sudo)
         surveyed = list(fleet.machines)
-        names = Counter(machine.node_name for machine in (self._here, *surveyed))
+        names = Counter(machine.node_name for machine in (self._local_machine, *surveyed))
         names.update(it.name for destination, it in self._added_before.items() if destination not in destinations)
         fleet.each(lambda machine: self._check_and_plan(machine, names))
         if surveyed:
@@ -91,14 +91,14 @@ class Addition:
             return
         self._ask_about_trust()
         for role in {self._key_role(machine) for machine in fleet.machines}:
-            self._keys[role] = self._here.taskd("key", "show", "--role", role)
+            self._keys[role] = self._local_machine.taskd("key", "show", "--role", role)
         # Record each machine before it gets the key, so that a key rotation cannot miss it.
         change_inventory(
             {it.label: AddedMachine(it.node_name, self._key_role(it) == "scheduler", it.scope) for it in fleet.machines}
         )
         started = list(fleet.machines)
         fleet.each(self._install)
-        self._nodes = wait_for_nodes(self._here, self._have_all_joined, JOIN_TIMEOUT_S)
+        self._nodes = wait_for_nodes(self._local_machine, self._have_all_joined, JOIN_TIMEOUT_S)
         fleet.each(self._verify)
         self._undo([machine for machine in started if machine not in fleet.machines])
         if without_sudo := [machine.label for machine in fleet.machines if machine.scope == "user"]:
@@ -161,7 +161,7 @@ class Addition:
         Tasks there can read the scheduler key, so by default such a worker refuses them. If the user agrees, these
         machines get `task_user = "self"`. That includes this machine, when the first other one is added.
         """
-        here = self._here
+        here = self._local_machine
         machines = [machine for machine in self._fleet.machines if self._gets_both_roles(machine)]
         is_first_time = len({node["name"] for node in self._nodes}) == 1
         if is_first_time and "worker" in here.roles and not self._settings["worker.task_user"]:
@@ -175,7 +175,7 @@ class Addition:
                 f"to protect the cluster key, {names} will not run tasks that are submitted on other workers"
             )
             return
-        self._trusting = machines
+        self._trusting_machines = machines
         if here in machines:
             here.install(here.program, ["worker"], "--task-user=self", "--now")
 
@@ -217,10 +217,10 @@ class Addition:
 
     def _install(self, machine: ManagedMachine) -> None:
         """Copy taskd to a machine if necessary, and install and start its service with the cluster key."""
-        options = [f"--join={address}" for address in self._join or self._addresses_for(machine)]
+        options = [f"--join={address}" for address in self._join_addresses or self._addresses_for(machine)]
         if self._settings["node.cluster"] != settings.Config().node.cluster:
             options.append(f"--cluster={self._settings['node.cluster']}")
-        if machine in self._trusting:
+        if machine in self._trusting_machines:
             options.append("--task-user=self")
         command = machine.provide(self._program)
         key = self._keys[self._key_role(machine)]
@@ -235,7 +235,7 @@ class Addition:
         """Check that a machine has joined, run a trial task if its worker is idle, and report it as ready."""
         nodes = {role: connected_node(self._nodes, machine.node_name, role) for role in self._roles_of(machine)}
         if not all(nodes.values()):
-            addresses = " or ".join(self._join or self._addresses_for(machine))
+            addresses = " or ".join(self._join_addresses or self._addresses_for(machine))
             raise MachineFailed(
                 f"it has not joined through {addresses}. Open that port in the firewall, or name another address "
                 f"with --join\n{machine.last_log_lines()}".strip()
@@ -249,7 +249,7 @@ class Addition:
                 limits = (f"--deadline={TRIAL_TIMEOUT}", f"--timeout={TRIAL_TIMEOUT}")
                 where = f"--constraint=node={machine.node_name}"
                 try:
-                    self._here.taskd("run", "--name=taskd node add", where, *limits, "--", "true")
+                    self._local_machine.taskd("run", "--name=taskd node add", where, *limits, "--", "true")
                 except MachineFailed as error:
                     raise MachineFailed(f"{error.message}\n{machine.last_log_lines()}".strip()) from None
         if "scheduler" in nodes:

@@ -111,9 +111,10 @@ class _Builder:
     def __init__(self, root: Any) -> None:
         definitions = root.get("$defs") if isinstance(root, dict) else None
         self._definitions: dict[str, Any] = definitions if isinstance(definitions, dict) else {}
-        self._open: Counter[str] = Counter()  # the definitions that are being converted, to detect recursion
-        self._nodes = 0
-        self._objects = 0
+        # the definitions that are being converted, to detect recursion
+        self._definitions_in_progress: Counter[str] = Counter()
+        self._node_count = 0
+        self._object_count = 0
 
     def property_names(self, root: dict[str, Any]) -> tuple[str, ...] | None:
         """The names of the top-level params, or None if the schema lists no properties."""
@@ -123,19 +124,19 @@ class _Builder:
 
     def type_of(self, schema: Any, depth: int) -> Any:
         """A type that accepts every value that the schema accepts. Any if no narrower type is possible."""
-        self._nodes += 1
-        if depth > DEPTH_MAX or self._nodes > NODES_MAX or not isinstance(schema, dict):
+        self._node_count += 1
+        if depth > DEPTH_MAX or self._node_count > NODES_MAX or not isinstance(schema, dict):
             return Any
         schema, name = self._resolved(schema)
         if not name:
             return self._plain_type_of(schema, depth)
-        if self._open[name] >= ROUNDS_MAX:
+        if self._definitions_in_progress[name] >= ROUNDS_MAX:
             return Any  # A recursive definition. The worker checks the deeper levels.
-        self._open[name] += 1
+        self._definitions_in_progress[name] += 1
         try:
             return self._plain_type_of(schema, depth)
         finally:
-            self._open[name] -= 1
+            self._definitions_in_progress[name] -= 1
 
     def _resolved(self, schema: dict[str, Any]) -> tuple[dict[str, Any], str]:
         """The schema itself, or the definition that it refers to and its name. A broken reference gives {}."""
@@ -182,8 +183,8 @@ class _Builder:
         if not isinstance(properties, dict):
             value: Any = self.type_of(others, depth + 1)
             return _with_bounds(dict[str, value], _length_bounds(schema, "minProperties", "maxProperties"))
-        self._objects += 1
-        if self._objects > OBJECTS_MAX:
+        self._object_count += 1
+        if self._object_count > OBJECTS_MAX:
             return dict[str, Any]
         required = schema.get("required")
         if not isinstance(required, list):
@@ -225,7 +226,7 @@ class _Builder:
         """The union of the schemas in `parts`, widened as far as necessary for msgspec to decode it."""
         if not isinstance(parts, list) or not parts:
             return Any
-        tagged = self._tagged(schema, parts, depth)
+        tagged = self._tagged_alternatives(schema, parts, depth)
         kinds = tagged if tagged is not None else [self.type_of(part, depth + 1) for part in parts]
         if Any in kinds:
             return Any
@@ -236,7 +237,7 @@ class _Builder:
         wanted = Union[tuple(map(_widened, kinds))]  # noqa: UP007
         return wanted if _is_decodable(wanted) else Any
 
-    def _tagged(self, schema: dict[str, Any], parts: list[Any], depth: int) -> list[Any] | None:
+    def _tagged_alternatives(self, schema: dict[str, Any], parts: list[Any], depth: int) -> list[Any] | None:
         """The alternatives of a tagged union, in which one field identifies each object. None for other unions."""
         discriminator = schema.get("discriminator")
         field = discriminator.get("propertyName") if isinstance(discriminator, dict) else None
@@ -246,7 +247,7 @@ class _Builder:
         for part in parts:
             found, name = self._resolved(part) if isinstance(part, dict) else ({}, "")
             tag = _tag_of(found, field)
-            if tag is None or self._open[name]:
+            if tag is None or self._definitions_in_progress[name]:
                 return None
             kinds.append(self._object_type(found, depth + 1, tag=(field, tag)))
         return kinds

@@ -64,12 +64,12 @@ class Forwarder:
         say: Callable[[str], None],
     ) -> None:
         self._url = url
-        self._taskd = taskd
+        self._transport = taskd
         self._types = types
         self._max_age_s = max_age_s
         self._is_replicated = is_replicated
-        self._say = say
-        self._submitted = 0
+        self._log = say
+        self._submitted_count = 0
         self._next_report_at = 0.0
 
     async def run(self) -> None:
@@ -80,9 +80,9 @@ class Forwarder:
         try:
             await running
         except asyncio.CancelledError:
-            self._say("stopped; new tasks wait in the database")
+            self._log("stopped; new tasks wait in the database")
         finally:
-            await self._taskd.close()
+            await self._transport.close()
 
     async def _run(self) -> None:
         """Poll the table and forward its tasks for ever, reconnecting after errors. Each change is logged once."""
@@ -96,9 +96,9 @@ class Forwarder:
                         was_awaiting_replication = is_awaiting_replication
                         is_awaiting_replication = not await self._forward(database)
                         if is_awaiting_replication and not was_awaiting_replication:
-                            self._say("tasks are on one disk only, so their rows stay: see `taskd cluster status`")
+                            self._log("tasks are on one disk only, so their rows stay: see `taskd cluster status`")
                         if not is_working:
-                            self._say(f"forwarding tasks of these types: {', '.join(self._types)}")
+                            self._log(f"forwarding tasks of these types: {', '.join(self._types)}")
                             is_working = True
                         self._log_count_if_due()
                         await asyncio.sleep(AGAIN_S if is_awaiting_replication else POLL_S)
@@ -106,15 +106,15 @@ class Forwarder:
                 raise
             except TaskdError as error:
                 if is_working or error.message != last_error:
-                    self._say(f"{error.message.rstrip('.')}; trying again until it works")
+                    self._log(f"{error.message.rstrip('.')}; trying again until it works")
                 is_working = False
                 last_error = error.message
             await asyncio.sleep(AGAIN_S)
 
     def _log_count_if_due(self) -> None:
-        if self._submitted and time.monotonic() >= self._next_report_at:
-            self._say(f"submitted tasks: {self._submitted}")
-            self._submitted = 0
+        if self._submitted_count and time.monotonic() >= self._next_report_at:
+            self._log(f"submitted tasks: {self._submitted_count}")
+            self._submitted_count = 0
             self._next_report_at = time.monotonic() + REPORT_S
 
     async def _forward(self, database: Connection) -> bool:
@@ -139,7 +139,7 @@ class Forwarder:
         except (msgspec.DecodeError, RecursionError):
             return await self._why_invalid(row)
         name = task.type
-        if not self._forwards(name):
+        if not self._is_allowed_type(name):
             return f"tasks of the type {name} are not forwarded: start `taskd forward` with --type {name}"
         # A task that sets PATH could make a handler run other programs.
         sets_environment = task.env or task.cwd or task.secrets
@@ -152,7 +152,7 @@ class Forwarder:
             return "older than --max-age, so taskd may have run it and forgotten it"
         return ""
 
-    def _forwards(self, task_type: str) -> bool:
+    def _is_allowed_type(self, task_type: str) -> bool:
         """Whether `--type` names this type, or has a pattern for it."""
         if task_type in self._types:
             return True
@@ -165,7 +165,7 @@ class Forwarder:
     async def _why_invalid(self, row: Record) -> str:
         """What the API says about a task that cannot be decoded here. The task is not submitted."""
         try:
-            await self._taskd.request(endpoints.plan(f"[{row['task']}]".encode()))
+            await self._transport.request(endpoints.plan(f"[{row['task']}]".encode()))
         except ApiError as error:
             if not _is_about_a_task(error):
                 raise
@@ -174,7 +174,7 @@ class Forwarder:
 
     async def _refuse(self, database: Connection, rows: Sequence[Record], reason: str) -> None:
         await database.execute(_REFUSE, [row["id"] for row in rows], reason)
-        self._say(f"refused tasks: {len(rows)}, from {rows[0]['id']} on: {reason}")
+        self._log(f"refused tasks: {len(rows)}, from {rows[0]['id']} on: {reason}")
 
     async def _submit(self, database: Connection, rows: Sequence[Record]) -> bool:
         """Submit these tasks and delete their rows. Returns false if rows stay until there is a second copy.
@@ -184,7 +184,7 @@ class Forwarder:
         """
         body = f"[{','.join(row['task'] for row in rows)}]"
         try:
-            answer = json.loads(await self._taskd.request(endpoints.submit(body.encode())))
+            answer = json.loads(await self._transport.request(endpoints.submit(body.encode())))
         except ApiError as error:
             if not _is_about_a_task(error):
                 raise
@@ -197,7 +197,7 @@ class Forwarder:
         if self._is_replicated and answer["durability"] != "replicated":
             return False
         await database.execute(_DELETE, [row["id"] for row in rows])
-        self._submitted += len(rows)
+        self._submitted_count += len(rows)
         return True
 
 

@@ -66,15 +66,15 @@ class MainProgram:
     def __init__(self, blobs: BlobCache) -> None:
         self._blobs = blobs
         self._lock = threading.RLock()
-        self._current = NO_VARIABLES
-        self._fixed: dict[str, object] = {}  # the variables of the initializer
-        self._redefined: set[str] = set()  # functions and classes of the initializer that were defined again
+        self._current_snapshot = NO_VARIABLES
+        self._initializer_variables: dict[str, object] = {}  # the variables of the initializer
+        self._redefined_names: set[str] = set()  # functions and classes of the initializer that were defined again
 
     def snapshot_for_initializer(self, names: Set[str]) -> VariableSnapshot:
         """Take the snapshot that each process loads first, and fix its variables. Raises pickle.PicklingError."""
         with self._lock:
             snapshot = self._take_snapshot(names)
-            self._fixed = {name: variable.value for name, variable in snapshot.variables.items()}
+            self._initializer_variables = {name: variable.value for name, variable in snapshot.variables.items()}
             return snapshot
 
     def look_for_changes(self, *, in_large_variables: bool) -> None:
@@ -84,27 +84,29 @@ class MainProgram:
         only if `in_large_variables` is set.
         """
         with self._lock:
-            if self._current.has_failed:
-                self._current = NO_VARIABLES
+            if self._current_snapshot.has_failed:
+                self._current_snapshot = NO_VARIABLES
             present = main_globals()
-            for name, value in list(self._fixed.items()):
+            for name, value in list(self._initializer_variables.items()):
                 if isinstance(value, FunctionType | type) and present.get(name, value) is not value:
-                    del self._fixed[name]  # A cell of a notebook was run again.
-                    self._redefined.add(name)
-                    self._current = NO_VARIABLES
-            for name, variable in self._current.variables.items():
+                    del self._initializer_variables[name]  # A cell of a notebook was run again.
+                    self._redefined_names.add(name)
+                    self._current_snapshot = NO_VARIABLES
+            for name, variable in self._current_snapshot.variables.items():
                 value = present.get(name, _UNDEFINED)
                 is_compared = variable.is_small or in_large_variables
                 if value is not variable.value or (is_compared and _inspect(value).digest != variable.digest):
-                    self._current = NO_VARIABLES
+                    self._current_snapshot = NO_VARIABLES
                     break
 
     def snapshot_with(self, names: Set[str]) -> VariableSnapshot:
         """A snapshot for a call that needs these variables. Raises pickle.PicklingError."""
         with self._lock:
-            if not names <= self._current.names:
-                self._current = self._take_snapshot(self._current.names | self._redefined | names)
-            return self._current
+            if not names <= self._current_snapshot.names:
+                self._current_snapshot = self._take_snapshot(
+                    self._current_snapshot.names | self._redefined_names | names
+                )
+            return self._current_snapshot
 
     def _take_snapshot(self, names: Set[str]) -> VariableSnapshot:
         """Pickle these global variables and all that they use, except the fixed ones. Raises pickle.PicklingError.
@@ -113,17 +115,17 @@ class MainProgram:
         """
         present = main_globals()
         output = PickleOutput(self._blobs)
-        pickler = _VariablePickler(output, self._fixed)
+        pickler = _VariablePickler(output, self._initializer_variables)
         pickler.names.update(names)
         values: dict[str, object] = {}
         try:
             # Functions that are written add the names that they use.
-            while missing := sorted(pickler.names - values.keys() - self._fixed.keys()):
+            while missing := sorted(pickler.names - values.keys() - self._initializer_variables.keys()):
                 values |= {name: present.get(name, _UNDEFINED) for name in missing}
                 pickler.dump({name: values[name] for name in missing if values[name] is not _UNDEFINED})
             pickler.dump(None)
         except Exception as error:  # An object that cannot be pickled may raise anything.
-            raise pickle.PicklingError(_explain(error, pickler.names - self._fixed.keys())) from error
+            raise pickle.PicklingError(_explain(error, pickler.names - self._initializer_variables.keys())) from error
         variables = {name: _inspect(value) for name, value in values.items()}
         return VariableSnapshot(output.finish(FUNCTION_BYTES_MAX), frozenset(pickler.names), variables)
 
@@ -145,7 +147,7 @@ class _VariablePickler(CallPickler):
 
     def __init__(self, output: PickleOutput, fixed: Mapping[str, object]) -> None:
         super().__init__(output.file, output.on_buffer)
-        self._fixed = fixed
+        self._initializer_variables = fixed
         self._references: dict[int, object] = {**_imported_objects()}
         self._references |= {id(value): name for name, value in fixed.items()}
 
@@ -158,7 +160,7 @@ class _VariablePickler(CallPickler):
 
         The function may run before the snapshot has finished loading, as `__init_subclass__` does.
         """
-        return name not in self._fixed
+        return name not in self._initializer_variables
 
     def reducer_override(self, value: Any) -> Reduced:
         """Pickle an object by value, even if the main program defines it. A lock becomes a new, unlocked one.

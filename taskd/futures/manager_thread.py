@@ -58,17 +58,17 @@ class ManagerThread:
         self._process_id = os.getpid()
         self._streams: list[ResultStream[Result]] = []
         self._paused_until = 0.0  # No stream is opened before this monotonic time.
-        self._has_explained = False
+        self._has_explained_waiting = False
         self._has_submitted = False
         self._in_flight: dict[str, CallBatch] = {}  # the batches whose task has not ended, by task id
         self._closed = threading.Event()
         # This lock guards all attributes below, and each `map`. It is the only lock, and it is reentrant, because the
         # garbage collector can close an Executor or the iterator of a `map` at any moment.
         self.lock = threading.RLock()
-        self._unfinished: set[object] = set()  # the batches that have not ended, and are not cancelled
-        self._new: list[CallBatch] = []
-        self._cancelled: list[CallBatch] = []
-        self._cancels_queued = False
+        self._unfinished_batches: set[object] = set()  # the batches that have not ended, and are not cancelled
+        self._batches_to_submit: list[CallBatch] = []
+        self._batches_to_cancel: list[CallBatch] = []
+        self._must_cancel_queued = False
         self._is_closing = False
         self._is_interrupted = False
         self._thread: threading.Thread | None = None
@@ -77,7 +77,7 @@ class ManagerThread:
     @property
     def is_idle(self) -> bool:
         """Whether all batches have ended or were cancelled."""
-        return not self._unfinished
+        return not self._unfinished_batches
 
     @property
     def is_forked(self) -> bool:
@@ -89,31 +89,31 @@ class ManagerThread:
         with self.lock:
             if self._closed.is_set():
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            self._unfinished.add(batch)
+            self._unfinished_batches.add(batch)
             self._enqueue(batch)
         batch.add_done_callback(self._on_batch_done)
 
     def _enqueue(self, batch: CallBatch) -> None:
         with self.lock:
-            self._new.append(batch)
+            self._batches_to_submit.append(batch)
             self._wake()
 
     def _on_batch_done(self, batch: object) -> None:
         with self.lock:
-            self._unfinished.discard(batch)
+            self._unfinished_batches.discard(batch)
 
     def cancel(self, batch: CallBatch) -> None:
         """End the task of a cancelled batch."""
         with self.lock:
             if self._thread is not None:  # Otherwise all tasks have ended, and the interpreter may be exiting.
-                self._cancelled.append(batch)
+                self._batches_to_cancel.append(batch)
                 self._wake()
 
     def cancel_queued(self) -> None:
         """Cancel all tasks that have not started."""
         with self.lock:
             if self._thread is not None:
-                self._cancels_queued = True
+                self._must_cancel_queued = True
                 self._wake()
 
     def close(self, wait: bool, *, is_interrupted: bool = False) -> None:
@@ -170,16 +170,16 @@ class ManagerThread:
     def _handle_requests(self) -> bool:
         """Submit and cancel what other threads have requested. Returns whether results are still missing."""
         if self._is_interrupted:
-            for batch in [*self._in_flight.values(), *self._new]:
+            for batch in [*self._in_flight.values(), *self._batches_to_submit]:
                 batch.cancel()
         self._codec.release_unused_files()
         with self.lock:
-            new = self._new
-            self._new = []
-            cancelled = self._cancelled
-            self._cancelled = []
-            cancels_queued = self._cancels_queued
-            self._cancels_queued = False
+            new = self._batches_to_submit
+            self._batches_to_submit = []
+            cancelled = self._batches_to_cancel
+            self._batches_to_cancel = []
+            cancels_queued = self._must_cancel_queued
+            self._must_cancel_queued = False
             if not (self._in_flight or new or cancelled):
                 self._close_streams(self._streams)  # The remaining streams wait only for cancelled tasks.
                 self._thread = None
@@ -254,7 +254,9 @@ class ManagerThread:
         `reader` and `writer` are the socket pair through which `_wake` interrupts the sleep.
         """
         with self.lock:
-            has_work = self._new or self._cancelled or self._cancels_queued or self._is_interrupted
+            has_work = (
+                self._batches_to_submit or self._batches_to_cancel or self._must_cancel_queued or self._is_interrupted
+            )
             may_sleep = bool(self._in_flight) and not has_work
             self._wakeup_socket = writer if may_sleep else None
         timeout_s = self._sleep_s() if may_sleep else 0.0
@@ -272,11 +274,11 @@ class ManagerThread:
         """How long to sleep: until a stream is to be opened again, or `_explain_waiting` is due. None: no limit."""
         if not all(stream.is_open for stream in self._streams):
             return FULL_DELAY_S
-        return None if self._has_explained else SILENCE_S
+        return None if self._has_explained_waiting else SILENCE_S
 
     def _explain_waiting(self) -> None:
         """Warn if no machine can run the tasks. Otherwise the program would wait for ever without a message."""
-        self._has_explained = True
+        self._has_explained_waiting = True
         task_id = next(iter(self._in_flight))
         with suppress(TaskdError):
             why = decode_explanation(self._client.transport.request(endpoints.explain(task_id)))

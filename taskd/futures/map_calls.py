@@ -36,9 +36,9 @@ class MapCalls:
         self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
         self._error: BaseException | None = None  # from an item that could not be pickled; no item is read after it
         self._batch_ended = threading.Condition(manager.lock)  # Its lock guards the attributes below.
-        self._unsent: deque[PickledCall] = deque()
+        self._unsent_calls: deque[PickledCall] = deque()
         self._batches: deque[CallBatch] = deque()  # batches whose values were not yielded yet
-        self._running = 0  # the number of running batches
+        self._running_batch_count = 0  # the number of running batches
         self._held_bytes = 0
         self._is_reading = False
         self._is_stopped = False
@@ -56,10 +56,10 @@ class MapCalls:
                     break
                 count -= 1
                 with self._batch_ended:
-                    self._unsent.append(call)
+                    self._unsent_calls.append(call)
                     self._held_bytes += call.new_bytes
                     self._send()
-                    while self._held_bytes > HELD_BYTES_MAX and self._running >= self._sizer.tasks_max:
+                    while self._held_bytes > HELD_BYTES_MAX and self._running_batch_count >= self._sizer.tasks_max:
                         if not self._batch_ended.wait(self._time_left_s()):
                             raise TimeoutError
         except BaseException:
@@ -104,20 +104,20 @@ class MapCalls:
         """The oldest batch whose values have not been yielded yet, or None if no calls are left."""
         with self._batch_ended:
             # A batch has its result a moment before its callback sends the next one.
-            self._batch_ended.wait_for(lambda: self._batches or not self._unsent)
+            self._batch_ended.wait_for(lambda: self._batches or not self._unsent_calls)
             return self._batches[0] if self._batches else None
 
     def _send(self) -> None:
         """Send as many batches as may run. The caller holds the lock."""
-        while self._unsent and self._running < self._sizer.tasks_max:
-            size = self._sizer.next_size(len(self._unsent))
-            if self._is_reading and len(self._unsent) < size:
+        while self._unsent_calls and self._running_batch_count < self._sizer.tasks_max:
+            size = self._sizer.next_size(len(self._unsent_calls))
+            if self._is_reading and len(self._unsent_calls) < size:
                 return  # More items are coming, so wait for a full batch.
             batch = CallBatch(self._sizer, self._manager.cancel)
-            while self._unsent and batch.add(self._unsent[0], size):
-                self._unsent.popleft()
+            while self._unsent_calls and batch.add(self._unsent_calls[0], size):
+                self._unsent_calls.popleft()
             self._manager.send(batch)
-            self._running += 1
+            self._running_batch_count += 1
             self._batches.append(batch)
             batch.add_done_callback(self._on_ended)
 
@@ -125,18 +125,18 @@ class MapCalls:
         """Send more batches now that one has ended, and wake the reader. A cancelled batch stops the whole `map`."""
         assert isinstance(batch, CallBatch)
         with self._batch_ended:
-            self._running -= 1
+            self._running_batch_count -= 1
             self._held_bytes -= batch.new_bytes
             if batch.cancelled():
                 self._is_stopped = True
-                self._unsent.clear()
+                self._unsent_calls.clear()
             self._send()
             self._batch_ended.notify_all()
 
     def _stop(self) -> None:
         with self._batch_ended:
             self._is_stopped = True
-            self._unsent.clear()
+            self._unsent_calls.clear()
             for batch in self._batches:
                 batch.cancel()
 

@@ -53,9 +53,9 @@ class TaskCodec:
         self._files = files
         self._blobs = blobs
         self._modules = modules
-        self._common = common
+        self._executor_files = common
         self._params = params
-        self._uploaded: set[str] = set(common.archives)  # the names of the files that the cluster should have
+        self._uploaded_names: set[str] = set(common.archives)  # the names of the files that the cluster should have
 
     def encode(self, calls: list[PickledCall], task_id: str) -> tuple[bytes, list[Blob]]:
         """Upload the files of a task that the cluster lacks, and return the JSON of the task and its blobs.
@@ -86,29 +86,29 @@ class TaskCodec:
             params["work"] = b64encode(data).decode()
         blobs = list(dict.fromkeys(blobs))
         names = self._upload(blobs)
-        options = {"name": first.name, **self._common.options, "id": task_id, "send": names}
+        options = {"name": first.name, **self._executor_files.options, "id": task_id, "send": names}
         return submission.head("python", options, params=params) + b"}", blobs  # `head` leaves the object open.
 
     def _upload(self, blobs: Iterable[Blob]) -> list[str]:
         """Upload the files that the cluster lacks. Returns the names for the task's field `send`."""
-        names = [*self._common.send]
-        for name in self._common.archives:
-            if name not in self._uploaded:
+        names = [*self._executor_files.send]
+        for name in self._executor_files.archives:
+            if name not in self._uploaded_names:
                 self._files.upload(name)
-                self._uploaded.add(name)
+                self._uploaded_names.add(name)
         for blob in blobs:
-            if blob.name not in self._uploaded:
+            if blob.name not in self._uploaded_names:
                 self._files.store(blob.data)
-                self._uploaded.add(blob.name)
+                self._uploaded_names.add(blob.name)
             names.append(blob.name)
         return names
 
     def on_files_lost(self, names: Iterable[str] | None) -> None:
         """Note that the cluster lacks these files, so that they are uploaded again. None means any file."""
         if names is None:
-            self._uploaded.clear()
+            self._uploaded_names.clear()
         else:
-            self._uploaded.difference_update(names)
+            self._uploaded_names.difference_update(names)
 
     def decode(self, result: Result) -> Outcomes:
         """The outcomes in the result of a task. Large results are downloaded."""
@@ -140,5 +140,5 @@ class TaskCodec:
     def _release(self, names: Iterable[str]) -> None:
         with suppress(TaskdError):  # The cluster deletes the files later in any case.
             for name in names:
-                self._uploaded.discard(name)
+                self._uploaded_names.discard(name)
                 self._files.forget(name)

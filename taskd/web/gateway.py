@@ -82,12 +82,12 @@ class Gateway:
     def __init__(self, daemon: AsyncTransport, files: TaskFiles, say: Callable[[str], None], ui: Path = UI) -> None:
         self._daemon = daemon
         self._archives = ReturnedArchives(files)
-        self._say = say
+        self._log = say
         # Files are looked up in a table, so that the path of a request cannot reach any other file.
-        self._files = {f"/{path.relative_to(ui)}": path for path in ui.rglob("*") if path.is_file()}
+        self._static_files = {f"/{path.relative_to(ui)}": path for path in ui.rglob("*") if path.is_file()}
         self._session = BrowserSession()
-        self._users = {0, os.geteuid()}
-        self._told: set[str] = set()
+        self._allowed_uids = {0, os.geteuid()}
+        self._logged_messages: set[str] = set()
         self._http = web.Server(self._handle, handler_cancellation=True)
         self._listener: asyncio.Server | None = None
         self.port = 0
@@ -122,17 +122,17 @@ class Gateway:
         try:
             user = user_of(remote, local) if remote and local else None
         except OSError as error:
-            self._say_once(f"refused a connection, because the kernel does not say which user it is ({error.strerror})")
+            self._log_once(f"refused a connection, because the kernel does not say which user it is ({error.strerror})")
             return False
-        if user is not None and user not in self._users:
+        if user is not None and user not in self._allowed_uids:
             name = user_name(user)
-            self._say_once(f'refused a connection from {name}. Start "taskd dashboard" as {name}')
-        return user in self._users
+            self._log_once(f'refused a connection from {name}. Start "taskd dashboard" as {name}')
+        return user in self._allowed_uids
 
-    def _say_once(self, line: str) -> None:
-        if line not in self._told:
-            self._told.add(line)
-            self._say(line)
+    def _log_once(self, line: str) -> None:
+        if line not in self._logged_messages:
+            self._logged_messages.add(line)
+            self._log(line)
 
     def _check_page(self, request: web.BaseRequest) -> None:
         """Reject requests from other pages, and from a host name that only resolves to this machine (DNS rebinding)."""
@@ -156,7 +156,7 @@ class Gateway:
         try:
             self._check_page(request)
             if request.raw_path.startswith("/v1/"):
-                return await self._pass_on(request)
+                return await self._proxy_to_daemon(request)
             if path := _FILES_PATH.fullmatch(request.path):
                 return await self._returned_files(request, path["task"], path["place"])
             if request.path == "/session":
@@ -168,7 +168,7 @@ class Gateway:
     def _page(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.method not in ("GET", "HEAD"):
             raise MethodNotAllowed()
-        file = self._files.get("/index.html" if request.path == "/" else request.path)
+        file = self._static_files.get("/index.html" if request.path == "/" else request.path)
         if file is None:
             raise NotFound("there is no such page")
         return web.FileResponse(file, headers=_HEADERS)
@@ -184,7 +184,7 @@ class Gateway:
         secret = self._session.exchange(str(code), _now())
         if secret is None:
             if not self._session.has_code(_now()):  # Only this user can connect, so no other user can trigger this.
-                self._say(f"that address works only once, and for a minute. A new one:\n{self.new_address()}")
+                self._log(f"that address works only once, and for a minute. A new one:\n{self.new_address()}")
             raise Unauthorized("this address does not work any more; `taskd dashboard` has printed a new one")
         return _json({"secret": secret})
 
@@ -216,7 +216,7 @@ class Gateway:
             raise Conflict("the task has returned different files since: reload the page")
         return await _send_file(request, archive, archive.files[int(place)])
 
-    async def _pass_on(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _proxy_to_daemon(self, request: web.BaseRequest) -> web.StreamResponse:
         """Send a request to the daemon, and its answer to the browser as it arrives."""
         self._check_secret(request)
         headers = {name: request.headers[name] for name in _TO_DAEMON if name in request.headers}

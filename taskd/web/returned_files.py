@@ -72,7 +72,7 @@ class ReturnedArchives:
     def __init__(self, files: TaskFiles) -> None:
         self._files = files
         self._lock = threading.Lock()
-        self._kept: ReturnedArchive | None = None
+        self._cached_archive: ReturnedArchive | None = None
 
     async def of(self, task_id: str) -> ReturnedArchive:
         """The archive of a task. Raises NotFound, Forbidden, and another TaskdError if it cannot be downloaded."""
@@ -111,10 +111,10 @@ class ReturnedArchives:
                 raise NotFound("this task has returned no files")
             if not returned.name:
                 raise Forbidden(NOT_OWN)
-            if self._kept is None or self._kept.name != returned.name:
-                self._kept = None
-                self._kept = self._download(returned)
-            return self._kept
+            if self._cached_archive is None or self._cached_archive.name != returned.name:
+                self._cached_archive = None
+                self._cached_archive = self._download(returned)
+            return self._cached_archive
 
     def _download(self, returned: FilesView) -> ReturnedArchive:
         archive = ReturnedArchive(returned.name)

@@ -170,13 +170,13 @@ class DestinationWriter:
         self.replaced: list[str] = []  # the paths of the user's files that were replaced
         self.refusal = ""  # about the last file that was not written anywhere
         self._destination = destination
-        self._resumes = resumes
+        self._is_resumable = resumes
         self._task_id = task_id
         self._new_directories: dict[tuple[str, str], str] = {}  # by their parent and their task
         self._written_states: set[State] = set()
         self._resuming_submission = cache(records.resuming_submission)
-        self._unrecorded: dict[str, os.stat_result] = {}  # the files of the present archive, by path
-        self._spellings: dict[str, str] = {}  # each written path, by its `folded` form
+        self._unrecorded_files: dict[str, os.stat_result] = {}  # the files of the present archive, by path
+        self._paths_by_folded_path: dict[str, str] = {}  # each written path, by its `folded` form
 
     def write(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
         """Write the wanted members of an archive. `apart` has the places that other tasks may want too, and why."""
@@ -192,7 +192,7 @@ class DestinationWriter:
         """
         if self._destination.force or result.state in ("succeeded", "assigned", "running"):
             return False
-        return not self._resumes(result.array or result.id)
+        return not self._is_resumable(result.array or result.id)
 
     def _record_fetched(self, result: Result) -> None:
         """Record the files just written in the user's cache, if the task has `resume`.
@@ -203,8 +203,8 @@ class DestinationWriter:
         if not submitted_ns and self._destination.checkpoint is not None:  # The task is a retry from the dashboard.
             submitted_ns = self._destination.submitted_ns
         if submitted_ns:
-            records.add_fetched(submitted_ns, self._unrecorded)
-        self._unrecorded.clear()
+            records.add_fetched(submitted_ns, self._unrecorded_files)
+        self._unrecorded_files.clear()
 
     def _write_members(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
         """Write each wanted member to its place, or set it aside.
@@ -243,7 +243,7 @@ class DestinationWriter:
                 archive.make_directories(written.name, aside)
                 os.makedirs(os.path.dirname(new), exist_ok=True)
                 shutil.move(path, new)
-                self._unrecorded[new] = os.stat(new)
+                self._unrecorded_files[new] = os.stat(new)
                 self._record_fetched(archive.result)
                 self.written[new] = self.written.pop(path)._replace(why_aside=WhyAside.SAME_NAME)
 
@@ -284,7 +284,7 @@ class DestinationWriter:
             return WhyAside.EDITED if is_edited else WhyAside.NOT_ENDED
         is_unsent = archive.is_at_start and destination.checkpoint is not None and name not in destination.checkpoint
         is_older = max(status.st_mtime_ns, status.st_ctime_ns) < destination.submitted_ns
-        if is_unsent and is_older and self._resumes(task_id):
+        if is_unsent and is_older and self._is_resumable(task_id):
             return WhyAside.NOT_RESUMED
         return None
 
@@ -293,7 +293,7 @@ class DestinationWriter:
 
         Paths are also compared in `folded` form, because a file system may treat A.txt and a.txt as one file.
         """
-        spelling = self._spellings.get(folded(path), path)
+        spelling = self._paths_by_folded_path.get(folded(path), path)
         other = self.written.get(spelling)
         is_other = other is not None and (other.task_id, other.name) != (archive.result.id, member.name)
         return is_other and _is_same_file(spelling, path)
@@ -316,8 +316,8 @@ class DestinationWriter:
             self.written[path] = WrittenFile(archive.result.id, member.name, why, self._short_id_of(archive.result))
             status = os.stat(path)
             self._written_states.add(state_of(status))
-            self._unrecorded[path] = status
-            self._spellings[folded(path)] = path
+            self._unrecorded_files[path] = status
+            self._paths_by_folded_path[folded(path)] = path
 
     def _note_refusal(self, member: Header, why: str) -> bool:
         """If `why` is not empty, record that the member is skipped for that reason. Return whether it is skipped."""

@@ -74,15 +74,17 @@ class FetchedFiles:
         self.unavailable = Counter[str]()  # how many tasks have wanted files that could not be fetched, by reason
         self.with_left_files: list[Result] = []  # among the tasks of `take`
         self._copied_utc: dict[str, float] = {}  # by the id of each task whose files came from a copy: its time
-        self._not_stored: dict[str, str] = {}  # why returned files are gone, by the short name of the task
+        self._why_not_stored: dict[str, str] = {}  # why returned files are gone, by the short name of the task
         self._files = files
         self._is_single = is_single
         self._writer = DestinationWriter(destination, cache(files.resumes), task_id)
-        self._claims: dict[str, IncomingArchive] = {}  # by path: the first archive with a file for that place
-        self._contested: set[str] = set()  # the places for which several tasks have a file
+        self._first_archive_by_path: dict[
+            str, IncomingArchive
+        ] = {}  # by path: the first archive with a file for that place
+        self._conflicting_paths: set[str] = set()  # the places for which several tasks have a file
         self._entry_states: dict[str, str] = {}  # of all entries so far, by id
         self._compared_entries: set[str] = set()  # the ids of the entries that have succeeded, and have files
-        self._held: dict[IncomingArchive, int] = {}  # each with its position in `_spool`
+        self._spool_offsets: dict[IncomingArchive, int] = {}  # each with its position in `_spool`
         self._spool: BinaryIO | None = None
 
     def __enter__(self) -> FetchedFiles:
@@ -98,7 +100,7 @@ class FetchedFiles:
         """Write the archives that were held back. The end of a `with` block calls this, unless the block has failed."""
         if self._spool is not None:
             with self._spool:
-                self._write_held(list(self._held), is_last=True)
+                self._write_spooled(list(self._spool_offsets), is_last=True)
         make_durable(self.written)  # The user may now delete the other copies.
 
     @property
@@ -109,19 +111,19 @@ class FetchedFiles:
     @property
     def problem(self) -> str:
         """A sentence about a file that is not where the user expects it; empty if there is none."""
-        problems = [*self._about_not_stored(), *self.unavailable, *self._about_files_aside(_UNEXPECTED)]
+        problems = [*self._describe_not_stored(), *self.unavailable, *self._describe_files_aside(_UNEXPECTED)]
         return self._writer.refusal or next(iter(problems), "")
 
     def sentences(self) -> list[str]:
         """Describe the files that were replaced, written elsewhere or are missing: one sentence for each reason."""
         replaced = self._writer.replaced
         sentences = [f"replaced {_count(replaced)}: {_listed(replaced)}"] if replaced else []
-        sentences += filter(None, [*self._about_files_aside(list(WhyAside)), self._writer.refusal])
+        sentences += filter(None, [*self._describe_files_aside(list(WhyAside)), self._writer.refusal])
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
         sentences += (why if count == 1 else f"{count:,} tasks: {why}" for why, count in self.unavailable.items())
-        return [*self._about_copies(), *sentences, *self._about_not_stored(), *gaps]
+        return [*self._describe_copies(), *sentences, *self._describe_not_stored(), *gaps]
 
-    def _about_copies(self) -> list[str]:
+    def _describe_copies(self) -> list[str]:
         """A sentence on the age of the files that came from copies of tasks' directories; none without such files."""
         if not self._copied_utc:
             return []
@@ -140,7 +142,7 @@ class FetchedFiles:
         if result.files is None:
             if not self.take_from_copy(result):
                 self.compare(result)
-                self._count_gap(result)
+                self._count_task_without_files(result)
             return
         directory = directory_for(self.destination.to, result)
         os.makedirs(directory, exist_ok=True)
@@ -164,12 +166,12 @@ class FetchedFiles:
         if self._is_single:
             raise error
         self.compare(replace(result, files=None))
-        self._not_stored[name] = error.message
+        self._why_not_stored[name] = error.message
 
-    def _about_not_stored(self) -> list[str]:
+    def _describe_not_stored(self) -> list[str]:
         """Sentences on the tasks whose files are gone: the reason for the first task, and the names of the others."""
-        names = list(self._not_stored)
-        sentences = [f"{name}: {self._not_stored[name]}" for name in names[:1]]
+        names = list(self._why_not_stored)
+        sentences = [f"{name}: {self._why_not_stored[name]}" for name in names[:1]]
         if len(names) > 1:
             sentences.append(f"the files of these tasks are not stored either: {short_list(names[1:], NAMED_MAX)}")
         return sentences
@@ -231,7 +233,7 @@ class FetchedFiles:
             self.note_no_match()
         self._claim(archive)
         if self._must_wait(archive):
-            self._hold(archive, file)
+            self._spool_archive(archive, file)
         else:
             self._writer.write(archive, file, self._conflicts_of(archive))
 
@@ -255,9 +257,9 @@ class FetchedFiles:
         """
         if result.index is not None:
             self._entry_states[result.id] = result.state
-        if result.files is not None and (result.files.data or self._held):
+        if result.files is not None and (result.files.data or self._spool_offsets):
             try:
-                with self._open(result.files, next((held.directory for held in self._held), ".")) as file:
+                with self._open(result.files, next((held.directory for held in self._spool_offsets), ".")) as file:
                     archive = IncomingArchive(result, file, self.destination)
             except TaskdError:
                 return  # Its files are gone, so they cannot take any place.
@@ -272,9 +274,9 @@ class FetchedFiles:
         result = archive.result
         rivals: dict[IncomingArchive, None] = {}
         for path in archive.files:
-            first = self._claims.setdefault(path, archive)
-            if first.result.id != result.id and path not in self._contested:
-                self._contested.add(path)
+            first = self._first_archive_by_path.setdefault(path, archive)
+            if first.result.id != result.id and path not in self._conflicting_paths:
+                self._conflicting_paths.add(path)
                 rivals[first] = None
         for rival in rivals:
             self._writer.take_back(rival, self._conflicts_of(rival))
@@ -283,7 +285,7 @@ class FetchedFiles:
             self._entry_states[result.id] = result.state
             if result.is_success and archive.files:
                 self._compared_entries.add(result.id)
-        self._write_held(rivals if could_compare == self._can_compare else list(self._held))
+        self._write_spooled(rivals if could_compare == self._can_compare else list(self._spool_offsets))
 
     @property
     def _can_compare(self) -> bool:
@@ -304,7 +306,7 @@ class FetchedFiles:
 
         If one file of an entry conflicts, all its files are set aside, because those of a checkpoint belong together.
         """
-        shared = [path for path in archive.files if path in self._contested]
+        shared = [path for path in archive.files if path in self._conflicting_paths]
         is_entry = archive.result.index is not None
         return dict.fromkeys(archive.files if shared and is_entry else shared, WhyAside.SAME_NAME)
 
@@ -320,27 +322,27 @@ class FetchedFiles:
             return bool(places)
         return any(_is_taken(path) for path in places if path not in archive.identical)
 
-    def _hold(self, archive: IncomingArchive, file: BinaryIO) -> None:
-        """Append an archive to the temporary spool file, where it waits until `_write_held` writes its files."""
+    def _spool_archive(self, archive: IncomingArchive, file: BinaryIO) -> None:
+        """Append an archive to the temporary spool file, where it waits until `_write_spooled` writes its files."""
         if self._spool is None:
             self._spool = tempfile.TemporaryFile(dir=archive.directory)  # noqa: SIM115  # closed by `__exit__`
-        self._held[archive] = self._spool.seek(0, os.SEEK_END)
+        self._spool_offsets[archive] = self._spool.seek(0, os.SEEK_END)
         shutil.copyfileobj(file, self._spool)
         self._spool.write(bytes(2 * BLOCK_BYTES))  # Without its end, an archive would continue with the next one.
 
-    def _write_held(self, archives: Collection[IncomingArchive], *, is_last: bool = False) -> None:
+    def _write_spooled(self, archives: Collection[IncomingArchive], *, is_last: bool = False) -> None:
         """Write those of these archives that are held, and need not wait any longer.
 
         With `is_last`, no more tasks follow, so none waits. If conflicts are still possible, entries are set aside.
         """
         is_undecided = is_last and not (self.destination.force or self._knows_all_names())
         for archive in archives:
-            if archive in self._held and (is_last or not self._must_wait(archive)):
+            if archive in self._spool_offsets and (is_last or not self._must_wait(archive)):
                 apart = self._conflicts_of(archive)
                 if is_undecided and archive.result.index is not None:
                     apart = apart or dict.fromkeys(archive.files, WhyAside.UNDECIDED)
                 assert self._spool is not None
-                self._spool.seek(self._held.pop(archive))
+                self._spool.seek(self._spool_offsets.pop(archive))
                 with self._with_retry_advice(archive.result, archive.directory):
                     self._writer.write(archive, self._spool, apart)
 
@@ -371,7 +373,7 @@ class FetchedFiles:
             again = f"{error.strerror or error}. To try again: {command}"
             raise OSError(error.errno, again, error.filename or directory) from None
 
-    def _count_gap(self, result: Result) -> None:
+    def _count_task_without_files(self, result: Result) -> None:
         """Count a task that has returned no files, under a reason that completes the sentence "3 tasks have ..."."""
         patterns = self.destination.patterns
         name = short_id(result.array or result.id)
@@ -381,7 +383,7 @@ class FetchedFiles:
         if not (result.is_success and result.warnings):  # Warnings already name the missing patterns.
             self.gaps[why if patterns else "been submitted without --fetch"] += 1
 
-    def _about_files_aside(self, reasons: Collection[WhyAside]) -> Iterator[str]:
+    def _describe_files_aside(self, reasons: Collection[WhyAside]) -> Iterator[str]:
         """Yield sentences on the files that were set aside for these reasons. They suggest --force where it helps."""
         groups = defaultdict[tuple[WhyAside, str], list[str]](list)
         for path, file in self._writer.written.items():

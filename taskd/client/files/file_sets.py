@@ -40,7 +40,7 @@ class FileSet:
         self.sources: list[list[Member]] = []  # the same members, by the source that has brought them
         self.has_directory = False  # whether one of the sources is a directory
         self.left_out: list[str] = []  # The names that are ignored. The name of a directory ends with a slash.
-        self._without = without
+        self._excluded_names = without
         self._is_filtered = is_filtered
         self._root = root and os.path.join(os.path.realpath(root), "")
 
@@ -69,7 +69,7 @@ class FileSet:
             from taskd.client.files.ignore_rules import IgnoreRules  # noqa: PLC0415
 
             rules = IgnoreRules.above(path, is_named=bool(source.name))
-        self._add_contents(top, f"{source.name}/".lstrip("/"), rules, {*named, *self._without})
+        self._add_contents(top, f"{source.name}/".lstrip("/"), rules, {*named, *self._excluded_names})
 
     def add_empty(self, directory: Source) -> None:
         """Add a directory without its contents. It may be a link here."""

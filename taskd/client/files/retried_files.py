@@ -21,15 +21,15 @@ class RetriedFiles:
     def __init__(self, writers: dict[str, FetchedFiles], results_of: Callable[[str], Iterable[Result]]) -> None:
         self.writers = writers
         self._results_of = results_of
-        self._seen: set[str] = set()
+        self._seen_ids: set[str] = set()
 
     def take(self, result: Result) -> None:
         """Write the files of a task that has ended, if it is one of the retries or an entry of one."""
         writer = self.writers.get(result.array or result.id)
-        if writer is None or result.id in self._seen or is_array(result.id):
+        if writer is None or result.id in self._seen_ids or is_array(result.id):
             return
         if may_have_results(result) or result.is_success:
-            self._seen.add(result.id)
+            self._seen_ids.add(result.id)
             writer.take(result)
 
     def finish(self) -> list[FetchedFiles]:
@@ -41,7 +41,7 @@ class RetriedFiles:
         for result, _ in results.values():
             self.take(result)
         for result, writer in results.values():
-            if result.id not in self._seen:
+            if result.id not in self._seen_ids:
                 writer.compare(result)
         finished = list(dict.fromkeys(self.writers.values()))
         for writer in finished:

@@ -46,14 +46,16 @@ class Retry:
         self._files = files
         self._same_files_option = same_files_option
         self._options = {name: value for name, value in options.items() if value is not None}
-        self._has_replaced = False
-        self._has_changed = False
+        self._has_replaced_files = False
+        self._has_changed_files = False
         self._directories: set[str] = set()  # where the tasks were submitted
-        self._with_old_files: list[str] = []  # new tasks that have the old files, although the user has not asked so
-        self._without_state = 0  # new tasks with `resume` that start from the beginning
+        self._ids_with_old_files: list[
+            str
+        ] = []  # new tasks that have the old files, although the user has not asked so
+        self._without_state_count = 0  # new tasks with `resume` that start from the beginning
         self._lacks_upstream = False
         self._gone_paths: list[str] = []  # paths of entries that do not exist any more
-        self._fields: dict[SubmissionRecord, dict[str, Any]] = {}  # the present archives
+        self._archive_fields_by_record: dict[SubmissionRecord, dict[str, Any]] = {}  # the present archives
 
     def run(self, selection: Mapping[str, Any], *, same_files: bool) -> None:
         """Retry the tasks, with as many requests as needed.
@@ -77,9 +79,9 @@ class Retry:
         parts = []
         if others := sorted(self._directories and self._directories - {os.getcwd()}):
             parts.append(f"submitted in {short_list(others, NAMED_MAX)}")
-        if self._has_changed:
+        if self._has_changed_files:
             parts.append("files have changed, and are sent as they are now")
-        elif self._has_replaced:
+        elif self._has_replaced_files:
             parts.append("no file has changed since it was sent")
         return "; ".join(parts)
 
@@ -92,9 +94,9 @@ class Retry:
 
     def _lost_state_text(self) -> str:
         """The warning about retries with `resume` whose saved state is gone; empty if there are none."""
-        if not self._without_state:
+        if not self._without_state_count:
             return ""
-        who = "1 task starts" if self._without_state == 1 else f"{self._without_state:,} tasks start"
+        who = "1 task starts" if self._without_state_count == 1 else f"{self._without_state_count:,} tasks start"
         return f"{who} from the beginning, because the state was deleted by `taskd clean`, or when its room was needed"
 
     def _gone_paths_text(self) -> str:
@@ -104,10 +106,10 @@ class Retry:
         return f"tasks receive the copy that was sent before, if their file does not exist any more: {paths}"
 
     def _unknown_paths_text(self) -> str:
-        if not self._with_old_files:
+        if not self._ids_with_old_files:
             return ""
-        tasks = short_list([short_id(task_id) for task_id in self._with_old_files], NAMED_MAX)
-        count = len(self._with_old_files)
+        tasks = short_list([short_id(task_id) for task_id in self._ids_with_old_files], NAMED_MAX)
+        count = len(self._ids_with_old_files)
         who = f"task {tasks} uses" if count == 1 else f"{count:,} tasks ({tasks}) use"
         return (
             f"{who} the files that were sent before, because you have no record of their paths on this machine. "
@@ -124,12 +126,12 @@ class Retry:
         replacements: dict[str, dict[str, Any]] = {}  # by `archives_key`
         for task_id, record in present.items():
             # There are no fields if the task had only a directory for its results, which is gone here.
-            if record.archives and (fields := self._present_fields(record, task_id)):
+            if record.archives and (fields := self._current_archive_fields(record, task_id)):
                 archives = archives_key(fields)
                 replacements.setdefault(archives, {"ids": [], **fields})["ids"].append(task_id)
                 present[task_id] = replace(record, archives=archives)
-                self._has_replaced = True
-                self._has_changed |= archives != record.archives
+                self._has_replaced_files = True
+                self._has_changed_files |= archives != record.archives
 
         request = {**selection, "files": list(replacements.values())} if replacements else selection
         answer = json.loads(self._files.request(endpoints.retry(request | self._options)))
@@ -137,23 +139,23 @@ class Retry:
         pairs = zip(answer["ids"], answer["retry_of"], strict=True)
         records.remember({new: known[old] for new, old in pairs if old in known})
         self._directories.update(record.directory for record in known.values())
-        self._without_state += answer["without_state"]
+        self._without_state_count += answer["without_state"]
         self._lacks_upstream |= answer["without_upstream"] > 0
         if not same_files:
-            self._with_old_files += answer["old_files"]
+            self._ids_with_old_files += answer["old_files"]
         return answer
 
-    def _present_fields(self, record: SubmissionRecord, task_id: str) -> dict[str, Any]:
+    def _current_archive_fields(self, record: SubmissionRecord, task_id: str) -> dict[str, Any]:
         """Gather the files of a record as they are now, and return the fields of the API that name their archives.
 
         Raises InvalidRequest, Forbidden.
         """
         resumes = record.checkpoint is not None
-        # Clear what differs between submissions of the same paths, so that they share one item in `_fields`.
+        # Clear what differs between submissions of the same paths, so that they share their archive fields.
         # With `resume` the time stays, because each submission has fetched other files.
         record = replace(record, submitted_ns=record.submitted_ns if resumes else 0, archives="")
-        if record in self._fields:
-            return self._fields[record]
+        if record in self._archive_fields_by_record:
+            return self._archive_fields_by_record[record]
         advice = f"To retry with the files that were sent before, add {self._same_files_option}"
         record.check_owners(record.directory, advice)
         try:
@@ -161,17 +163,17 @@ class Retry:
                 os.stat(record.directory)  # Raises if it is gone. Otherwise a project further up could be found.
             task = TaskDraft(send=record.send, data=record.data, project=record.project, fetch=record.fetch)
             fetched_among = partial(records.fetched_among, record.submitted_ns) if resumes else None
-            retry = RetryInputs(self._present_entry_paths(record), fetched_among)
+            retry = RetryInputs(self._existing_entry_paths(record), fetched_among)
             inputs = self._files.packer.gather(task, record.directory, record.words, record.choice, retry)
-            self._fields[record] = inputs.fields
+            self._archive_fields_by_record[record] = inputs.fields
         except (OSError, InvalidRequest) as error:
             problem = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else error.message
             raise InvalidRequest(
                 f"the files of task {short_id(task_id)} cannot be sent again: {problem}. {advice}"
             ) from None
-        return self._fields[record]
+        return self._archive_fields_by_record[record]
 
-    def _present_entry_paths(self, record: SubmissionRecord) -> EntryPaths:
+    def _existing_entry_paths(self, record: SubmissionRecord) -> EntryPaths:
         """The recorded paths of entries that still exist. Missing paths are noted for a warning.
 
         Users delete the inputs of entries that have succeeded, so that is not an error. But if all paths are missing,

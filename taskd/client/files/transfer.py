@@ -30,13 +30,13 @@ class UploadBody:
         self.sent_bytes = 0
         self._connection = connection
         self._size = size
-        self._too_long = too_long
+        self._too_long_error = too_long
         self._on_sent = on_sent
 
     def write(self, data: bytes, /) -> None:
         """Send the next bytes."""
         if self.sent_bytes + len(data) > self._size:
-            raise self._too_long
+            raise self._too_long_error
         self._connection.write(data)
         self.sent_bytes += len(data)
         self._on_sent(self.sent_bytes)
@@ -49,7 +49,7 @@ class TransferProgress:
         self._total_bytes = total_bytes
         self._on_bytes = on_bytes
         self._moved_bytes = 0
-        self._by_archive: dict[str, int] = {}
+        self._bytes_by_archive: dict[str, int] = {}
         self._has_ended = False
         self._lock = threading.Lock()
 
@@ -61,8 +61,8 @@ class TransferProgress:
         with self._lock:
             if self._has_ended:
                 raise _GivenUp
-            self._moved_bytes += moved_bytes - self._by_archive.get(name, 0)
-            self._by_archive[name] = moved_bytes
+            self._moved_bytes += moved_bytes - self._bytes_by_archive.get(name, 0)
+            self._bytes_by_archive[name] = moved_bytes
             self._on_bytes(self._moved_bytes, self._total_bytes)
 
     def __enter__(self) -> TransferProgress:

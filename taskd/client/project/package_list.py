@@ -45,10 +45,10 @@ class PackageLists:
         self._manifest = project.manifest
         self._local = local
         installed_versions = {name: package.version for name, package in local.packages.items() if package.version}
-        self._preferred = {**preferred, **installed_versions}
+        self._preferred_versions = {**preferred, **installed_versions}
         # As by hand, a package of the project is installed if the user has installed it, even if no file lists it.
         self._directory_lines = [package.requirement(path) for path, package in local.directories.items()]
-        self._exported: list[Pin] | None = None  # for all systems, if uv has a lock
+        self._exported_pins: list[Pin] | None = None  # for all systems, if uv has a lock
         # The index of the user's torch also has packages that belong to that build, such as triton and xformers.
         self._pytorch_index = _index_of_build(local.packages["torch"].exact) if "torch" in local.packages else ""
 
@@ -56,10 +56,10 @@ class PackageLists:
         """The pins for a target: those of the lock file, or else the user's versions plus what else is needed."""
         has_own_settings = self._project.is_script and uv_settings(self._manifest) and not target.wheelhouse
         if self._project.lock is not None or has_own_settings:
-            return self._locked(target)
+            return self._locked_pins(target)
         declared = self._resolve_declared(target)
-        installed = self._installed(declared, target)
-        additions = self._needed_beside(installed, declared, target)
+        installed = self._installed_pins(declared, target)
+        additions = self._missing_pins(installed, declared, target)
         return _merged(installed, additions, self._needed_by_builds(installed, target))
 
     def is_same_for(self, pins: Sequence[Pin], first: Target, other: Target) -> bool:
@@ -68,7 +68,7 @@ class PackageLists:
         They do if `other` needs no further package or version, and has a wheel for each package.
         """
         other = other._replace(only_wheels=True)
-        locked = self._exported or []
+        locked = self._exported_pins or []
         if any(pin.applies(first.python) != pin.applies(other.python) for pin in locked):
             return False
         named = [pin for pin in pins if pin.name and not pin.is_directory]
@@ -87,8 +87,8 @@ class PackageLists:
 
     def nearest(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
         """Resolve the packages again for a Python that cannot use `pins`. The user's versions are kept if they fit."""
-        if self._exported is not None:
-            return self._locked(target)
+        if self._exported_pins is not None:
+            return self._locked_pins(target)
         installed = []
         if self._local.gives_packages:
             installed = [pin for pin in pins if pin.name in self._local.packages]
@@ -99,7 +99,7 @@ class PackageLists:
 
     # -- Without a lock file -------------------------------------------------------------------------------------------
 
-    def _installed(self, declared: Sequence[Pin], target: Target) -> list[Pin]:
+    def _installed_pins(self, declared: Sequence[Pin], target: Target) -> list[Pin]:
         """The pins of the user's packages. A declared pin that fits is kept, because it names the right source."""
         by_name = {pin.name: pin for pin in declared}
         as_declared = []
@@ -113,7 +113,7 @@ class PackageLists:
         self.has_unlisted = any(pin.name not in by_name for pin in looked_up)
         return [*as_declared, *looked_up]
 
-    def _needed_beside(self, installed: Sequence[Pin], declared: Sequence[Pin], target: Target) -> list[Pin]:
+    def _missing_pins(self, installed: Sequence[Pin], declared: Sequence[Pin], target: Target) -> list[Pin]:
         """The pins to add to the installed ones, so that the task has everything that the project declares.
 
         If the user's environment already has all direct requirements, these are only the project's directories.
@@ -148,7 +148,7 @@ class PackageLists:
             requirements,
             target,
             is_declared=False,
-            preferred=self._preferred,
+            preferred=self._preferred_versions,
             overrides=requirements,
             excluded=[*self._local.from_conda, *self._local.own_names, *others],
             extra_indexes=sorted(set(pytorch_indexes(of_pytorch))),
@@ -188,7 +188,7 @@ class PackageLists:
             more: Further requirements, which are resolved in any case.
             excluded: The names of packages to leave out.
         """
-        is_declared = not self.why_not_declared and self._exported is None
+        is_declared = not self.why_not_declared and self._exported_pins is None
         if is_declared and (why := why_unreadable(self._project)):
             raise InvalidRequest(why)
         # This resolution does not see PyTorch's index, so the dependencies of its packages are not in the answer.
@@ -198,7 +198,7 @@ class PackageLists:
             [*self._directory_lines, *more] if is_declared else more,
             target,
             is_declared=is_declared,
-            preferred=self._preferred,
+            preferred=self._preferred_versions,
             overrides=[pin.requirement for pin in overrides if pin not in of_pytorch],
             excluded=[*excluded, *self._local.from_conda, *(pin.name for pin in of_pytorch)],
         )
@@ -239,19 +239,19 @@ class PackageLists:
 
     # -- With a lock file ----------------------------------------------------------------------------------------------
 
-    def _locked(self, target: Target) -> list[Pin]:
-        """The pins from the lock file, or from uv's resolution of a script with its own settings. Sets `_exported`.
+    def _locked_pins(self, target: Target) -> list[Pin]:
+        """The pins from the lock file, or uv's resolution of a script with its own settings. Sets `_exported_pins`.
 
         The user's environment changes no locked version. It only chooses extras and groups, and adds packages.
         """
         lock = self._project.lock
         if lock is None:
-            self._exported = self._parse_pins(uv_commands.resolve_script(self._project))
-            return self._exported
-        self._exported = _with_indexes(lock.read_text("utf-8", "replace"), self._export_as_installed(target))
-        needed = [pin for pin in self._exported if pin.applies(target.python)]
+            self._exported_pins = self._parse_pins(uv_commands.resolve_script(self._project))
+            return self._exported_pins
+        self._exported_pins = _with_indexes(lock.read_text("utf-8", "replace"), self._export_as_installed(target))
+        needed = [pin for pin in self._exported_pins if pin.applies(target.python)]
         locked_names = {pin.name for pin in needed} | {self._project.name}
-        pins = [pin for pin in needed if not self._comes_another_way(pin)]
+        pins = [pin for pin in needed if not self._is_provided_elsewhere(pin)]
         if target.wheelhouse:
             pins = self._from_wheelhouse(pins, target)
         pins = [*self._directory_pins(), *pins]
@@ -262,7 +262,7 @@ class PackageLists:
         self.has_unlisted = bool(added)
         return [*pins, *added]
 
-    def _comes_another_way(self, pin: Pin) -> bool:
+    def _is_provided_elsewhere(self, pin: Pin) -> bool:
         """Whether conda installs this very version, or a directory of the project replaces the locked package."""
         if self._local.from_conda.get(pin.name) == pin.version:
             return True
@@ -292,7 +292,7 @@ class PackageLists:
         pins = export(())
         default = needed(pins)
         equal_counts: Counter[str] = Counter()  # by option: how many of its versions the user has
-        candidates = self._optional_parts() if self._local.gives_packages else []
+        candidates = self._extra_and_group_options() if self._local.gives_packages else []
         for option in candidates:
             with contextlib.suppress(UvFailed):
                 added = dict(needed(export([option])).items() - default.items())
@@ -308,7 +308,7 @@ class PackageLists:
                 chosen.append(option)
         return pins
 
-    def _optional_parts(self) -> list[str]:
+    def _extra_and_group_options(self) -> list[str]:
         """The option of `uv export` for each extra and each dependency group of the project."""
         metadata = read_metadata(self._manifest)
         extras = metadata.get("project", {}).get("optional-dependencies", ())
