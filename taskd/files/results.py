@@ -134,8 +134,8 @@ class ResultSearch:
         self._tree = tree or _TreeOnDisk()
         self._root = root
         self._start = start
-        self._as_typed = {from_root(start, pattern): pattern for pattern in with_plain_parents(patterns)}
-        self._patterns = list(self._as_typed)
+        self._typed_patterns = {from_root(start, pattern): pattern for pattern in with_plain_parents(patterns)}
+        self._patterns = list(self._typed_patterns)
         self._unmatched = list(self._patterns)
         self._sent = sent
         self._warn = warn
@@ -147,7 +147,7 @@ class ResultSearch:
     @property
     def unmatched(self) -> list[str]:
         """The patterns that match nothing."""
-        return [self._as_typed[pattern] for pattern in self._unmatched]
+        return [self._typed_patterns[pattern] for pattern in self._unmatched]
 
     def members(self) -> list[Member]:
         """The members for `changed`, with their names in the archive. Those without `..` come first.
@@ -186,7 +186,7 @@ class ResultSearch:
             return name
         fitting = [pattern for pattern in self._patterns if matches(name, [pattern])]
         fitting = fitting or [pattern for pattern in self._patterns if may_contain_match(name, [pattern])]
-        parents = min(split_parents(self._as_typed[pattern])[0] for pattern in fitting)
+        parents = min(split_parents(self._typed_patterns[pattern])[0] for pattern in fitting)
         rest = name.split("/")[max(0, self._start.count("/") + 1 - parents) :]
         return "/".join([*[PARENT] * parents, *rest]) if rest else ""
 

@@ -111,7 +111,7 @@ class Staging:
     ) -> None:
         self.has_matched_all = False  # True: `find_results` has found something for each pattern.
         self.free_bytes_needed = 0  # set when `require_space` raises
-        self._names = names
+        self._archive_names = names
         self._transfer = transfer
         self._directory = directory
         self._on_bytes = on_bytes
@@ -171,7 +171,7 @@ class Staging:
                 tree.add(header if is_name_taken else replace(header, name=name), content, note_sent)
 
     @contextlib.contextmanager
-    def elsewhere(self, directory: str) -> Iterator[None]:
+    def redirected_to(self, directory: str) -> Iterator[None]:
         """Unpack into another directory meanwhile. Call `set_sent` when the files have been moved to their places."""
         own = self._directory
         self._directory = directory
@@ -208,11 +208,11 @@ class Staging:
     @contextlib.contextmanager
     def changes_as_sent(self) -> Iterator[None]:
         """Treat what is written meanwhile as if it had been sent. What a build makes is no result of the command."""
-        before = dict(self._states())
+        before = dict(self._file_states())
         yield
-        self._sent.update((name, state) for name, state in self._states() if before.get(name) != state)
+        self._sent.update((name, state) for name, state in self._file_states() if before.get(name) != state)
 
-    def _states(self) -> Iterator[tuple[str, State]]:
+    def _file_states(self) -> Iterator[tuple[str, State]]:
         """Yield the relative name and the state of everything in the directory."""
         for parent, directories, files in os.walk(self._directory):
             prefix = f"{parent}/".removeprefix(f"{self._directory}/")
@@ -295,6 +295,6 @@ class Staging:
 
     def open_stored(self, descriptor: int) -> contextlib.AbstractContextManager[BinaryIO]:
         """Open a stored file for reading. If its hash is in `names`, closing verifies it and may raise FilesDamaged."""
-        if descriptor in self._names:
-            return verified(descriptor, self._names[descriptor])
+        if descriptor in self._archive_names:
+            return verified(descriptor, self._archive_names[descriptor])
         return open(descriptor, "rb", closefd=False)

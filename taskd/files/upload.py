@@ -58,7 +58,7 @@ class StoreConnection:
 
     def __init__(self, transfer: FileTransfer, copy: CopyId | None) -> None:
         self._transfer = transfer
-        self._copy = copy
+        self._copy_id = copy
         self._socket: socket.socket | None = None
 
     def interrupt(self) -> None:
@@ -85,8 +85,8 @@ class StoreConnection:
         lines.append(f"Content-Length: {size_bytes}")
         if size_bytes:
             lines.append("Expect: 100-continue")
-        if self._copy is not None:
-            lines.append(f"{COPY_HEADER}: {self._copy.text}")
+        if self._copy_id is not None:
+            lines.append(f"{COPY_HEADER}: {self._copy_id.text}")
         return "\r\n".join([*lines, "", ""]).encode()
 
     def _exchange(self, head: bytes, write: WriteArchive) -> tuple[int, bytes]:
@@ -124,7 +124,7 @@ class ResultUpload:
         copy: CopyId | None = None,
     ) -> None:
         self._connection = StoreConnection(transfer, copy)
-        self._found = found
+        self._members = found
         self._on_progress = on_progress
         self._wait = wait
         first_name = encodable(result_name(found[0].name))
@@ -148,7 +148,7 @@ class ResultUpload:
         size_bytes = self._progress.size_bytes
         if size_bytes > UNCHECKED_BYTES_MAX:
             self._store(SIZE_CHECK_NAME, size_bytes, lambda _: None)
-        pack = partial(pack_results, self._found, warn=cache(warn))
+        pack = partial(pack_results, self._members, warn=cache(warn))
         start = _FirstBytes()
         archive = HashingWriter(_ProgressSink(start, size_bytes, partial(self._report, "packs")))
         count = pack(archive)

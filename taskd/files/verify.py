@@ -24,7 +24,7 @@ class VerifyingReader(io.FileIO):
     def __init__(self, descriptor: int, name: str) -> None:
         super().__init__(descriptor, closefd=False)
         self._name = name
-        self._hashed = HashingWriter()
+        self._hasher = HashingWriter()
 
     def readinto(self, buffer: Any) -> int:
         """See io.RawIOBase. Raises FilesDamaged, OSError."""
@@ -40,19 +40,19 @@ class VerifyingReader(io.FileIO):
         Raises FilesDamaged, OSError.
         """
         part = read_stored(self.fileno(), self._name, start, size)
-        if start <= self._hashed.bytes:
-            self._hashed.write(part[self._hashed.bytes - start :])
+        if start <= self._hasher.bytes:
+            self._hasher.write(part[self._hasher.bytes - start :])
         return part
 
     def read_unhashed(self) -> bytes:
         """The next part that was not hashed yet; empty at the end of the file. Raises FilesDamaged, OSError."""
-        return self.read_at(self._hashed.bytes, PART_BYTES)
+        return self.read_at(self._hasher.bytes, PART_BYTES)
 
     def verify(self) -> None:
         """Raises FilesDamaged if the bytes of the whole file do not match its name, and OSError."""
         while self.read_unhashed():
             pass
-        if self._hashed.name != self._name:
+        if self._hasher.name != self._name:
             raise FilesDamaged(f"a copy of the files {self._name} is damaged")
 
 

@@ -129,13 +129,13 @@ class ArchiveStore:
         self._directory = directory
         self._old_folders: dict[OldKind, Path] = {kind: directory / f"old-{kind}" for kind in get_args(OldKind)}
         self._folders = (directory, *self._old_folders.values())
-        self._known_old: dict[str, OldArchive] = {}  # so that `all_old` reads each sender only once
+        self._old_archive_cache: dict[str, OldArchive] = {}  # so that `all_old` reads each sender only once
         self._uploads: set[Upload] = set()
         self._files_max = config.node.files_max
         self._free_min_bytes = config.scheduler.free_disk_min_bytes
         self._keep_s = config.scheduler.finished_age_max or FOR_EVER_S
         self._is_cache = is_cache
-        self._sizes: dict[str, tuple[int, Sender]] = {}  # by file name: the size on disk, and the sender
+        self._sizes_and_senders: dict[str, tuple[int, Sender]] = {}  # by file name: the size on disk, and the sender
         # Bytes used, by (machine, user). None stands for all machines or all users.
         self._charged_bytes: Counter[tuple[str | None, str | None]] = Counter()
         self._counted_at = 0.0
@@ -280,7 +280,7 @@ class ArchiveStore:
         self.recount()
         sizes: Counter[str] = Counter()
         senders: defaultdict[str, set[Sender]] = defaultdict(set)
-        for size, sender in self._sizes.values():
+        for size, sender in self._sizes_and_senders.values():
             sizes[sender.user] += size
             senders[sender.user].add(sender)
         owners = []
@@ -314,10 +314,10 @@ class ArchiveStore:
             for name in _names_in(folder):
                 with contextlib.suppress(FileNotFoundError):
                     status = os.stat(f"{folder}/{name}")
-                    known = self._known_old.get(name)
+                    known = self._old_archive_cache.get(name)
                     owner = known.owner if known is not None else self.sender(name).user
                     found[name] = OldArchive(name, kind, owner, status.st_mtime, status.st_size + FILE_BYTES)
-        self._known_old = found
+        self._old_archive_cache = found
         return list(found.values())
 
     def old_version(self) -> tuple[int, ...]:
@@ -345,7 +345,7 @@ class ArchiveStore:
             self.recount()
         excess_bytes = max(0, self._used_bytes() + arriving_bytes - self.bytes_max)
         disk = self._disk()
-        if disk.f_files and disk.f_favail < FREE_INODES_MIN <= disk.f_favail + len(self._known_old):
+        if disk.f_files and disk.f_favail < FREE_INODES_MIN <= disk.f_favail + len(self._old_archive_cache):
             excess_bytes = max(excess_bytes, FILE_BYTES)
         for wanted_bytes in (DATABASE_MARGIN * self._free_min_bytes, self._free_min_bytes):
             lacking_bytes = wanted_bytes + arriving_bytes - disk.f_bavail * disk.f_frsize
@@ -372,7 +372,7 @@ class ArchiveStore:
         self.tombstones.add(name, Deletion("cleaned", time.time()))
         return size_bytes
 
-    def follow_clean(self, name: str, cleaned_utc: float) -> None:
+    def apply_remote_clean(self, name: str, cleaned_utc: float) -> None:
         """Apply a `taskd clean` that another scheduler carried out, unless the archive has been used since.
 
         An old archive is deleted at once. Any other is only released, because our database may know a task that needs
@@ -513,7 +513,7 @@ class ArchiveStore:
         own_chain = arriving.chain if arriving is not None and arriving.is_result else None
         obsolete = {}
         superseded = []
-        for name, (_, its_sender) in self._sizes.items():
+        for name, (_, its_sender) in self._sizes_and_senders.items():
             copy = CopyId.parse(its_sender.copy) if its_sender.copy else None
             if copy is None or copy.is_result or not NAME.fullmatch(name):
                 continue
@@ -547,7 +547,7 @@ class ArchiveStore:
                     size, part, FREE_ADVICE, {} if part == _WHOLE_STORE else {"owner": sender.user}
                 )
         # The disk comes last, because a worker on this node deletes files after that refusal.
-        free = self._disk_room() + self.old_bytes.total() + sum(self._sizes[name][0] for name in deleted)
+        free = self._disk_room() + self.old_bytes.total() + sum(self._sizes_and_senders[name][0] for name in deleted)
         return self._disk_full_error(size, free) if free < size else None
 
     def _begin_upload(self, name: str, size: int, sender: Sender, used_utc: float) -> Upload:
@@ -614,9 +614,11 @@ class ArchiveStore:
         """Bring the accounting in line with the directory, in which the daemon also deletes and moves archives."""
         self._counted_at = time.monotonic()
         present = _names_in(self._directory)
-        for gone in filter(NAME.fullmatch, self._sizes.keys() - present):  # The other names are those of uploads.
+        for gone in filter(
+            NAME.fullmatch, self._sizes_and_senders.keys() - present
+        ):  # The other names are those of uploads.
             self._uncharge(gone)
-        for name in present - self._sizes.keys() - {upload.path.name for upload in self._uploads}:
+        for name in present - self._sizes_and_senders.keys() - {upload.path.name for upload in self._uploads}:
             self._charge(name, self.arrived_bytes(name) + FILE_BYTES, self.sender(name))
 
     def _limit_text(self) -> str:
@@ -654,12 +656,12 @@ class ArchiveStore:
     def _charge(self, name: str, size: int, sender: Sender) -> None:
         """Charge a sender for an archive or an upload, in place of any earlier charge for that name."""
         self._uncharge(name)
-        self._sizes[name] = size, sender
+        self._sizes_and_senders[name] = size, sender
         self._add_to_totals(size, sender)
 
     def _uncharge(self, name: str) -> tuple[int, Sender]:
         """Remove the charge for an archive or an upload, if any, and return its size and sender."""
-        size, sender = self._sizes.pop(name, (0, NO_SENDER))
+        size, sender = self._sizes_and_senders.pop(name, (0, NO_SENDER))
         self._add_to_totals(-size, sender)
         return size, sender
 

@@ -125,7 +125,7 @@ class FilesConnection(HttpConnection):
         self.has_worker_key = False  # the peer has only the worker key
         self.caller: Caller | None = None  # a user of this machine who may use the API; see `admit`
         self._file_process = process
-        self._counted_in: Counter[str] | None = None
+        self._connection_counter: Counter[str] | None = None
         self._tls: ssl.SSLObject | None = None
         self._unknown_peer: socket.socket | None = None  # a local peer whose user is not looked up yet
         self._early_admission: asyncio.Task[None] | None = None
@@ -138,9 +138,9 @@ class FilesConnection(HttpConnection):
             self._identify(transport.get_extra_info("socket"), transport.get_extra_info("ssl_object"))
         except (Refused, OSError):
             transport.abort()
-        self.count_in(self._file_process.connections)
-        of_workers = self._file_process.of_workers
-        is_beyond_total = self.has_worker_key and len(of_workers) >= WORKER_CONNECTIONS_MAX
+        self.move_to_counter(self._file_process.connections)
+        worker_connections = self._file_process.worker_connections
+        is_beyond_total = self.has_worker_key and len(worker_connections) >= WORKER_CONNECTIONS_MAX
         if self._file_process.connections[self.source] > CONNECTIONS_MAX:
             transport.abort()
         elif is_beyond_total:
@@ -149,7 +149,7 @@ class FilesConnection(HttpConnection):
         else:
             self._file_process.failures.succeeded(CONNECTIONS)
             if self.has_worker_key:
-                of_workers.add(self)
+                worker_connections.add(self)
 
     def _identify(self, peer: socket.socket, tls: ssl.SSLObject | None) -> None:
         """Find out who the peer is: a local user by the socket's credentials, or a node by its TLS certificate."""
@@ -195,16 +195,16 @@ class FilesConnection(HttpConnection):
         super().connection_lost(exc)
         if self._early_admission is not None:
             self._early_admission.cancel()
-        self.count_in(None)
-        self._file_process.of_workers.discard(self)
+        self.move_to_counter(None)
+        self._file_process.worker_connections.discard(self)
 
-    def count_in(self, counter: Counter[str] | None) -> None:
+    def move_to_counter(self, counter: Counter[str] | None) -> None:
         """Move this connection from the counter in which it is counted to `counter`; with None, stop counting it."""
-        if self._counted_in is not None:
-            self._counted_in -= Counter((self.source,))
+        if self._connection_counter is not None:
+            self._connection_counter -= Counter((self.source,))
         if counter is not None:
             counter[self.source] += 1
-        self._counted_in = counter
+        self._connection_counter = counter
 
 
 class FileProcess:
@@ -217,18 +217,18 @@ class FileProcess:
         self.authenticator = unix_auth.UnixAuthenticator(self._users, api.socket_group, api.socket_mode)
         self.failures = FailedRequests("the process that moves files")
         self.connections: Counter[str] = Counter()  # by source
-        self.of_workers: set[FilesConnection] = set()  # the connections with a worker key
+        self.worker_connections: set[FilesConnection] = set()  # the connections with a worker key
         self._stream_ends: Counter[str] = Counter()  # by source. These are not in `connections`.
         self._secret = setup.secret
         self._uploads: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by user
         self._is_cache = "scheduler" not in setup.node.roles
         self._directory = Path(setup.directory)
         self._store = ArchiveStore(self._directory, setup.config, is_cache=self._is_cache)
-        self._others = OtherSchedulers(setup.node.node_id, self.ring)
+        self._other_schedulers = OtherSchedulers(setup.node.node_id, self.ring)
         self._evictor = StoreEvictor(self._store)
-        self._copies = replication.Copies(self._store, self._others, self._evictor)
-        self._old_replicas = OldReplicas(self._store, self._others, self._copies, self._evictor)
-        self._streams = StreamRelay(self._others)
+        self._replicas = replication.Copies(self._store, self._other_schedulers, self._evictor)
+        self._old_replicas = OldReplicas(self._store, self._other_schedulers, self._replicas, self._evictor)
+        self._streams = StreamRelay(self._other_schedulers)
         self._control = control
         self._claims = ClaimChecks(self._send_to_daemon)
 
@@ -242,7 +242,7 @@ class FileProcess:
         ]
         if remote is not None and (tls := self.ring.current.server) is not None:
             serving.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
-            serving.append(loop.create_task(self._copies.keep_complete(self._send_to_daemon)))
+            serving.append(loop.create_task(self._replicas.keep_complete(self._send_to_daemon)))
             serving.append(loop.create_task(self._old_replicas.keep_complete()))
             serving.append(loop.create_task(self._evictor.keep_room()))
         while message := await _next_message(self._control):
@@ -252,9 +252,9 @@ class FileProcess:
             elif isinstance(news := msgspec.msgpack.decode(message, type=Cluster | CheckedClaim), CheckedClaim):
                 self._claims.on_answer(news)
             else:
-                await self._others.change(news)
+                await self._other_schedulers.change(news)
                 self._old_replicas.compare_now.set()
-                self._copies.compare_now.set()
+                self._replicas.compare_now.set()
 
     def _send_to_daemon(self, message: Pong | replication.Comparison | AttemptClaim | StoreLacksRoom) -> None:
         with contextlib.suppress(OSError):
@@ -346,9 +346,9 @@ class FileProcess:
             await self._evictor.refresh()
             return web.Response(body=msgspec.json.encode(self._store.usage()), content_type="application/json")
         # The leader asks for our list often while we lack an archive, so compare now.
-        if client.node_id == self._others.cluster.leader:
-            self._copies.compare_now.set()
-        return web.Response(body=await self._copies.listing())
+        if client.node_id == self._other_schedulers.cluster.leader:
+            self._replicas.compare_now.set()
+        return web.Response(body=await self._replicas.listing())
 
     async def _check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
         """Raise TooLarge or DiskFull unless the store would accept `size` bytes from this sender."""
@@ -365,17 +365,17 @@ class FileProcess:
         """
         is_local = not client.node_id
         if client.caller is not None:
-            client.count_in(None)
+            client.move_to_counter(None)
             client.source = f"user {client.caller.user}"  # An owner's login and tasks have two uids, and one share.
         own_count = self._stream_ends[client.source]
         free_count = STREAMS_MAX - self._stream_ends.total()
         # A source gets half of what the others leave, so that one machine cannot take all.
         if own_count >= free_count or (is_local and own_count >= USER_STREAMS_MAX):
-            client.count_in(self.connections)
+            client.move_to_counter(self.connections)
             details = {"owner": client.source} if free_count else {}
             raise Unavailable("too many terminals and forwarded connections are open", details=details)
         if request.transport is not None:
-            client.count_in(self._stream_ends)
+            client.move_to_counter(self._stream_ends)
             path = request.path.removeprefix(STREAMS_PATH)
             await self._streams.serve(path, request.transport, is_local=is_local, is_allowed=client.has_valid_key)
         return web.Response()  # The connection is closed, so this is not sent.
@@ -391,10 +391,10 @@ class FileProcess:
         # Do not fetch for a scheduler: it asks every other scheduler itself.
         if request.method == "GET" and not client.is_scheduler and not self._store.path(name).exists():
             if FOLLOW_QUERY not in request.query:
-                await self._copies.fetch(name)
+                await self._replicas.fetch(name)
             else:
-                arriving = partial(self._copies.arriving, name)
-                response = await send_while_fetching(request, self._copies.fetch(name), arriving)
+                arriving = partial(self._replicas.arriving, name)
+                response = await send_while_fetching(request, self._replicas.fetch(name), arriving)
                 if response is not None:
                     return response
         if client.is_scheduler and replication.CLEANED_HEADER in request.headers:
@@ -415,7 +415,7 @@ class FileProcess:
             headers[replication.SENDER_HEADER] = self._store.sender(name).text
         if request.method == "HEAD" or "Range" in request.headers:
             return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
-        return await send_stored(request, self._store, name, headers, on_damaged=self._copies.compare_now.set)
+        return await send_stored(request, self._store, name, headers, on_damaged=self._replicas.compare_now.set)
 
     async def _put(
         self, request: web.BaseRequest, client: FilesConnection, name: str, task: TaskRights | None
@@ -424,7 +424,7 @@ class FileProcess:
         is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
         copy = CopyId.parse(request.headers.get(COPY_HEADER, "")) if is_result else None
         sender = _sender(request, client, task)._replace(copy=copy.text if copy else "")
-        if not self._others.is_led_from_here:
+        if not self._other_schedulers.is_led_from_here:
             async with self._uploads.setdefault(sender.user, asyncio.Semaphore(UPLOADS_MAX)):
                 return await self._forward_upload(request, name, sender, task)
         if is_result and client.has_worker_key:
@@ -467,14 +467,14 @@ class FileProcess:
         if name == SIZE_CHECK_NAME or not self._store.path(name).exists():
             await self._check_room(size, sender, is_result=is_result)
             if not is_result:  # A result is accepted even if the standbys are full: one copy is better than none.
-                await self._copies.check_room(size, sender)
+                await self._replicas.check_room(size, sender)
         if name == SIZE_CHECK_NAME:
             return web.json_response({"copies": 0})
         if not self._store.path(name).exists():
             upload = self._store.receive(name, size, sender=sender, is_result=is_result)
             accept_body(request)
-            await self._copies.fill(upload, request.content)
-        return web.json_response({"copies": await self._copies.copy(name)})
+            await self._replicas.fill(upload, request.content)
+        return web.json_response({"copies": await self._replicas.copy(name)})
 
     async def _put_replica(self, request: web.BaseRequest, name: str, used_utc: float) -> web.Response:
         """Store an archive that the leader replicates to this scheduler, unless it is already here."""
@@ -482,7 +482,7 @@ class FileProcess:
             sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
             upload = self._store.receive_copy(name, archive_size(request), sender, used_utc)
             accept_body(request)
-            await self._copies.fill(upload, request.content)
+            await self._replicas.fill(upload, request.content)
         return web.Response()
 
     async def _forward_upload(
@@ -501,9 +501,9 @@ class FileProcess:
 
     async def _ask_leader(self, method: str, name: str, **options: Any) -> web.Response:
         """Send a request to the leader, and return its answer as our response. An answer of unknown size is refused."""
-        async with self._others.ask(self._others.leader(), method, name, **options) as response:
+        async with self._other_schedulers.ask(self._other_schedulers.leader(), method, name, **options) as response:
             if (response.content_length or MESSAGE_BYTES_MAX) >= MESSAGE_BYTES_MAX:
-                raise self._others.leader().error("the leader's answer is too long")
+                raise self._other_schedulers.leader().error("the leader's answer is too long")
             body = await response.read()
             return web.Response(status=response.status, body=body, content_type="application/json")
 
@@ -516,14 +516,16 @@ class FileProcess:
         is_for_user = not asker.is_admin and (not client.node_id or USER_HEADER in request.headers)
         if is_for_user and self._store.sender(name).user not in ("", asker.user):
             return web.Response()
-        if self._others.is_led_from_here:
-            await self._copies.release(
+        if self._other_schedulers.is_led_from_here:
+            await self._replicas.release(
                 name, is_cleaned=asker.is_admin and replication.CLEANED_HEADER in request.headers
             )
             return web.Response()
         self._store.release(name)
         if not client.node_id:
-            async with self._others.ask(self._others.leader(), "DELETE", name, headers=sender_headers(asker)):
+            async with self._other_schedulers.ask(
+                self._other_schedulers.leader(), "DELETE", name, headers=sender_headers(asker)
+            ):
                 pass
         return web.Response()
 
@@ -537,7 +539,7 @@ class FileProcess:
         """
         copy = CopyId.parse(request.headers[COPY_HEADER])
         assert copy is not None
-        if not self._others.is_led_from_here:
+        if not self._other_schedulers.is_led_from_here:
             if client.node_id:
                 raise NoLeader
             return await self._ask_leader(request.method, name, headers=sender_headers(sender._replace(copy=copy.text)))
@@ -545,12 +547,12 @@ class FileProcess:
             await self._fetch_in_time(name)
             self._store.renew(name)
         elif self._store.copy_id(name) == copy and self._store.sender(name).user == sender.user:
-            await self._copies.release(name)
+            await self._replicas.release(name)
         return web.json_response({})
 
     async def _fetch_in_time(self, name: str) -> None:
         try:
-            await asyncio.wait_for(self._copies.fetch(name), FETCH_S)
+            await asyncio.wait_for(self._replicas.fetch(name), FETCH_S)
         except TimeoutError:
             raise Unavailable(f"no other scheduler has sent the files {name} in time", details={"node": ""}) from None
 
@@ -560,7 +562,7 @@ class FileProcess:
         self._store.renew(name)
         count = 1
         with contextlib.suppress(TimeoutError):
-            count = await asyncio.wait_for(self._copies.copy(name), COUNT_COPIES_S)
+            count = await asyncio.wait_for(self._replicas.copy(name), COUNT_COPIES_S)
         return web.json_response({"copies": count})
 
 

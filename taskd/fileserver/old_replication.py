@@ -51,8 +51,8 @@ class OldReplicas:
     def __init__(self, store: ArchiveStore, others: OtherSchedulers, copies: Copies, evictor: StoreEvictor) -> None:
         self.compare_now = asyncio.Event()
         self._store = store
-        self._others = others
-        self._copies = copies
+        self._other_schedulers = others
+        self._replicas = copies
         self._evictor = evictor
 
     def listing(self) -> OldListing:
@@ -67,7 +67,7 @@ class OldReplicas:
         if not asks_others:
             return absent
         have_all_answered = True
-        for port in self._others.cluster.schedulers:
+        for port in self._other_schedulers.cluster.schedulers:
             try:
                 await self._look_up_at(port, absent, keeps=lookup.keeps)
             except Unavailable:
@@ -100,7 +100,7 @@ class OldReplicas:
         while True:
             self.compare_now.clear()
             pause_s = COMPARE_OLD_S
-            for port in self._others.cluster.schedulers:
+            for port in self._other_schedulers.cluster.schedulers:
                 try:
                     await self.compare(port)
                 except (Unavailable, OSError):
@@ -119,7 +119,7 @@ class OldReplicas:
         for archive in lacking:
             if self._store.has_free_room(archive.size_bytes):
                 with contextlib.suppress(TaskdError):  # The next comparison finds the archive again.
-                    await self._copies.fetch(archive.name, archive.ended_utc)
+                    await self._replicas.fetch(archive.name, archive.ended_utc)
                     await asyncio.to_thread(self._store.retire, archive.name, archive.kind, archive.ended_utc)
 
     def _apply_listing(self, theirs: OldListing) -> list[OldArchive]:
@@ -128,7 +128,7 @@ class OldReplicas:
         The archives that would be evicted last come first.
         """
         for name, cleaned_utc in theirs.cleaned.items():
-            self._store.follow_clean(name, cleaned_utc)
+            self._store.apply_remote_clean(name, cleaned_utc)
         absent = self._store.absent([archive.name for archive in theirs.archives])
 
         def is_lacking(archive: OldArchive) -> bool:
@@ -142,7 +142,7 @@ class OldReplicas:
         self, port: FilesPort, method: str, name: str, body: bytes | None, kind: type[_Answer], timeout_s: float
     ) -> _Answer:
         """Send a request to another scheduler, and decode its answer as `kind`. Raises Unavailable."""
-        async with self._others.ask(
+        async with self._other_schedulers.ask(
             port, method, name, data=body, timeout=aiohttp.ClientTimeout(timeout_s)
         ) as response:
             response.raise_for_status()

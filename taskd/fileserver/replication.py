@@ -70,12 +70,12 @@ class Copies:
     def __init__(self, store: ArchiveStore, others: OtherSchedulers, evictor: StoreEvictor) -> None:
         self.compare_now = asyncio.Event()
         self._store = store
-        self._others = others
+        self._other_schedulers = others
         self._evictor = evictor
         self._downloads: dict[str, asyncio.Task[None]] = {}
-        self._fetched_into: dict[str, Upload] = {}
+        self._download_targets: dict[str, Upload] = {}
         self._arriving: Counter[str] = Counter()  # An archive has its name before its disk has confirmed that.
-        self._copying: dict[str, asyncio.Task[int]] = {}
+        self._replication_tasks: dict[str, asyncio.Task[int]] = {}
 
     async def fill(self, upload: Upload, content: aiohttp.StreamReader) -> None:
         """Receive an archive. Raises TaskdError, OSError, aiohttp.ClientError."""
@@ -111,18 +111,18 @@ class Copies:
 
     def arriving(self, name: str) -> Upload | None:
         """The file into which `fetch` is downloading this archive, if any."""
-        return self._fetched_into.get(name)
+        return self._download_targets.get(name)
 
     async def copy(self, name: str) -> int:
         """Try to copy an archive to all connected schedulers. Returns the number of its copies."""
-        return await _single_flight(self._copying, name, lambda: self._send_to_all(name))
+        return await _single_flight(self._replication_tasks, name, lambda: self._send_to_all(name))
 
     async def check_room(self, size: int, sender: Sender) -> None:
         """Raise TooLarge or DiskFull if a connected scheduler would refuse so many bytes from this sender.
 
         A scheduler that does not answer refuses nothing, so it cannot stop the cluster.
         """
-        ports = self._others.cluster.schedulers
+        ports = self._other_schedulers.cluster.schedulers
         for refusal in await asyncio.gather(*(self._refusal_of(port, size, sender) for port in ports)):
             if refusal is not None:
                 raise refusal
@@ -132,7 +132,9 @@ class Copies:
         headers = {SIZE_HEADER: str(size), SENDER_HEADER: sender.text}
         timeout = aiohttp.ClientTimeout(ROOM_S)
         with contextlib.suppress(Unavailable):
-            async with self._others.ask(port, "POST", SIZE_CHECK_NAME, headers=headers, timeout=timeout) as response:
+            async with self._other_schedulers.ask(
+                port, "POST", SIZE_CHECK_NAME, headers=headers, timeout=timeout
+            ) as response:
                 if kind := _REFUSALS.get(response.status):
                     text = f"the scheduler {port.name} must keep a copy, but {message_in(await response.json())}"
                     return kind(text, details={"node": port.name})
@@ -146,19 +148,25 @@ class Copies:
         """
         self._store.release(name)
         headers = {USED_HEADER: str(RELEASED_UTC)} | ({CLEANED_HEADER: "1"} if is_cleaned else {})
-        await asyncio.gather(*(self._release_at(port, name, headers) for port in self._others.cluster.schedulers))
+        await asyncio.gather(
+            *(self._release_at(port, name, headers) for port in self._other_schedulers.cluster.schedulers)
+        )
 
     async def _release_at(self, port: FilesPort, name: str, headers: dict[str, str]) -> None:
         """Tell one scheduler of a release, which the headers of a HEAD request carry. A failure is ignored."""
         with contextlib.suppress(Unavailable):
-            async with self._others.ask(port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_S)):
+            async with self._other_schedulers.ask(
+                port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_S)
+            ):
                 pass
 
     async def _download(self, name: str, used_utc: float | None) -> None:
         """Try each scheduler, the leader first. If none sends the archive, raise the most informative error."""
-        cluster = self._others.cluster
+        cluster = self._other_schedulers.cluster
         problem: TaskdError = self._store.why_absent(name)
-        if not self._others.is_led_from_here and all(port.node_id != cluster.leader for port in cluster.schedulers):
+        if not self._other_schedulers.is_led_from_here and all(
+            port.node_id != cluster.leader for port in cluster.schedulers
+        ):
             problem = NoLeader()
         for port in sorted(cluster.schedulers, key=lambda port: port.node_id != cluster.leader):
             try:
@@ -182,7 +190,7 @@ class Copies:
 
         Raises NotFound if that scheduler has no valid copy, Conflict for damaged bytes, and as `fill` does.
         """
-        async with self._others.ask(port, "GET", name, headers=headers, timeout=_idle_timeout()) as response:
+        async with self._other_schedulers.ask(port, "GET", name, headers=headers, timeout=_idle_timeout()) as response:
             if response.status == HTTPStatus.NOT_FOUND:
                 raise await _deletion_in(response) or NotFound()
             if response.status != HTTPStatus.OK:
@@ -194,15 +202,17 @@ class Copies:
                 used_utc = theirs_utc  # Merely reading an old result does not make it safe.
             sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
             upload = self._store.receive_copy(name, response.content_length or 0, sender, used_utc)
-            self._fetched_into[name] = upload
+            self._download_targets[name] = upload
             try:
                 await self.fill(upload, response.content)
             finally:
-                del self._fetched_into[name]
+                del self._download_targets[name]
 
     async def _send_to_all(self, name: str) -> int:
         """Send an archive to all connected schedulers, and return how many have it, including this one."""
-        are_there = await asyncio.gather(*(self._send(port, name) for port in self._others.cluster.schedulers))
+        are_there = await asyncio.gather(
+            *(self._send(port, name) for port in self._other_schedulers.cluster.schedulers)
+        )
         if not all(are_there):
             self.compare_now.set()
         return 1 + sum(are_there)
@@ -213,12 +223,14 @@ class Copies:
         with contextlib.suppress(TaskdError, OSError):
             status = path.stat()
             headers = {USED_HEADER: str(status.st_mtime), SENDER_HEADER: self._store.sender(name).text}
-            async with self._others.ask(port, "HEAD", name, headers=headers, timeout=_QUESTION_TIMEOUT) as response:
+            async with self._other_schedulers.ask(
+                port, "HEAD", name, headers=headers, timeout=_QUESTION_TIMEOUT
+            ) as response:
                 if response.ok:
                     return True
             timeout = aiohttp.ClientTimeout(SILENCE_S + status.st_size / COPY_BYTES_PER_S_MIN, sock_connect=CONNECT_S)
             with path.open("rb") as file:
-                async with self._others.ask(
+                async with self._other_schedulers.ask(
                     port, "PUT", name, headers=headers, data=file, expect100=True, timeout=timeout
                 ) as response:
                     return response.ok
@@ -244,7 +256,7 @@ class Copies:
 
         Returns the seconds until the next comparison: 0 if something was fetched, because the report is then outdated.
         """
-        cluster = self._others.cluster
+        cluster = self._other_schedulers.cluster
         lacking: dict[str, float] = {}
         problems: dict[int | None, str] = {}
         try:
@@ -277,7 +289,7 @@ class Copies:
             theirs = await self._listing_of(port)
         except Unavailable as error:
             return error.message
-        if port.node_id == self._others.cluster.leader:
+        if port.node_id == self._other_schedulers.cluster.leader:
             for name in ours.keys() & theirs.keys():
                 if ours[name] != theirs[name]:
                     self._store.renew(name, theirs[name])
@@ -287,7 +299,7 @@ class Copies:
         for name in filter(self._store.is_old, safe_there):
             self._store.renew(name, theirs[name])
         only_theirs = [name for name in safe_there if not self._store.path(name).exists()]
-        only_ours = self._unexpired(ours) - theirs.keys() - on_their_way - self._copying.keys()
+        only_ours = self._unexpired(ours) - theirs.keys() - on_their_way - self._replication_tasks.keys()
         lacking.update((name, theirs[name]) for name in only_theirs)
         if only_ours:
             archives = _archive_count_text(len(only_ours))
@@ -298,8 +310,8 @@ class Copies:
 
     def _in_transit(self) -> set[str]:
         """The archives that this node is receiving, or sending to the standbys."""
-        # A copy that has just failed and asked for a comparison stays in `_copying` for one more turn of the loop.
-        return {name for name, copying in self._copying.items() if not copying.done()} | self._arriving.keys()
+        # A copy that has just failed and asked for a comparison keeps its task here for one more turn of the loop.
+        return {name for name, copying in self._replication_tasks.items() if not copying.done()} | self._arriving.keys()
 
     def _unexpired(self, used_by_name: dict[str, float]) -> set[str]:
         """The names of the archives that have not expired."""
@@ -309,7 +321,7 @@ class Copies:
         """Fetch the names of another scheduler's archives, with their times of last use. Raises Unavailable."""
         listing: dict[str, float] = {}
         count_max = self._store.count_max
-        async with self._others.ask(port, "GET", "", timeout=aiohttp.ClientTimeout(SILENCE_S)) as response:
+        async with self._other_schedulers.ask(port, "GET", "", timeout=aiohttp.ClientTimeout(SILENCE_S)) as response:
             response.raise_for_status()
             try:
                 async for line in response.content:

@@ -51,7 +51,7 @@ class OtherSchedulers:
         self._own_id = own_id
         self._ring = ring
         self._sessions: dict[int, aiohttp.ClientSession] = {}
-        self._reading: dict[aiohttp.ClientResponse, aiohttp.ClientSession] = {}
+        self._open_responses: dict[aiohttp.ClientResponse, aiohttp.ClientSession] = {}
 
     @property
     def is_led_from_here(self) -> bool:
@@ -89,7 +89,9 @@ class OtherSchedulers:
         self.cluster = cluster
         for lost in self._sessions.keys() - {port.node_id for port in cluster.schedulers}:
             session = self._sessions.pop(lost)
-            for response in [response for response, its_session in self._reading.items() if its_session is session]:
+            for response in [
+                response for response, its_session in self._open_responses.items() if its_session is session
+            ]:
                 response.close()  # Closing the session does not wake a reader that waits for more of the body.
             await session.close()
 
@@ -117,11 +119,11 @@ class OtherSchedulers:
             ) as response:
                 if session.closed:
                     raise port.error(f"{problem}: it is gone")
-                self._reading[response] = session
+                self._open_responses[response] = session
                 try:
                     yield response
                 finally:
-                    del self._reading[response]
+                    del self._open_responses[response]
         except (Refused, aiohttp.ClientError, ConnectionError, TimeoutError) as error:
             raise port.error(f"{problem}: {_reason(error)}") from error
         except (AssertionError, RuntimeError) as error:  # aiohttp raises these errors if its session was closed.

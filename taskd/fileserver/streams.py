@@ -75,8 +75,8 @@ class StreamRelay:
     """The streams of one file process."""
 
     def __init__(self, others: OtherSchedulers) -> None:
-        self._others = others
-        self._waiting: dict[str, tuple[str, asyncio.Transport, asyncio.Future[SplicedEnd]]] = {}  # by stream
+        self._other_schedulers = others
+        self._unpaired_ends: dict[str, tuple[str, asyncio.Transport, asyncio.Future[SplicedEnd]]] = {}  # by stream
 
     async def serve(
         self, path: str, transport: asyncio.Transport, *, is_local: bool, is_allowed: Callable[[], bool]
@@ -89,16 +89,16 @@ class StreamRelay:
         if found is None:
             raise NotFound
         leader = None
-        if self._others.is_led_from_here:
+        if self._other_schedulers.is_led_from_here:
             end = await self._join_ends(found[1], found[2], transport)
         elif is_local:
-            leader = self._others.leader()
+            leader = self._other_schedulers.leader()
             end = await self._splice_to_leader(leader, request_head(found[1], cast(Side, found[2])), transport)
         else:
             raise NoLeader
         # A stream outlives a change of leaders, as long as the scheduler that has joined it is there.
         while not end.closed.is_set():
-            if not is_allowed() or (leader is not None and not self._others.is_connected(leader.node_id)):
+            if not is_allowed() or (leader is not None and not self._other_schedulers.is_connected(leader.node_id)):
                 assert end.other is not None
                 end.other.abort()
                 end.abort()
@@ -110,7 +110,7 @@ class StreamRelay:
 
         The leader's answer is not parsed here: it passes through like all later bytes.
         """
-        outgoing = await self._others.connect(leader)
+        outgoing = await self._other_schedulers.connect(leader)
         if transport.is_closing():
             outgoing.abort()
             raise ConnectionResetError("the client has disconnected")
@@ -121,9 +121,9 @@ class StreamRelay:
 
     async def _join_ends(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
         """On the leader: join this end of a stream to the other end, or wait for that if this one is first."""
-        if name not in self._waiting:
+        if name not in self._unpaired_ends:
             return await self._wait_for_other(name, side, transport)
-        other_side, other_transport, joined = self._waiting[name]
+        other_side, other_transport, joined = self._unpaired_ends[name]
         if other_side == side or joined.done() or other_transport.is_closing():
             raise Conflict("this end of the stream is taken")
         end = SplicedEnd(transport)
@@ -137,11 +137,11 @@ class StreamRelay:
     async def _wait_for_other(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
         """Wait until the other end of a stream arrives and joins this one. Raises Unavailable after a timeout."""
         joined: asyncio.Future[SplicedEnd] = asyncio.get_running_loop().create_future()
-        self._waiting[name] = side, transport, joined
+        self._unpaired_ends[name] = side, transport, joined
         try:
             await asyncio.wait([joined], timeout=JOIN_TIMEOUT_S)
         finally:
-            del self._waiting[name]
+            del self._unpaired_ends[name]
         if not joined.done():
             text = f"the task's machine has not answered within {JOIN_TIMEOUT_S:.0f} s"
             raise Unavailable(text, details={"node": ""})

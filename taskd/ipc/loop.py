@@ -43,8 +43,8 @@ class Loop:
         self._epoll = select.epoll()
         self._watched: dict[int, Callable[[int], None]] = {}
         self._timers: list[_QueuedTimer] = []
-        self._timers_made = 0
-        self._soon: list[Callable[[], None]] = []
+        self._timer_count = 0
+        self._ready_callbacks: list[Callable[[], None]] = []
         self._is_running = False
         self._has_wakeup = False
 
@@ -64,13 +64,13 @@ class Loop:
     def call_later(self, delay_s: float, call: Callable[[], None]) -> Timer:
         """Make a call after this time."""
         timer = Timer(call)
-        self._timers_made += 1
-        heappush(self._timers, _QueuedTimer(time.monotonic() + delay_s, self._timers_made, timer))
+        self._timer_count += 1
+        heappush(self._timers, _QueuedTimer(time.monotonic() + delay_s, self._timer_count, timer))
         return timer
 
     def call_soon(self, call: Callable[[], None]) -> None:
         """Make a call at the end of this turn."""
-        self._soon.append(call)
+        self._ready_callbacks.append(call)
 
     def on_signal(self, number: int, call: Callable[[], None]) -> None:
         """Make a call after each signal of this kind. Several signals can lead to one call."""
@@ -85,17 +85,17 @@ class Loop:
         """Serve until `stop`."""
         self._is_running = True
         while self._is_running:
-            self._turn()
+            self._run_once()
 
     def stop(self) -> None:
         """End `run` after this turn."""
         self._is_running = False
 
-    def _turn(self) -> None:
+    def _run_once(self) -> None:
         """Wait for an event, then run the callbacks of ready descriptors, of due timers and of `call_soon`."""
         while self._timers and self._timers[0].timer.call is None:
             heappop(self._timers)
-        if self._soon:
+        if self._ready_callbacks:
             timeout_s = 0.0
         elif self._timers:
             timeout_s = max(0.0, self._timers[0].due - time.monotonic())
@@ -111,8 +111,8 @@ class Loop:
                 timer = heappop(self._timers).timer
                 if timer.call is not None:
                     _run_callback(timer.call)
-        soon = self._soon
-        self._soon = []
+        soon = self._ready_callbacks
+        self._ready_callbacks = []
         for call in soon:
             _run_callback(call)
 

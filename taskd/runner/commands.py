@@ -87,7 +87,7 @@ class CommandRunner:
         self.keeps_tasks = False  # True: commands continue after `close`.
         self._context = context
         self._on_progress = on_progress
-        self._ends = EndBuffer(on_progress)
+        self._end_buffer = EndBuffer(on_progress)
         self._output = output
         self._files = files
         self._supervisor = supervisor
@@ -96,8 +96,9 @@ class CommandRunner:
             AttemptKey, Capture
         ] = {}  # the output of attempts whose ends are not in the journal yet
         # By fencing token: the warnings for a failed command, each with the error in its stderr that calls for it.
-        self._advice: dict[str, dict[re.Pattern[bytes], str]] = {}
-        self._printing_results: set[str] = set()  # the fencing tokens of attempts whose last line may be their result
+        self._failure_hints: dict[str, dict[re.Pattern[bytes], str]] = {}
+        # the fencing tokens of attempts whose last line may be their result
+        self._fences_with_printed_result: set[str] = set()
         self._all_ended: asyncio.Future[None] | None = None  # awaited by close
 
     async def open(self) -> None:
@@ -147,7 +148,7 @@ class CommandRunner:
                 await asyncio.wait([self._all_ended], timeout=CLOSE_S_MAX)
             for name in tuple(self._running):
                 self.on_lost(name, error_info("Unkillable", "it was killed but has not exited"))
-        self._ends.close()
+        self._end_buffer.close()
 
     def written_down(self, attempts: list[AttemptEnded]) -> None:
         """Release the output files and the supervisor's records of attempts whose ends are now in the journal."""
@@ -173,14 +174,14 @@ class CommandRunner:
             capture, streams = self._output.begin(key)
         except OSError as error:
             close_all(files)
-            self._ends.lacks_files(key, error)
+            self._end_buffer.lacks_files(key, error)
             return
         files = streams + files
         capture.keeps_short = _may_drop_report(spec)
         capture.author = OutputAuthor(owner_digest(spec.owner, spec.origin))
         self._running[key.fence] = capture
         if _prints_result(spec):
-            self._printing_results.add(key.fence)
+            self._fences_with_printed_result.add(key.fence)
         message = structs.replace(
             message,
             descriptors=len(files),
@@ -193,7 +194,7 @@ class CommandRunner:
             chain=plan.chain if (plan := _resume_plan_of(spec)) is not None else "",
             term_delay_s=spec.term_delay_s,
         )
-        self._advice[key.fence] = {
+        self._failure_hints[key.fence] = {
             _NO_MODULE: _advice_for_missing_module(spec),
             _DENIED: _advice_for_denied_access(spec, line),
         }
@@ -232,7 +233,7 @@ class CommandRunner:
             self._running[name].keeps_short = _may_drop_report(kept.spec)
             self._running[name].author = OutputAuthor(owner_digest(kept.spec.owner, kept.spec.origin))
             if _prints_result(kept.spec):
-                self._printing_results.add(name)
+                self._fences_with_printed_result.add(name)
             self._supervisor.resume(name, self)
             found.append(RunningAttempt(kept.key, kept.spec, started_utc))
         return found
@@ -266,18 +267,18 @@ class CommandRunner:
         for stream, error in capture.errors.items():
             warning = f"the worker could not read the {stream} of this attempt: {error.strerror}"
             report = structs.replace(report, warnings=(*report.warnings, warning))
-        if name in self._printing_results and outcome is Outcome.OK and not report.result:
+        if name in self._fences_with_printed_result and outcome is Outcome.OK and not report.result:
             if "stdout" in capture.errors:
                 outcome = Outcome.LOST
                 report = structs.replace(report, error=RESULT_LOST)
             else:
                 report = with_printed_result(report)
-        self._printing_results.discard(name)
-        for symptom, advice in self._advice.pop(name, {}).items():
+        self._fences_with_printed_result.discard(name)
+        for symptom, advice in self._failure_hints.pop(name, {}).items():
             if advice and report.exit_code and symptom.search(report.stderr_tail):
                 report = structs.replace(report, warnings=(*report.warnings, advice))
         self._awaiting_journal[capture.key] = capture
-        self._ends.add(ended(capture.key, outcome, report, started_utc, ended_utc))
+        self._end_buffer.add(ended(capture.key, outcome, report, started_utc, ended_utc))
         if self._all_ended is not None and not self._running and not self._all_ended.done():
             self._all_ended.set_result(None)
 

@@ -157,7 +157,7 @@ class HttpRunner:
 
     def __init__(self, on_progress: OnProgress, calls: HttpCalls) -> None:
         self._on_progress = on_progress
-        self._ends = EndBuffer(on_progress)
+        self._end_buffer = EndBuffer(on_progress)
         self._calls = calls
         self._running: dict[AttemptKey, _RunningCall] = {}
 
@@ -196,7 +196,7 @@ class HttpRunner:
             self.kill(key)
         while self._running:
             await asyncio.wait([running.task for running in self._running.values()])
-        self._ends.close()
+        self._end_buffer.close()
         await self._calls.close()
 
     def _on_call_done(self, key: AttemptKey, task: asyncio.Task[CallResult]) -> None:
@@ -204,7 +204,7 @@ class HttpRunner:
         running = self._running.pop(key)
         running.timer.cancel()
         if task.cancelled():
-            self._ends.add(ended(key, Outcome.EXCEPTION, Report(error=NO_ANSWER), running.started_utc))
+            self._end_buffer.add(ended(key, Outcome.EXCEPTION, Report(error=NO_ANSWER), running.started_utc))
             return
         call = task.result() if (error := task.exception()) is None else unexpected_failure(error)
         if running.is_in_grace and call.error is None:
@@ -219,7 +219,7 @@ class HttpRunner:
             is_final=call.status in _BAD_REQUEST,
         )
         outcome = _outcome_of(call, is_by_type=running.is_by_type)
-        self._ends.add(ended(key, outcome, report, 0.0 if outcome is Outcome.RETURNED else running.started_utc))
+        self._end_buffer.add(ended(key, outcome, report, 0.0 if outcome is Outcome.RETURNED else running.started_utc))
 
 
 def unexpected_failure(error: BaseException) -> CallResult:

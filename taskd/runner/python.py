@@ -250,7 +250,7 @@ class PythonProcess:
             process.add_file(os.open(PROGRAM, os.O_RDONLY | os.O_CLOEXEC))
             process.start(start_message(name, spec, kind.line, stored, owner.context), self, stored)
         self._process = process
-        self._printed = MemoryCapture(process.stdout, process.stderr)
+        self._output_capture = MemoryCapture(process.stdout, process.stderr)
         self._hang_detector = HangDetector(self._progress_if_read_is_due, self._on_hung)
 
     def make(self, begin: Begin, files: list[int]) -> None:
@@ -347,7 +347,7 @@ class PythonProcess:
         assert self.begin is not None
         key = self.begin.key
         self.begin = None
-        written = self._printed.take(STDERR_BYTES_MAX)
+        written = self._output_capture.take(STDERR_BYTES_MAX)
         if answer is not None and answer.calls:
             result: dict[str, object] = {"took": answer.took, "calls": answer.calls}
             if written.stderr_bytes:

@@ -47,7 +47,7 @@ class Runner:
 
         `inputs` fetches the files, secrets and earlier results of an attempt, and then calls `start_with_inputs`.
         """
-        self._refused = EndBuffer(on_progress)
+        self._refusal_buffer = EndBuffer(on_progress)
         self._steps = steps
         self._download_ahead = download_ahead
         self._output = output
@@ -55,24 +55,24 @@ class Runner:
         command.keeps_tasks = True  # Commands must survive an error in the daemon.
         self._commands = command
         self._python = python
-        self._by_type: dict[str, TaskRunner] = {"command": command, "python": python}
+        self._runners_by_type: dict[str, TaskRunner] = {"command": command, "python": python}
         self._http = http
         self._handlers = handlers
         self._inputs = inputs
         self._runners: tuple[TaskRunner, ...] = (command, http, python, handlers, inputs)
-        self._opened = AsyncExitStack()
+        self._exit_stack = AsyncExitStack()
 
     async def open(self) -> None:
         """Get ready. Raises OSError, and ConfigError where tasks cannot be started as they should be."""
         async with AsyncExitStack() as opened:
             await self._supervisor.open()
             opened.push_async_callback(self._supervisor.close)
-            opened.callback(self._refused.close)
+            opened.callback(self._refusal_buffer.close)
             await self._output.open([note.key for note, _ in held_notes(self._supervisor).values()])
             for runner in self._runners:
                 await runner.open()
                 opened.push_async_callback(runner.close)
-            self._opened = opened.pop_all()
+            self._exit_stack = opened.pop_all()
 
     def resume(self) -> list[RunningAttempt]:
         """Take over the commands that an earlier daemon started, and return them. Their ends are reported as usual."""
@@ -112,13 +112,15 @@ class Runner:
 
     def refuse(self, key: AttemptKey, error: ErrorInfo) -> None:
         """End an attempt without starting it."""
-        self._refused.add(not_started(key, error))
+        self._refusal_buffer.add(not_started(key, error))
 
     def _start_prepared(self, begins: list[Begin]) -> None:
         """Pass attempts that need no more inputs to their runners, in one batch for each runner."""
         by_runner: dict[TaskRunner, list[Begin]] = {}
         for begin in begins:
-            runner = self._by_type.get(begin.spec.type, self._handlers) if begin.spec.http is None else self._http
+            runner = (
+                self._runners_by_type.get(begin.spec.type, self._handlers) if begin.spec.http is None else self._http
+            )
             by_runner.setdefault(runner, []).append(begin)
         for runner, its_begins in by_runner.items():
             runner.start(its_begins)
@@ -168,4 +170,4 @@ class Runner:
 
     async def close(self) -> None:
         """Kill the running attempts, except commands that continue. Report their ends, and release all resources."""
-        await self._opened.aclose()
+        await self._exit_stack.aclose()

@@ -82,7 +82,7 @@ class SupervisorClient:
         self.trouble = ""  # why the supervisor does not work at the moment
         self.no_groups_because = ""  # why the supervisor has no control groups to enforce limits
         self.held: dict[str, msg.HeldProcess] = {}  # the supervisor's processes when the worker started
-        self.on_room_wanted: Callable[[msg.RoomWanted], None] = self._make_no_room
+        self.on_room_wanted: Callable[[msg.RoomWanted], None] = self._decline_room_request
         self._connect_message = connect
         self._configure_message = configure
         self._service_socket = os.environ.get(ADDRESS_VARIABLE, "")
@@ -94,26 +94,26 @@ class SupervisorClient:
         self._early_ends: dict[str, msg.ProcessEnded] = {}  # ends that arrived before `resume` was called
         self._early_progress: dict[str, list[msg.ProcessBegan]] = {}  # likewise
         # messages and their open files, kept until a supervisor is connected
-        self._unsent: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []
+        self._unsent_messages: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []
         # the last signal for each process, kept so that it can be sent again
-        self._signals: dict[str, msg.SupervisorMessage] = {}
+        self._last_signals: dict[str, msg.SupervisorMessage] = {}
         self._abandoned: set[str] = set()  # processes that were reported as lost, and were found again
         self._to_forget: list[str] = []  # processes whose ends are in the journal
         self._on_gpus: Callable[[msg.GpusChecked], None] = lambda report: None
-        self._keeper: asyncio.Task[None] | None = None
+        self._reconnect_task: asyncio.Task[None] | None = None
         self._connection_lost = asyncio.Event()
         self._dismiss_again_at = -math.inf  # monotonic
         self._protocol = 0  # the supervisor's protocol version
         self._is_outdated = False  # True: the supervisor runs other code than this worker.
         # start tickets (start_ticket.py) of the processes that are not known to have started
-        self._tickets: dict[str, int] = {}
+        self._start_tickets: dict[str, int] = {}
         self._machine_check: asyncio.Future[list[Problem]] | None = (
             None  # the check that the supervisor has not yet answered
         )
-        self._answers: dict[int, asyncio.Future[list[Any]]] = {}  # by call
+        self._pending_answers: dict[int, asyncio.Future[list[Any]]] = {}  # by call
         self._call_numbers = itertools.count()
         self._silent_probes = 0
-        self._lost_at = 0.0  # monotonic
+        self._disconnected_at = 0.0  # monotonic
 
     @property
     def is_service(self) -> bool:
@@ -167,13 +167,13 @@ class SupervisorClient:
             say(logging.WARNING, "the task supervisor is from before the upgrade; it is replaced when it is idle")
         if welcome.killed:
             say(logging.WARNING, "processes of an earlier supervisor were ended", killed=welcome.killed)
-        self._keeper = asyncio.create_task(self._keep_connected())
+        self._reconnect_task = asyncio.create_task(self._keep_connected())
 
     async def close(self) -> None:
         """Disconnect. A supervisor that is not a service exits if it has no tasks."""
-        if self._keeper is not None:
-            self._keeper.cancel()
-            await asyncio.wait([self._keeper])
+        if self._reconnect_task is not None:
+            self._reconnect_task.cancel()
+            await asyncio.wait([self._reconnect_task])
         self._forget_ended()
         if not self._service_socket:
             self._send(msg.Leave())
@@ -184,8 +184,8 @@ class SupervisorClient:
                     while self._process is not None and self._process.poll() is None:  # noqa: ASYNC110
                         await asyncio.sleep(RETRY_S)
         self._disconnect()
-        close_all(self._tickets.values())
-        self._tickets.clear()
+        close_all(self._start_tickets.values())
+        self._start_tickets.clear()
 
     def limit_data(self, bytes_max: int) -> None:
         """Change the limit for unpacked data."""
@@ -223,12 +223,12 @@ class SupervisorClient:
 
         The caller needs a timeout, because no answer comes if the connection is lost.
         """
-        self._answers[question.call] = self._loop.create_future()
+        self._pending_answers[question.call] = self._loop.create_future()
         self._send(question)
         try:
-            return await self._answers[question.call]
+            return await self._pending_answers[question.call]
         finally:
-            del self._answers[question.call]
+            del self._pending_answers[question.call]
 
     async def list_stored(self, needs: list[msg.TaskNeeds]) -> list[msg.DiskContent]:
         """Ask what the supervisor stores on each disk, so that the worker can choose what to evict.
@@ -249,7 +249,7 @@ class SupervisorClient:
         if self._channel is not None:
             self._send(answer)
 
-    def _make_no_room(self, request: msg.RoomWanted) -> None:
+    def _decline_room_request(self, request: msg.RoomWanted) -> None:
         """The default for `on_room_wanted`: answer that the worker has nothing to delete."""
         self.report_room(msg.RoomMade(request.call, NO_USAGE))
 
@@ -282,17 +282,17 @@ class SupervisorClient:
             close_all(files)
             self._loop.call_soon(self._end_unstarted, message.name, f"the worker cannot start it: {error.strerror}")
             return
-        self._tickets[message.name] = ours
+        self._start_tickets[message.name] = ours
         self._send(message, [*files, theirs])
 
     def _withdraw(self, name: str) -> bool:
         """Cancel the start of a process. Returns False if the supervisor has already taken it."""
-        if name in self._tickets:
-            return take_ticket(self._tickets.pop(name))
-        for index, (message, files) in enumerate(self._unsent):
+        if name in self._start_tickets:
+            return take_ticket(self._start_tickets.pop(name))
+        for index, (message, files) in enumerate(self._unsent_messages):
             if isinstance(message, msg.StartProcess) and message.name == name:
                 close_all(files)
-                del self._unsent[index]
+                del self._unsent_messages[index]
                 return True
         return False
 
@@ -303,8 +303,8 @@ class SupervisorClient:
 
     def _drop_ticket(self, name: str) -> None:
         """Close the ticket of a process that has started or ended, because there is nothing left to withdraw."""
-        if name in self._tickets:
-            os.close(self._tickets.pop(name))
+        if name in self._start_tickets:
+            os.close(self._start_tickets.pop(name))
 
     def resume(self, name: str, owner: ProcessOwner) -> None:
         """Send the events of an earlier worker's process to `owner`."""
@@ -343,7 +343,7 @@ class SupervisorClient:
     def _signal(self, name: str, message: msg.SupervisorMessage) -> None:
         """Send a request to terminate or kill a process, and keep it to send it again after a reconnect."""
         if name in self._owners:
-            self._signals[name] = message
+            self._last_signals[name] = message
         self._send(message)
 
     def forget(self, names: Sequence[str]) -> None:
@@ -361,7 +361,7 @@ class SupervisorClient:
 
     def _send(self, message: msg.SupervisorMessage, files: Sequence[int] = ()) -> None:
         if self._channel is None:
-            self._unsent.append((message, files))
+            self._unsent_messages.append((message, files))
         else:
             self._channel.send(msg.encode(message), files)
 
@@ -492,14 +492,14 @@ class SupervisorClient:
         if self._channel is not None:
             self._channel.close()
             self._channel = None
-            self._lost_at = time.monotonic()
+            self._disconnected_at = time.monotonic()
             self._end_machine_check([])
 
     def _on_connection_lost(self, reason: str) -> None:
         """Record why the connection broke, and wake `_keep_connected` so that it reconnects."""
         self.trouble = reason
         self._channel = None
-        self._lost_at = time.monotonic()
+        self._disconnected_at = time.monotonic()
         self._end_machine_check([])
         self._connection_lost.set()
 
@@ -515,7 +515,7 @@ class SupervisorClient:
         if isinstance(message, msg.MachineChecked):
             self._end_machine_check(message.problems)
         elif isinstance(message, msg.DirectoriesChecked | msg.UsesFound | msg.PartsFound | msg.StoredListed):
-            if (answer := self._answers.get(message.call)) is not None and not answer.done():
+            if (answer := self._pending_answers.get(message.call)) is not None and not answer.done():
                 answer.set_result(message.answers)
         elif isinstance(message, msg.RoomWanted):
             self.on_room_wanted(message)
@@ -534,7 +534,7 @@ class SupervisorClient:
     def _on_ended(self, ended: msg.ProcessEnded) -> None:
         """Pass the end of a process to its owner. If `resume` has not named the owner yet, keep the end for it."""
         self._drop_ticket(ended.name)
-        self._signals.pop(ended.name, None)
+        self._last_signals.pop(ended.name, None)
         if (owner := self._owners.pop(ended.name, None)) is not None:
             owner.on_ended(ended)
         elif ended.name in self._abandoned:
@@ -547,7 +547,7 @@ class SupervisorClient:
 
     def problem(self) -> Problem | None:
         """The problem, if the supervisor does not answer, has been gone for some time, or cannot start tasks."""
-        if self._channel is None and time.monotonic() - self._lost_at > RECONNECT_S_MAX:
+        if self._channel is None and time.monotonic() - self._disconnected_at > RECONNECT_S_MAX:
             command = "sudo journalctl -u taskd-tasks" if self._service_socket else f"tail {self._log_path}"
             text = f"the task supervisor cannot be reached or started: {self.trouble}"
             return Problem("supervisor", text, f"its log has the reason: {command}")
@@ -627,10 +627,10 @@ class SupervisorClient:
         for name in (known & held) - self._owners.keys():
             self._abandoned.add(name)
             self.kill(name, "the attempt was abandoned")
-        for signal in self._signals.values():  # The signal may have been in transit when the connection broke.
+        for signal in self._last_signals.values():  # The signal may have been in transit when the connection broke.
             self._send(signal)
-        waiting = self._unsent
-        self._unsent = []
+        waiting = self._unsent_messages
+        self._unsent_messages = []
         for message, files in waiting:
             if isinstance(message, msg.StartProcess):
                 self._send_start(message, files)
@@ -644,7 +644,7 @@ class SupervisorClient:
             if self._withdraw(name):
                 self._end_unstarted(name, error.message)
             else:
-                self._signals.pop(name, None)
+                self._last_signals.pop(name, None)
                 self._owners.pop(name).on_lost(name, error)
 
 

@@ -235,7 +235,7 @@ class WorkerCache:
     def _directories(self) -> Iterator[_CachedDirectory]:
         with os.scandir(self._directory) as found:
             for dir_entry in found:
-                if dir_entry.is_dir(follow_symlinks=False) and dir_entry.path not in self._workdirs.leaving:
+                if dir_entry.is_dir(follow_symlinks=False) and dir_entry.path not in self._workdirs.being_removed:
                     yield _read_directory(dir_entry)
 
 

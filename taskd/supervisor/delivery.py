@@ -45,7 +45,7 @@ class Delivery:
         self._progress: DeliveryProgress | None = None  # None: the shim is still looking for the files.
         self._advanced_at = now
         self._tries = 0  # the uploads that have moved bytes, up to TRIES_COUNTED
-        self._furthest = (0, 0.0)  # the furthest point so far: the try, which is 0 for packing, and the fraction
+        self._high_water_mark = (0, 0.0)  # the furthest point so far: the try, which is 0 for packing, and the fraction
         self._search_cpu_s = 0.0
         self.activity = 0  # rises with each sign of progress
         self._report_at = now + REPORT_AFTER_S
@@ -71,13 +71,13 @@ class Delivery:
             self._report_at = now
         if before is not None and progress.part != before.part:
             self._tries = 0
-            self._furthest = (0, 0.0)
+            self._high_water_mark = (0, 0.0)
         if not progress.fraction:
             return
         if progress.step == "sends" and (before is None or not before.fraction):
             self._tries = min(self._tries + 1, TRIES_COUNTED)
-        if (point := (self._tries, progress.fraction)) > self._furthest:
-            self._furthest = point
+        if (point := (self._tries, progress.fraction)) > self._high_water_mark:
+            self._high_water_mark = point
             self._advanced_at = now
             self.activity += 1
 

@@ -2,7 +2,7 @@
 
 *Room* is free bytes and free inodes. A disk is *short* if it has less room than should stay free, and *full* if it has
 almost none (see DiskState). Results *travel* while they are being uploaded, and still occupy the disk until then. A
-task is *crowded out* if it fails for lack of room that travelling results or evictable files have taken.
+task is *crowded out* if it fails for lack of room that pending uploads or evictable files have taken.
 
 The worker decides what is deleted (daemon/worker/evictor.py). See docs/decisions/0133-one-order-for-a-workers-disk.md.
 """
@@ -59,14 +59,16 @@ class DiskRoom:
         self._cache_directory = cache_directory
         self._send = send
         self._disk = measure_disk(directory)  # the last measurement
-        self._calls = itertools.count()
+        self._call_numbers = itertools.count()
         self._open_requests: dict[int, list[Callable[[], None]]] = {}  # what waits for each answer, by call
         self._ask_again_at = 0.0
-        self._answered_free = NO_USAGE  # the free room at the last answer
+        self._free_at_last_answer = NO_USAGE  # the free room at the last answer
         self._removable = NO_USAGE  # from the last answer
         self._short_at = -math.inf
         self._full_at = -math.inf
-        self._freed = deque[tuple[float, DiskUsage]]()  # when evictions and deliveries have recently freed how much
+        self._recently_freed = deque[
+            tuple[float, DiskUsage]
+        ]()  # when evictions and deliveries have recently freed how much
 
     def measure(self) -> DiskState:
         """Measure the disk, and note the time if it is short or full. After an error, the last measurement is used."""
@@ -81,7 +83,7 @@ class DiskRoom:
     # -- Asking the worker ---------------------------------------------------------------------------------------------
 
     @property
-    def is_being_made(self) -> bool:
+    def has_open_request(self) -> bool:
         """Whether a request for room is still waiting for the worker's answer."""
         return bool(self._open_requests)
 
@@ -97,11 +99,11 @@ class DiskRoom:
             return
         is_due = time.monotonic() >= self._ask_again_at
         if disk.is_short:
-            was_short = replace(disk, free=self._answered_free).is_short
-            if is_due or not was_short or self.is_worth_asking(self._answered_free.minus(disk.free)):
+            was_short = replace(disk, free=self._free_at_last_answer).is_short
+            if is_due or not was_short or self.is_worth_asking(self._free_at_last_answer.minus(disk.free)):
                 self.ask()
             return
-        self._answered_free = disk.free
+        self._free_at_last_answer = disk.free
         with contextlib.suppress(OSError):  # The cache may not exist yet.
             if is_due and (has_too_many or measure_disk(self._cache_directory).is_short):
                 self.ask()
@@ -117,12 +119,12 @@ class DiskRoom:
 
         The request counts as answered after ROOM_WAIT_S, so that nothing waits for ever for an absent worker.
         """
-        call = next(self._calls)
+        call = next(self._call_numbers)
         self._open_requests[call] = []
         self._send(msg.RoomWanted(call, self._disk.device, need))
         self._loop.call_later(ROOM_WAIT_S, lambda: self._close_request(call))
 
-    def when_made(self, action: Callable[[], None]) -> None:
+    def when_answered(self, action: Callable[[], None]) -> None:
         """Call `action` when the worker has answered the latest request for room, or at once if none is open."""
         if self._open_requests:
             self._open_requests[max(self._open_requests)].append(action)
@@ -134,7 +136,7 @@ class DiskRoom:
         if message.device == self.measure().device:
             self._note_freed(DiskUsage.total(item.usage for item in message.items))
 
-    def on_made(self, answer: msg.RoomMade) -> None:
+    def on_answer(self, answer: msg.RoomMade) -> None:
         self._removable = answer.removable
         self._close_request(answer.call)
 
@@ -147,7 +149,7 @@ class DiskRoom:
     def _close_request(self, call: int) -> None:
         """Close a request that was answered or has timed out, and schedule the actions that wait for it."""
         if call in self._open_requests:
-            self._answered_free = self.measure().free
+            self._free_at_last_answer = self.measure().free
             self._ask_again_at = time.monotonic() + ASK_AGAIN_S
             for action in self._open_requests.pop(call):
                 self._loop.call_later(0.0, action)
@@ -155,7 +157,7 @@ class DiskRoom:
     # -- Results that still travel -------------------------------------------------------------------------------------
 
     @property
-    def travelling(self) -> DiskUsage:
+    def pending_upload_usage(self) -> DiskUsage:
         """The room taken by all results that are still being uploaded."""
         return DiskUsage.total(delivery.usage for delivery in self.deliveries.values())
 
@@ -189,7 +191,7 @@ class DiskRoom:
     def is_about_to_be_free(self, need: DiskUsage) -> bool:
         """Whether the room `need` is not free now, but will be once the current deliveries have ended."""
         free = self.measure().free
-        return need.exceeds(free) and not need.exceeds(free.plus(self.travelling))
+        return need.exceeds(free) and not need.exceeds(free.plus(self.pending_upload_usage))
 
     # -- Tasks that have failed ----------------------------------------------------------------------------------------
 
@@ -202,10 +204,10 @@ class DiskRoom:
         disk = self.measure()
         return self._full_at >= since or disk.minimum.exceeds(disk.free.minus(self._freed_since(since)))
 
-    def clear_the_way(self, owner: str, had: DiskUsage, full: DiskState, *, since: float, own: DiskUsage) -> bool:
+    def make_room_for_retry(self, owner: str, had: DiskUsage, full: DiskState, *, since: float, own: DiskUsage) -> bool:
         """Make more room for the next attempt of a task that ran out of it. Returns whether the task was crowded out.
 
-        If travelling results take a notable amount of room, the owner's commands are held back for them. Otherwise, if
+        If pending uploads take a notable amount of room, the owner's commands are held back for them. Otherwise, if
         evictable files do, the worker is asked to delete some. Amounts are bytes or inodes, whichever was scarcer.
 
         Args:
@@ -223,8 +225,8 @@ class DiskRoom:
             return DiskUsage(inodes=had.inodes + more) if lacks_inodes else DiskUsage(had.size_bytes + more)
 
         notable = max(amount(full.minimum), min(amount(had) * NOTABLE_PART, amount(full.threshold)))
-        if amount(self.travelling) > notable:
-            self.hold_back(owner, with_more(amount(self.travelling)))
+        if amount(self.pending_upload_usage) > notable:
+            self.hold_back(owner, with_more(amount(self.pending_upload_usage)))
             return True
         evictable = amount(self._removable.plus(self._freed_since(since)).minus(own))
         if evictable > notable:
@@ -236,9 +238,9 @@ class DiskRoom:
     def _note_freed(self, usage: DiskUsage) -> None:
         """Record that room was just freed, and drop the records that are too old to explain the failure of a task."""
         now = time.monotonic()
-        self._freed.append((now, usage))
-        while self._freed[0][0] < now - FULL_DISK_S - 2 * ROOM_WAIT_S:
-            self._freed.popleft()
+        self._recently_freed.append((now, usage))
+        while self._recently_freed[0][0] < now - FULL_DISK_S - 2 * ROOM_WAIT_S:
+            self._recently_freed.popleft()
 
     def _freed_since(self, since: float) -> DiskUsage:
-        return DiskUsage.total(usage for at, usage in self._freed if at >= since)
+        return DiskUsage.total(usage for at, usage in self._recently_freed if at >= since)

@@ -33,7 +33,7 @@ class LargestHome:
     def __init__(self, children: ChildProcesses, leases: Leases) -> None:
         self._children = children
         self._leases = leases
-        self._found: list[Problem] = []
+        self._last_problems: list[Problem] = []
         self._measure_at = 0.0  # monotonic
 
     def problems(self) -> list[Problem]:
@@ -43,16 +43,16 @@ class LargestHome:
         """
         with contextlib.suppress(OSError):  # No user is lent, or no process can be started.
             if shutil.disk_usage(self._leases.directory).free >= SHORT_BYTES:
-                self._found = []
+                self._last_problems = []
             elif time.monotonic() >= self._measure_at:
                 self._start_helper()
-        return self._found
+        return self._last_problems
 
     def _start_helper(self) -> None:
         """Start measuring the homes in the background. Raises OSError."""
 
         def on_answer(answer: bytes) -> None:
-            self._found = _decode(answer) if answer else []
+            self._last_problems = _decode(answer) if answer else []
             self._measure_at = time.monotonic() + AGAIN_S
 
         self._children.ask_helper(lambda: msgspec.msgpack.encode(_measure(self._leases)), 2 * MEASURE_S_MAX, on_answer)

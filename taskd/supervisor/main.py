@@ -81,7 +81,7 @@ class SupervisorServer:
             processes_max=settings.processes_max,
         )
         self._worker = ""
-        self._needed_at = time.monotonic()
+        self._last_needed_at = time.monotonic()
 
     def run(self) -> None:
         """Serve until this process is no longer needed."""
@@ -118,23 +118,23 @@ class SupervisorServer:
         """End all tasks, and exit when the worker has recorded their ends, or after STOP_S_MAX at the latest."""
         self._supervisor.stop()
         self._loop.call_later(STOP_S_MAX, self._loop.stop)
-        self._leave_when_done()
+        self._exit_when_done()
 
-    def _leave_when_done(self) -> None:
+    def _exit_when_done(self) -> None:
         """Stop once a connected worker has recorded all ends. Otherwise it would report these attempts as lost."""
         if self._supervisor.is_idle or (self._channel is None and not self._supervisor.has_processes):
             self._loop.stop()
         else:
-            self._loop.call_later(STOP_POLL_S, self._leave_when_done)
+            self._loop.call_later(STOP_POLL_S, self._exit_when_done)
 
     def _exit_if_unneeded(self) -> None:
         """Every CHECK_S: exit after IDLE_S_MAX without a worker or tasks, or if no worker can connect any more."""
         now = time.monotonic()
         if self._channel is not None or not self._supervisor.is_idle:
-            self._needed_at = now
+            self._last_needed_at = now
         # Without the socket file, no worker could find this supervisor.
         is_socket_gone = bool(self._settings.socket) and not os.path.exists(self._settings.socket)
-        if now - self._needed_at > IDLE_S_MAX:
+        if now - self._last_needed_at > IDLE_S_MAX:
             self._loop.stop()
         elif is_socket_gone and self._channel is None:
             self._stop()
@@ -168,7 +168,7 @@ class SupervisorServer:
         channel = FrameChannel(self._loop, stream, on_frames, lambda reason: self._on_disconnected(channel, reason))
 
     def _on_message(self, channel: FrameChannel, message: msg.FromWorker | None) -> None:
-        """Handle the handshake and the worker's queries, and pass its other messages to `_on_order`."""
+        """Handle the handshake and the worker's queries, and pass its other messages to `_on_request`."""
         if isinstance(message, msg.Connect):
             self._welcome(channel, message)
         elif message is None or channel is not self._channel:
@@ -187,9 +187,9 @@ class SupervisorServer:
         elif isinstance(message, msg.CheckDirectories):
             self._send(msg.DirectoriesChecked(message.call, self._supervisor.check_directories(message.query)))
         else:
-            self._on_order(channel, message)
+            self._on_request(channel, message)
 
-    def _on_order(self, channel: FrameChannel, message: msg.FromWorker) -> None:
+    def _on_request(self, channel: FrameChannel, message: msg.FromWorker) -> None:
         if isinstance(message, msg.Configure):
             self._supervisor.on_configure(message)
         elif isinstance(message, msg.StartProcess):

@@ -30,7 +30,7 @@ class OwnerUsers:
                     own = tuple(dict.fromkeys((account.pw_gid, *groups)))
                     home = leases.home_of(name)
                     self._identities[name] = TaskIdentity(name, account.pw_uid, account.pw_gid, own, home, "/bin/sh")
-        self._lent = {lease: name for name, lease in leases.all().items() if name in self._identities}
+        self._user_names_by_lease = {lease: name for name, lease in leases.all().items() if name in self._identities}
 
     @property
     def exist(self) -> bool:
@@ -41,7 +41,7 @@ class OwnerUsers:
         """The pool user for this owner and origin, which is lent now if necessary. Returns the reason as text if no
         user is available."""
         try:
-            name = self._lent.get(lease)
+            name = self._user_names_by_lease.get(lease)
             if name is None or self.leases.of(name) != lease:  # An administrator may have freed the user.
                 return self._lend(lease)
         except OSError as error:
@@ -59,6 +59,8 @@ class OwnerUsers:
         for name, identity in self._identities.items():
             if self.leases.is_free(name):
                 self.leases.lend(name, identity.uid, identity.gid, lease)
-                self._lent = {other: user for other, user in self._lent.items() if user != name} | {lease: name}
+                self._user_names_by_lease = {
+                    other: user for other, user in self._user_names_by_lease.items() if user != name
+                } | {lease: name}
                 return replace(identity, lent=(self.leases, lease))
         return f"all {len(self._identities)} system users for tasks on this worker are lent: {ADVICE}"

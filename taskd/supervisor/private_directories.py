@@ -87,7 +87,7 @@ class PrivateDirectories:
         self._kept: dict[str, KeptDirectory] = {}  # all in which a command has started
         self._in_use = Counter[str]()  # how many processes use each directory
         self.unmeasured: set[str] = set()
-        self._unwanted: set[str] = set()
+        self._names_to_remove: set[str] = set()
         self._is_measuring = False
         self._is_index_saved = True
         index = self._read_index()
@@ -139,12 +139,12 @@ class PrivateDirectories:
         A directory that the same owner has just given up is reused if it is empty.
         """
         # Attempts with `resume` share a name. And a worker that has lost its journal can get the same attempt again.
-        if name in self._kept or name in self._unwanted or os.path.lexists(self._path_of(name)):
+        if name in self._kept or name in self._names_to_remove or os.path.lexists(self._path_of(name)):
             self.remove(name)
-        spare = next((other for other in self._unwanted if _owner_in(other) == _owner_in(name)), None)
+        spare = next((other for other in self._names_to_remove if _owner_in(other) == _owner_in(name)), None)
         if spare is not None and self._is_reusable(spare, user):
             os.rename(self._path_of(spare), self._path_of(name))  # That costs a tenth of removing and making one.
-            self._unwanted.remove(spare)
+            self._names_to_remove.remove(spare)
             return
         os.mkdir(self._path_of(name), 0o700)
         os.chown(self._path_of(name), user.uid, user.gid)
@@ -201,14 +201,14 @@ class PrivateDirectories:
     def give_up(self, name: str) -> None:
         """Mark a directory for removal by the next `tidy`. Until then, `make` may reuse it for the same owner."""
         self._kept.pop(name, None)
-        self._unwanted.add(name)
+        self._names_to_remove.add(name)
         self.holders.forget(name)
 
     def remove(self, name: str) -> None:
         """Remove a directory: at once if it is empty, otherwise in the background."""
         self._kept.pop(name, None)
         self.unmeasured.discard(name)
-        self._unwanted.discard(name)
+        self._names_to_remove.discard(name)
         self.holders.forget(name)
         path = self._path_of(name)
         try:
@@ -219,7 +219,7 @@ class PrivateDirectories:
 
     def tidy(self) -> None:
         """Remove the directories that were given up, and measure those of unknown size."""
-        for name in list(self._unwanted):
+        for name in list(self._names_to_remove):
             self.remove(name)
         with contextlib.suppress(OSError):  # The next call tries again.
             self._measure_some()

@@ -32,7 +32,7 @@ class SetupProgress:
         self.unpacked_bytes = 0  # by the current step
         self._shim_pid = shim_pid
         self._step = STARTING
-        self._measured = 0.0
+        self._last_measurement = 0.0
         self._activity = 0
         self._report_at = now + STARTING_S
 
@@ -55,8 +55,8 @@ class SetupProgress:
         self._report_at = now + REPORT_EVERY_S
         step = self._step
         measured = _MEASURES[step.activity](self._shim_pid)
-        if abs(measured - self._measured) >= 1:
-            self._measured = measured
+        if abs(measured - self._last_measurement) >= 1:
+            self._last_measurement = measured
             self._activity += 1
         text = step.text
         if step.activity == "tool":

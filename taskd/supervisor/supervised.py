@@ -70,7 +70,7 @@ class SupervisedProcess:
         self.start = start
         self.started_utc = 0.0  # 0 until the process is assigned to a shim
         self.shim: ShimHandle | None = None
-        self._files = files
+        self._open_files = files
         self._shims = shims
         self._directories = private
         self._disk_room = room
@@ -79,21 +79,21 @@ class SupervisedProcess:
         self._lacks_room = False  # This and the next are from AssignmentEnded.
         self._free_bytes_needed = 0
         self._has_files_to_return = False
-        self._directory = self._find_directory()
+        self._directory_name = self._find_directory()
         self._directory_waits = 0  # how often the directory was found in use
         self._directory_path = ""  # the path of that directory, while this process uses it
         self._is_worth_keeping = False  # whether the command may have left something there
-        self._usage: DiskUsage | None = None  # of that directory, if the shim has measured it
+        self._directory_usage: DiskUsage | None = None  # of that directory, if the shim has measured it
         self._on_began = on_began
         self._on_end = on_end
-        self._group: Group | None = None
+        self._cgroup: Group | None = None
         self._timeout_overdue_at = math.inf  # monotonic
         self._kill_overdue_at = math.inf
-        self._told_to_end_at = math.inf
+        self._end_requested_at = math.inf
         self._progress: AttemptProgress | None = None  # the last that was reported
         self._copy_status: CopyStatus | None = None  # None until a command with `resume` has started
-        self._memory_bytes = 0  # the last peak that the shim has reported
-        self._heard_at = 0.0  # when the shim last sent a message
+        self._memory_peak_bytes = 0  # the last peak that the shim has reported
+        self._last_message_at = 0.0  # when the shim last sent a message
         self._progress_before_block = NO_PROGRESS
         self._slot_freed_utc = 0.0  # when the command ended, if its delivery was reported. Later time is not its usage.
         self._metrics: dict[str, float] = {}  # Each report of progress has them.
@@ -101,7 +101,7 @@ class SupervisedProcess:
         self._delivery: Delivery | None = None
         self._drops_files_because = ""
         self._is_preempted = False
-        self._error: ErrorInfo | None = None  # why the supervisor has killed the process
+        self._kill_reason: ErrorInfo | None = None  # why the supervisor has killed the process
         self._is_ending = False  # True: the shim no longer decides the outcome.
 
     @property
@@ -126,7 +126,7 @@ class SupervisedProcess:
     @property
     def _is_resumable(self) -> bool:
         """Whether the directory is that of a task with `resume`."""
-        return bool(self.start.chain) or self._directory in self._directories.holders
+        return bool(self.start.chain) or self._directory_name in self._directories.holders
 
     def waits_for_directory(self) -> bool:
         """Whether this command cannot begin yet, because another process uses the directory of its task with `resume`.
@@ -135,7 +135,7 @@ class SupervisedProcess:
             return False
         if not (self.start.is_command and self._is_resumable):
             return False
-        if not self._directories.is_in_use(self._directory):
+        if not self._directories.is_in_use(self._directory_name):
             return False
         self._directory_waits += 1
         self._report_progress(replace(WAITS_FOR_DIRECTORY, activity=self._directory_waits))
@@ -156,7 +156,7 @@ class SupervisedProcess:
     def renew_directory(self) -> None:
         """Record that a command with `resume` still runs."""
         if self._copy_status is not None and self._delivery is None:
-            self._directories.holders.renew(self._directory)
+            self._directories.holders.renew(self._directory_name)
 
     @property
     def written_directories(self) -> list[str]:
@@ -181,32 +181,32 @@ class SupervisedProcess:
         if self.lacks_directory:
             self.refuse_for_lack_of_directory()
             return
-        if self.start.reuses_directory and not self._directories.belongs_to(self._directory, key.user):
+        if self.start.reuses_directory and not self._directories.belongs_to(self._directory_name, key.user):
             if self.start.chain:
-                self._directories.holders.forget(self._directory)  # The next attempt starts from a copy.
+                self._directories.holders.forget(self._directory_name)  # The next attempt starts from a copy.
             self.refuse(JUST_GONE if self.start.chain else OF_OTHER_USER)
             return
         start = self.start
         memory_bytes = start.limits.memory_bytes if start.limits is not None else None
-        with self._ending_on_error():
+        with self._abort_on_error():
             try:
-                if self._directory:
-                    self._directory_path = self._directories.acquire(self._directory)
+                if self._directory_name:
+                    self._directory_path = self._directories.acquire(self._directory_name)
                     if not start.reuses_directory:
-                        self._directories.make(self._directory, key.user)
+                        self._directories.make(self._directory_name, key.user)
                 cached = cache.acquire(start.name, start.cached, key)
                 unpacked_parts = cache.find_parts(start.cached, key)
                 uv = cache.uv() if any(wanted.kind == "environment" for wanted in cached) else ""
                 data_view = ""
                 if self._is_resumable and cached:
-                    data_view = cache.make_view(start.name, self._directory, key)
+                    data_view = cache.make_view(start.name, self._directory_name, key)
                 freezer = None
                 if cgroups is not None and (start.limits is not None or start.chain):
                     limits = start.limits or msg.ProcessLimits()
-                    self._group = cgroups.make(start.name, limits, key.common.settings.cpus_are_shared)
-                    self._files.append(self._group.open_for_joining())
-                    if start.chain and (freezer := self._group.open_freezer()) is not None:
-                        self._files.append(freezer)
+                    self._cgroup = cgroups.make(start.name, limits, key.common.settings.cpus_are_shared)
+                    self._open_files.append(self._cgroup.open_for_joining())
+                    if start.chain and (freezer := self._cgroup.open_freezer()) is not None:
+                        self._open_files.append(freezer)
                     if "memory" in cgroups.controllers:
                         memory_bytes = None  # The kernel enforces the limit, so the shim need not.
                 self.shim = self._shims.acquire(key, self)
@@ -218,10 +218,10 @@ class SupervisedProcess:
             self._free_at_start = self._disk_room.measure().free
             self._setup = SetupProgress(self.shim.pid, time.monotonic())
             self._start_timeout()
-            memory_group = str((self._group or cgroups.of_shim(self.shim.pid)).path) if cgroups is not None else ""
+            memory_group = str((self._cgroup or cgroups.of_shim(self.shim.pid)).path) if cgroups is not None else ""
             assignment = shim_msg.Assign(
                 start,
-                has_cgroup=self._group is not None,
+                has_cgroup=self._cgroup is not None,
                 memory_bytes=memory_bytes,
                 cached=cached,
                 unpacked_parts=unpacked_parts,
@@ -232,8 +232,8 @@ class SupervisedProcess:
                 is_resumable=self._is_resumable,
                 data_view=data_view,
             )
-            self.shim.send(assignment, self._files)
-            self._files = []
+            self.shim.send(assignment, self._open_files)
+            self._open_files = []
             self.start = replace(start, command=b"")  # Shims that are forked later need no copy of its secrets.
 
     @property
@@ -248,14 +248,14 @@ class SupervisedProcess:
 
     @property
     def _has_filled_disk(self) -> bool:
-        return self._error is not None and self._error.type == "DiskFull"
+        return self._kill_reason is not None and self._kill_reason.type == "DiskFull"
 
     @property
     def _forfeits_directory(self) -> bool:
         """Whether the directory is given up without being measured, because its task has filled the disk. Other tasks
         would fail while a helper measures it."""
         may_hold_earlier_work = self.start.is_guest or self._is_resumable
-        return self._has_filled_disk and self._usage is None and not may_hold_earlier_work
+        return self._has_filled_disk and self._directory_usage is None and not may_hold_earlier_work
 
     def _start_timeout(self) -> None:
         """Set the time at which the shim is overdue if it has not enforced the task's time limit itself."""
@@ -282,11 +282,11 @@ class SupervisedProcess:
 
     def report_again(self) -> None:
         """Repeat what was last reported. A worker that misses the end of the setup would give the attempt up."""
-        has_reported = self._progress is not None or self._copy_status is not None or self._memory_bytes
+        has_reported = self._progress is not None or self._copy_status is not None or self._memory_peak_bytes
         if has_reported and not self._is_ending:
             self._on_began(
                 msg.ProcessBegan(
-                    self.start.name, self.started_utc, self._progress, self._copy_status, self._memory_bytes
+                    self.start.name, self.started_utc, self._progress, self._copy_status, self._memory_peak_bytes
                 )
             )
 
@@ -316,13 +316,13 @@ class SupervisedProcess:
             error: The reason to report if the worker did not ask for this.
             drops_files_because: Why the files of a command are not waited for. Empty: they are delivered.
         """
-        self._error = self._error or error
+        self._kill_reason = self._kill_reason or error
         self._drops_files_because = self._drops_files_because or drops_files_because
         overdue_s = self._overdue_s if self._setup is None else OVERDUE_S
         self._kill_overdue_at = min(self._kill_overdue_at, time.monotonic() + overdue_s)
         self._signal(msg.KillProcess(self.start.name))
-        if self._group is not None:
-            self._group.kill()
+        if self._cgroup is not None:
+            self._cgroup.kill()
 
     def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
         """Pass this request on to the shim."""
@@ -342,9 +342,9 @@ class SupervisedProcess:
         elif self._setup is not None:
             if self._setup.is_due(now):
                 self._report_progress(self._setup.report(now))
-        elif self.shim is not None and self.start.is_reader and now >= self._heard_at + READER_SILENT_S:
+        elif self.shim is not None and self.start.is_reader and now >= self._last_message_at + READER_SILENT_S:
             self._abort(Outcome.TIMEOUT, Report(error=error_info("Overdue", "the directory cannot be read in time")))
-        elif self.shim is not None and not self._is_blocked and now >= self._heard_at + SILENT_S:
+        elif self.shim is not None and not self._is_blocked and now >= self._last_message_at + SILENT_S:
             self._progress_before_block = self._progress or NO_PROGRESS
             self._report_progress(BLOCKED)
 
@@ -356,7 +356,7 @@ class SupervisedProcess:
         progress = delivery.take_report(now)
         if progress is None:
             return
-        if reason := self._drops_files_because or delivery.why_stalled(self._told_to_end_at, now):
+        if reason := self._drops_files_because or delivery.why_stalled(self._end_requested_at, now):
             ended = delivery.ended
             if (self.start.returns_files and ended.report.files is None) or delivery.is_copying:
                 ended = delivery.given_up(reason, is_kept=not self._forfeits_directory)
@@ -368,7 +368,7 @@ class SupervisedProcess:
 
     def _signal(self, message: msg.TerminateProcess | msg.KillProcess) -> None:
         """Ask the shim to send TERM or KILL. A process that has no shim yet ends at once, as preempted."""
-        self._told_to_end_at = min(self._told_to_end_at, time.monotonic())
+        self._end_requested_at = min(self._end_requested_at, time.monotonic())
         if self.shim is None:
             self._abort(Outcome.PREEMPTED, Report())  # It still waits for its user, its directory or room.
         elif not self._is_ending:
@@ -381,8 +381,8 @@ class SupervisedProcess:
 
         Any message shows that it is not blocked.
         """
-        self._heard_at = time.monotonic()
-        with self._ending_on_error():
+        self._last_message_at = time.monotonic()
+        with self._abort_on_error():
             if self._is_blocked:
                 self._report_progress(self._progress_before_block)
             if isinstance(message, shim_msg.ProgressRead):
@@ -392,11 +392,11 @@ class SupervisedProcess:
                 self._report_progress(self._progress or NO_PROGRESS)
             elif isinstance(message, shim_msg.CopiesChanged):
                 if self._copy_status is None:  # The command has started, and the leader will hear of it.
-                    self._directories.holders.hold(self._directory, name_of(self._directory_id(self.start.name)))
+                    self._directories.holders.hold(self._directory_name, name_of(self._directory_id(self.start.name)))
                 self._copy_status = message.status
                 self.report_again()
             elif isinstance(message, shim_msg.MemoryChanged):
-                self._memory_bytes = message.size_bytes
+                self._memory_peak_bytes = message.size_bytes
                 self.report_again()
             elif isinstance(message, shim_msg.DeliveryBegan):
                 assert self.shim is not None
@@ -409,7 +409,7 @@ class SupervisedProcess:
                 self.check_deadlines(time.monotonic())
             elif isinstance(message, shim_msg.AssignmentEnded):
                 self.shim = None  # The shim is free for the next assignment.
-                self._usage = message.kept
+                self._directory_usage = message.kept
                 self._is_worth_keeping = message.kept is not None
                 self._lacks_room = message.lacks_room
                 self._free_bytes_needed = message.free_bytes_needed
@@ -421,19 +421,19 @@ class SupervisedProcess:
         """Follow the steps of the setup until the command starts. The time limit is suspended during these steps."""
         if isinstance(message, shim_msg.SetupStep):
             self._timeout_overdue_at = math.inf
-            setup.begin(message, self._heard_at)
+            setup.begin(message, self._last_message_at)
             if not self.start.is_command:  # The worker has the time limit of a call, and must suspend it now.
-                self._report_progress(setup.report(self._heard_at))
+                self._report_progress(setup.report(self._last_message_at))
         elif isinstance(message, shim_msg.SetupAdvanced):
             setup.unpacked_bytes = message.size_bytes
         elif isinstance(message, shim_msg.SetupEnded):
             self._start_timeout()
-            setup.begin(STARTING, self._heard_at)
+            setup.begin(STARTING, self._last_message_at)
         elif isinstance(message, shim_msg.CommandStarting):
             self._setup = None
             if message.is_in_private_directory:
                 self._is_worth_keeping = True
-                self._directories.on_command_started(self._directory)
+                self._directories.on_command_started(self._directory_name)
             if self._progress is not None:
                 self._report_progress(NO_PROGRESS)
 
@@ -444,7 +444,7 @@ class SupervisedProcess:
     # -- The end -------------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _ending_on_error(self) -> Iterator[None]:
+    def _abort_on_error(self) -> Iterator[None]:
         """End the attempt if the body raises, so that a bug in taskd cannot leave the attempt open for ever."""
         try:
             yield
@@ -463,11 +463,11 @@ class SupervisedProcess:
 
         def on_killed(are_gone: bool) -> None:
             if not are_gone:
-                self._error = error_info("Unkillable", "its processes were killed but have not exited")
+                self._kill_reason = error_info("Unkillable", "its processes were killed but have not exited")
             self._finish(outcome, report, ended_utc or time.time())
 
-        if self._group is not None:
-            self._group.kill()
+        if self._cgroup is not None:
+            self._cgroup.kill()
         if self.shim is None:
             on_killed(are_gone=True)
         else:
@@ -475,17 +475,17 @@ class SupervisedProcess:
 
     def _finish(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
         """Release the open files, the control group and the private directory, and then report the end."""
-        files = self._files
-        self._files = []
+        files = self._open_files
+        self._open_files = []
         close_all(files)
-        group = self._group
-        self._group = None
+        group = self._cgroup
+        self._cgroup = None
         if group is not None:
             report = replace(report, cpu_s=group.cpu_s() or report.cpu_s)
             group.kill()  # Kill the processes that the shim could not end.
             group.remove()
-        if outcome is not Outcome.OK and self._error is not None:
-            report = replace(report, error=self._error)
+        if outcome is not Outcome.OK and self._kill_reason is not None:
+            report = replace(report, error=self._kill_reason)
         is_kept = bool(self._directory_path) and self._keep_or_give_up_directory(outcome, report, ended_utc)
         self._disk_room.end_delivery(self.start.name, is_kept=is_kept)
         self._make_room_and_report_end(outcome, report, ended_utc)
@@ -498,8 +498,8 @@ class SupervisedProcess:
         """
         room = self._disk_room
         since = max(self._began_at, time.monotonic() - FULL_DISK_S)
-        own = self._usage or NO_USAGE
-        leaves_much = self._usage is not None and room.is_worth_asking(own)
+        own = self._directory_usage or NO_USAGE
+        leaves_much = self._directory_usage is not None and room.is_worth_asking(own)
         if not (leaves_much or self._free_bytes_needed or self._has_run_out_of_room(outcome, report, since)):
             self._report_end(outcome, report, ended_utc)
             return
@@ -512,15 +512,19 @@ class SupervisedProcess:
             if room.is_about_to_be_free(need):
                 room.hold_back(self.start.owner, need)
             elif self._has_run_out_of_room(outcome, report, since):
-                is_crowded_out = room.clear_the_way(self.start.owner, self._free_at_start, disk, since=since, own=own)
+                is_crowded_out = room.make_room_for_retry(
+                    self.start.owner, self._free_at_start, disk, since=since, own=own
+                )
             if is_crowded_out and outcome is not Outcome.SPAWN_FAILED:
-                room.when_made(partial(self._report_end, Outcome.LOST, replace(report, error=CROWDED_OUT), ended_utc))
+                room.when_answered(
+                    partial(self._report_end, Outcome.LOST, replace(report, error=CROWDED_OUT), ended_utc)
+                )
             else:
-                room.when_made(partial(self._report_end, outcome, report, ended_utc))
+                room.when_answered(partial(self._report_end, outcome, report, ended_utc))
 
         self._is_ending = True
         room.ask(need)
-        room.when_made(on_room_made)
+        room.when_answered(on_room_made)
 
     def _has_run_out_of_room(self, outcome: Outcome, report: Report, since: float) -> bool:
         """Whether the attempt failed for lack of disk space, without knowing how much it needed.
@@ -536,7 +540,7 @@ class SupervisedProcess:
 
     def _report_end(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
         """Add what only the supervisor knows to the outcome and the report, and pass them to `on_end`."""
-        if report.left is not None and self._directories.state(self._directory) == "gone":
+        if report.left is not None and self._directories.state(self._directory_name) == "gone":
             report = replace(report, left=replace(report.left, is_lost=True))
         if self._copy_status is not None:
             report = replace(report, copies=self._copy_status)
@@ -554,11 +558,14 @@ class SupervisedProcess:
         if is_kept:
             ran_s = max(0.0, ended_utc - self.started_utc)
             self._directories.keep(
-                self._directory, self._usage, ran_s, is_unsaved=self._leaves_unsaved_work(outcome, report)
+                self._directory_name,
+                self._directory_usage,
+                ran_s,
+                is_unsaved=self._leaves_unsaved_work(outcome, report),
             )
         elif self.start.owns_directory(has_resumed=self._copy_status is not None):
-            self._directories.give_up(self._directory)
-        self._directories.release(self._directory)
+            self._directories.give_up(self._directory_name)
+        self._directories.release(self._directory_name)
         return is_kept
 
     def _leaves_unsaved_work(self, outcome: Outcome, report: Report) -> bool:
@@ -574,4 +581,4 @@ class SupervisedProcess:
             newest = self._copy_status.newest
             return outcome is not Outcome.OK and (newest is None or not newest.is_final)
         is_repair = self.start.is_guest and self._is_resumable and not report.has_changed_no_file
-        return is_repair or self._directories.is_unsaved(self._directory)
+        return is_repair or self._directories.is_unsaved(self._directory_name)

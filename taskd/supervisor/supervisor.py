@@ -100,9 +100,9 @@ class Supervisor:
         self._largest_home = LargestHome(children, owner_users.leases) if owner_users is not None else None
         self._gpus = GpuChecks(children, task_user, processes_max, send)
         self._disk_guard = DiskGuard(directory)
-        self._common = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
+        self._process_environment = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
         self._processes: dict[str, SupervisedProcess] = {}
-        self._ended: dict[str, _Ended] = {}
+        self._ended_processes: dict[str, _Ended] = {}
         self._is_stopping = False
         if cgroups is not None:
             cgroups.clear()
@@ -117,21 +117,23 @@ class Supervisor:
     @property
     def is_idle(self) -> bool:
         """Whether nothing runs, and the worker has recorded every end."""
-        return not self._processes and not self._ended
+        return not self._processes and not self._ended_processes
 
     @property
     def held(self) -> tuple[msg.HeldProcess, ...]:
         """The attempts that a new worker has to know."""
         running = (process.held() for process in self._processes.values() if process.start.is_command)
-        return (*running, *(ended.held for ended in self._ended.values()))
+        return (*running, *(ended.held for ended in self._ended_processes.values()))
 
     # -- Workers come and go -------------------------------------------------------------------------------------------
 
     def on_connect(self, message: msg.Connect) -> None:
         """Send a new worker the ends that no worker has recorded, and the progress of the other processes."""
-        self._common = replace(self._common, variables={**message.environment, "TASKD_WORKER": message.worker})
+        self._process_environment = replace(
+            self._process_environment, variables={**message.environment, "TASKD_WORKER": message.worker}
+        )
         self._is_user_named = bool(message.user)
-        for ended in self._ended.values():
+        for ended in self._ended_processes.values():
             self._send(msg.News(ended=(ended.end,)))
         for process in self._processes.values():
             process.report_again()
@@ -145,7 +147,7 @@ class Supervisor:
 
     def forget_all(self) -> None:
         """Kill all attempts, and forget their ends. They belong to another worker."""
-        self._ended.clear()
+        self._ended_processes.clear()
         self._kill_all("its worker was replaced")
 
     def stop(self) -> None:
@@ -172,21 +174,21 @@ class Supervisor:
         """Apply settings to processes that start from now on. A worker can only make our limits stricter."""
         processes_max = max(1, min(message.processes_max, self._processes_max))  # -1 would mean no limit
         settings = replace(message, processes_max=processes_max, nice=max(0, min(message.nice, NICE_MAX)))
-        self._common = replace(self._common, settings=settings)
+        self._process_environment = replace(self._process_environment, settings=settings)
         self._gpus.configure(message.gpus)
 
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
         """Start a process, unless the worker has withdrawn the request, or a process with this name is already
         known."""
         is_withdrawn = not take_ticket(files.pop())
-        if is_withdrawn or message.name in self._processes or message.name in self._ended:
+        if is_withdrawn or message.name in self._processes or message.name in self._ended_processes:
             close_all(files)
             return
         process = SupervisedProcess(
             message, files, self._shims, self._private_directories, self._disk_room, self._on_began, self._on_end
         )
         self._processes[message.name] = process
-        self._disk_room.when_made(lambda: self._start(process))
+        self._disk_room.when_answered(lambda: self._start(process))
 
     def _start(self, process: SupervisedProcess) -> None:
         """Choose the system user for a process, and start it once its directory and enough disk space are free."""
@@ -207,7 +209,7 @@ class Supervisor:
             if process.waits_for_directory() or process.waits_for_room():
                 self._loop.call_later(MONITOR_S, lambda: begin(user))
                 return
-            key = ShimKey(self._gpus.with_groups(user), message.owner, message.origin, self._common)
+            key = ShimKey(self._gpus.with_groups(user), message.owner, message.origin, self._process_environment)
             process.begin(key, self._cgroups, self._cache)
             self._loop.call_later(ANNOUNCE_S, process.announce)
 
@@ -240,7 +242,7 @@ class Supervisor:
     def on_query_gpus(self, message: msg.QueryGpus) -> None:
         """Check the GPUs with the environment of tasks, because the task user must not see the supervisor's
         variables."""
-        self._gpus.query(self._common.variables, message.time_max_s)
+        self._gpus.query(self._process_environment.variables, message.time_max_s)
 
     def check_machine(self, margin: int, on_done: Callable[[list[Problem]], None]) -> None:
         """Find out what keeps processes from starting, and whose home fills the disk."""
@@ -248,11 +250,11 @@ class Supervisor:
 
         def check() -> None:
             self._machine_check.run(
-                margin, self._common.settings.processes_max, lambda problems: on_done(problems + of_homes)
+                margin, self._process_environment.settings.processes_max, lambda problems: on_done(problems + of_homes)
             )
 
         self._disk_room.check()
-        self._disk_room.when_made(check)
+        self._disk_room.when_answered(check)
 
     def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
         """The names of those archives of a data set that are already unpacked in the cache. Empty after an error."""
@@ -283,7 +285,7 @@ class Supervisor:
     def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.RoomMade) -> None:
         """Take part in an eviction, which the worker decides."""
         if isinstance(message, msg.RoomMade):
-            self._disk_room.on_made(message)
+            self._disk_room.on_answer(message)
         elif isinstance(message, msg.RemoveStored):
             self._disk_room.on_eviction(message)
             self._private_directories.evict(item for item in message.items if item.kind == "directory")
@@ -295,7 +297,7 @@ class Supervisor:
 
     def _changing_directories(self) -> set[str]:
         """The directories that are being removed or measured."""
-        return self._workdirs.leaving | self._private_directories.unmeasured
+        return self._workdirs.being_removed | self._private_directories.unmeasured
 
     def _list_stored(self, request: msg.ListStored, awaited: set[str], until: float) -> None:
         """Send the worker the list of kept and cached directories, from which it chooses what to evict.
@@ -307,7 +309,7 @@ class Supervisor:
             if time.monotonic() < until:
                 self._loop.call_later(LISTING_POLL_S, lambda: self._list_stored(request, awaited, until))
             return
-        passing = self._disk_room.travelling.plus(DiskUsage(self._spooled_bytes()))
+        passing = self._disk_room.pending_upload_usage.plus(DiskUsage(self._spooled_bytes()))
         contents = [msg.DiskContent(self._disk_room.measure(), self._private_directories.items(request.needs), passing)]
         with contextlib.suppress(OSError):  # The cache may not exist yet.
             contents.append(msg.DiskContent(measure_disk(self._cache_directory), self._cache.items(request.needs)))
@@ -316,7 +318,7 @@ class Supervisor:
     def on_forget(self, message: msg.Forget) -> None:
         """Forget attempts whose ends are in the worker's journal."""
         for name in message.names:
-            self._ended.pop(name, None)
+            self._ended_processes.pop(name, None)
 
     # -- Processes -----------------------------------------------------------------------------------------------------
 
@@ -328,7 +330,7 @@ class Supervisor:
         del self._processes[end.name]
         self._cache.release(end.name)
         if process.start.is_command:
-            self._ended[end.name] = _Ended(process.held(), end)
+            self._ended_processes[end.name] = _Ended(process.held(), end)
         self._send(msg.News(ended=(end,)))
 
     def _monitor(self) -> None:
@@ -340,7 +342,7 @@ class Supervisor:
         self._shims.retire_idle()
         self._private_directories.tidy()
         self._disk_room.check(has_too_many=self._private_directories.are_too_many)
-        if self._disk_room.is_being_made:
+        if self._disk_room.has_open_request:
             return
         directories = {name: paths for name, it in self._processes.items() if (paths := it.written_directories)}
         for name, error in self._disk_guard.find(directories):
@@ -366,4 +368,4 @@ class Supervisor:
         self._workdirs.retry_removals()
         self._private_directories.save()
         with contextlib.suppress(OSError):  # The next round tries again.
-            self._cache.trim(self._common.settings.data_bytes_max)
+            self._cache.trim(self._process_environment.settings.data_bytes_max)

@@ -30,20 +30,20 @@ class UserLookup:
     def __init__(self, children: ChildProcesses, group: str) -> None:
         self._children = children
         self._group = group
-        self._known: dict[str, tuple[TaskIdentity | str, float]] = {}  # answers, and when they expire
-        self._asking: dict[str, list[OnFound]] = {}
+        self._cache: dict[str, tuple[TaskIdentity | str, float]] = {}  # answers, and when they expire
+        self._waiting_callbacks: dict[str, list[OnFound]] = {}
 
     def find(self, name: str, on_found: OnFound) -> None:
         """Call `on_found` with the user, or with the reason why tasks cannot run as this user. If the answer is cached,
         the call happens at once."""
         now = time.monotonic()
-        self._known = {each: known for each, known in self._known.items() if known[1] > now}
-        if name in self._known:
-            on_found(self._known[name][0])
-        elif name in self._asking:
-            self._asking[name].append(on_found)
+        self._cache = {each: known for each, known in self._cache.items() if known[1] > now}
+        if name in self._cache:
+            on_found(self._cache[name][0])
+        elif name in self._waiting_callbacks:
+            self._waiting_callbacks[name].append(on_found)
         else:
-            self._asking[name] = [on_found]
+            self._waiting_callbacks[name] = [on_found]
             self._start_lookup(name)
 
     def _start_lookup(self, name: str) -> None:
@@ -72,14 +72,14 @@ class UserLookup:
 
     def _fail(self, name: str, error: OSError) -> None:
         """Report that the lookup could not be started. The error is not about the user, so it is not cached."""
-        for on_found in self._asking.pop(name):
+        for on_found in self._waiting_callbacks.pop(name):
             on_found(error)
 
     def _on_answer(self, name: str, answer: TaskIdentity | str) -> None:
         """Cache the user or the reason for refusing it, and pass it to all callers that wait for this name."""
         remembered_s = REMEMBERED_S if isinstance(answer, TaskIdentity) else REFUSAL_REMEMBERED_S
-        self._known[name] = answer, time.monotonic() + remembered_s
-        for on_found in self._asking.pop(name):
+        self._cache[name] = answer, time.monotonic() + remembered_s
+        for on_found in self._waiting_callbacks.pop(name):
             on_found(answer)
 
 

@@ -25,13 +25,13 @@ class Workdirs:
     """The directories below `path`. Those of an earlier supervisor are removed. Raises OSError."""
 
     def __init__(self, children: ChildProcesses, path: str) -> None:
-        self.leaving: set[str] = set()  # the paths that a helper removes, or is about to
+        self.being_removed: set[str] = set()  # the paths that a helper removes, or is about to
         self._children = children
         self._path = path
         self._last_number = 0
-        self._unwanted: defaultdict[int, list[str]] = defaultdict(list)  # by user id
-        self._removing: set[int] = set()  # user ids for which a helper runs
-        self._left_over: dict[str, int] = {}  # the user id of each path that its helper has not emptied
+        self._paths_to_remove: defaultdict[int, list[str]] = defaultdict(list)  # by user id
+        self._uids_with_helper: set[int] = set()  # user ids for which a helper runs
+        self._failed_removals: dict[str, int] = {}  # the user id of each path that its helper has not emptied
         os.makedirs(path, 0o711, exist_ok=True)
         os.chmod(path, 0o711)  # noqa: S103  # the user of a task passes through to the task's own directory
         for dir_entry in os.scandir(path):
@@ -70,23 +70,23 @@ class Workdirs:
             os.rmdir(path)
         except OSError as error:
             if error.errno == errno.ENOTEMPTY:
-                self._unwanted[uid].append(path)
-                self.leaving.add(path)
+                self._paths_to_remove[uid].append(path)
+                self.being_removed.add(path)
                 self._start_helper(uid)
 
     def retry_removals(self) -> None:
         """Try again to remove the directories that a helper failed to empty, for example because a task killed it."""
-        while self._left_over:
-            self.remove(*self._left_over.popitem())
+        while self._failed_removals:
+            self.remove(*self._failed_removals.popitem())
 
     def _start_helper(self, uid: int) -> None:
         """Empty a user's unwanted directories in a helper process with that user's rights, and then remove them.
 
         Each user has at most one helper. When it ends, the next one starts for the directories added meanwhile.
         """
-        if uid in self._removing or uid not in self._unwanted:
+        if uid in self._uids_with_helper or uid not in self._paths_to_remove:
             return
-        paths = self._unwanted[uid]
+        paths = self._paths_to_remove[uid]
 
         def work() -> None:
             become_owner(uid)
@@ -98,15 +98,15 @@ class Workdirs:
                 try:
                     os.rmdir(path)
                 except OSError:
-                    self._left_over[path] = uid
-            self.leaving.difference_update(paths)
-            self._removing.discard(uid)
+                    self._failed_removals[path] = uid
+            self.being_removed.difference_update(paths)
+            self._uids_with_helper.discard(uid)
             self._start_helper(uid)
 
         with contextlib.suppress(OSError):  # No process can be started now. The next helper takes these paths too.
             self._children.run_helper(work, REMOVE_S_MAX, on_end)
-            self._removing.add(uid)
-            del self._unwanted[uid]
+            self._uids_with_helper.add(uid)
+            del self._paths_to_remove[uid]
 
 
 def become_owner(uid: int) -> None:

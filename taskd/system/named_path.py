@@ -32,13 +32,13 @@ class NamedPath:
 
     def __init__(self, what: str, consequence: str) -> None:
         self.on_recovered: Callable[[], object] = lambda: None  # called when a call ends that took too long
-        self._what = what
-        self._text = f"{consequence}, because the disk of {what} does not answer"
-        self._waiting: OrderedDict[Future[Any], Callable[[], Any]] = OrderedDict()
+        self._description = what
+        self._hang_message = f"{consequence}, because the disk of {what} does not answer"
+        self._queued_calls: OrderedDict[Future[Any], Callable[[], Any]] = OrderedDict()
         self._has_thread = False
         self._changed = threading.Condition()  # protects the two attributes above
-        self._running: Future[Any] | None = None
-        self._hanging: asyncio.Future[Any] | None = None  # the call behind which a caller has given up
+        self._running_call: Future[Any] | None = None
+        self._hanging_call: asyncio.Future[Any] | None = None  # the call behind which a caller has given up
 
     async def run(self, call: Callable[[], Result]) -> Result:
         """The result of a call in another thread. Raises DiskHangs after HANGS_S, OSError, and what the call raises."""
@@ -50,25 +50,32 @@ class NamedPath:
         except TimeoutError:
             if future.done() and not future.cancelled():  # This process may have been suspended.
                 return future.result()
-            running = self._running  # Read once, because the thread changes it.
-            if self._hanging is None and running is not None and not running.done():
-                self._hanging = asyncio.wrap_future(running)
-                self._hanging.add_done_callback(self._on_hanging_call_done)
-            raise DiskHangs(self._text) from None
+            running = self._running_call  # Read once, because the thread changes it.
+            if self._hanging_call is None and running is not None and not running.done():
+                self._hanging_call = asyncio.wrap_future(running)
+                self._hanging_call.add_done_callback(self._on_hanging_call_done)
+            raise DiskHangs(self._hang_message) from None
         finally:
             with self._changed:
-                self._waiting.pop(future, None)
+                self._queued_calls.pop(future, None)
 
     def problems(self) -> list[Problem]:
         """The problem of this disk, from when a call has taken too long until that call ends."""
-        if self._hanging is None:
+        if self._hanging_call is None:
             return []
-        return [Problem("disk", self._text, "check that disk or its server: sudo dmesg | tail", subject=self._what)]
+        return [
+            Problem(
+                "disk",
+                self._hang_message,
+                "check that disk or its server: sudo dmesg | tail",
+                subject=self._description,
+            )
+        ]
 
     def _on_hanging_call_done(self, call: asyncio.Future[Any]) -> None:
         """Clear the disk's problem, because the call that was hanging has ended."""
         call.exception()  # Its caller has left. Otherwise asyncio would log the error.
-        self._hanging = None
+        self._hanging_call = None
         self.on_recovered()
 
     def _submit(self, future: Future[Result], call: Callable[[], Result]) -> None:
@@ -79,21 +86,21 @@ class NamedPath:
                 if thread.done():
                     thread.result()  # Raises the error of a thread that could not start.
                 self._has_thread = True
-            self._waiting[future] = call
+            self._queued_calls[future] = call
             self._changed.notify()
 
     def _serve(self) -> None:
         """In the thread: run the queued calls in order, and exit after IDLE_S without any."""
         while True:
             with self._changed:
-                if not self._changed.wait_for(lambda: self._waiting, IDLE_S):
+                if not self._changed.wait_for(lambda: self._queued_calls, IDLE_S):
                     self._has_thread = False
                     return
-                future, call = self._waiting.popitem(last=False)
+                future, call = self._queued_calls.popitem(last=False)
             if future.set_running_or_notify_cancel():
-                self._running = future
+                self._running_call = future
                 try:
                     future.set_result(call())
                 except Exception as error:  # The caller gets it from the future.
                     future.set_exception(error)
-                self._running = None
+                self._running_call = None

@@ -56,20 +56,20 @@ class TerminalFilter:
 
     def __init__(self) -> None:
         self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
-        self._begun = ""  # the start of a control sequence whose end has not arrived
+        self._partial_sequence = ""  # the start of a control sequence whose end has not arrived
 
     def feed(self, data: bytes) -> bytes:
         """Take in bytes and return what can be printed. An incomplete sequence or character is held back."""
-        text = self._begun + self._decoder.decode(data)
+        text = self._partial_sequence + self._decoder.decode(data)
         begin = text.rfind("\x1b")
         is_begun = begin >= 0 and _BEGUN.fullmatch(text, begin) is not None
-        self._begun = text[begin:] if is_begun else ""
+        self._partial_sequence = text[begin:] if is_begun else ""
         return _escaped(text[:begin] if is_begun else text).encode()
 
     def end(self) -> bytes:
         """Return the text that was held back, because no more bytes follow."""
-        text = self._begun + self._decoder.decode(b"", final=True)
-        self._begun = ""
+        text = self._partial_sequence + self._decoder.decode(b"", final=True)
+        self._partial_sequence = ""
         return _escaped(text).encode()
 
 

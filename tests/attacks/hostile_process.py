@@ -214,7 +214,7 @@ def _pages() -> list[Any]:
 def _call_number() -> int:
     """The number of the handler call that is running."""
     running = [each.call.number for each in gc.get_objects() if type(each).__name__ == "RunningCall"]
-    return max([1, *running, *(page.begun for page in _pages())])
+    return max([1, *running, *(page.last_started for page in _pages())])
 
 
 def misbehave(seed: int) -> None:

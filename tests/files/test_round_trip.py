@@ -131,7 +131,7 @@ def test_a_writer_that_was_not_paused_is_noticed(first: CopiedTop) -> None:
     first.capture.capture()
     write(first.work, {"model": "1"})
     with pytest.raises(TaskdError, match="cannot be paused"):
-        first.capture.check_stillness()
+        first.capture.require_unchanged()
 
 
 def test_a_small_disk_is_enough_except_in_a_pause(first: CopiedTop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,7 +77,7 @@ def test_in_any_order_of_events_no_signal_is_repeated_or_follows_the_exit() -> N
     events: list[Callable[[AttemptEnding], object]] = [
         lambda ending: ending.stop(0),
         lambda ending: ending.fail(ErrorInfo("any")),
-        AttemptEnding.hurry,
+        AttemptEnding.end_now,
         AttemptEnding.on_exit,
         bool,
     ]

@@ -107,7 +107,7 @@ from taskd.supervisor.workdirs import Workdirs
 
 def check():
     workdirs.retry_removals()
-    loop.call_later(0.01, check if workdirs.leaving else loop.stop)
+    loop.call_later(0.01, check if workdirs.being_removed else loop.stop)
 
 is_first = True
 os.register_at_fork(after_in_child=lambda: is_first and signal.raise_signal(signal.SIGSTOP))

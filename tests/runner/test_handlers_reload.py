@@ -27,7 +27,7 @@ class ScriptedChild:
         self.setup = setup
         self.started_at = time.monotonic()
         self.page = SimpleNamespace(step="")
-        self.is_ready = self.is_leaving = self.is_proved = self.wants_recycling = False
+        self.is_ready = self.is_leaving = self.has_started_well = self.wants_recycling = False
 
     @property
     def takes_calls(self) -> bool:

@@ -86,7 +86,7 @@ def test_each_copy_is_a_state_that_the_directory_had(shim: Shim, tmp_path: Path,
             with pauses.paused():
                 expected = content_of_tree(top.top)
                 top.capture.capture()
-                top.capture.check_stillness()
+                top.capture.require_unchanged()
             store.keep_only(copy := top.capture.store(store))
             restored = CopiedTop(tmp_path / "restored", store)
             restored.begin(copy.index_name)

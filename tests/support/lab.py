@@ -106,11 +106,11 @@ class LabScheduler:
 
     async def connect(self, cluster: Cluster) -> None:
         self.files.process.cluster = cluster
-        await self.process._others.change(cluster)
+        await self.process._other_schedulers.change(cluster)
 
     async def compare(self) -> None:
         await self.process._evictor.refresh()
-        await self.process._copies.complete(lambda comparison: None)
+        await self.process._replicas.complete(lambda comparison: None)
         for port in self.files.process.cluster.schedulers:
             await self.process._old_replicas.compare(port)
 

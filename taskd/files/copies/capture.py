@@ -123,7 +123,7 @@ class DirectoryCapture:
                 nodes[name] = self._read_node(name, status, is_reliable=is_reliable, overflow=overflow)
         self._index.nodes = nodes
 
-    def check_stillness(self) -> None:
+    def require_unchanged(self) -> None:
         """Raise TaskdError if anything has changed since `capture` has seen it."""
         if sum(hash((name, state_of(status))) for name, status in self._walk()) != self._checksum:
             raise TaskdError("a process that cannot be paused writes to it, such as one in a Docker container")

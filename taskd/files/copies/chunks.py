@@ -62,26 +62,26 @@ class ChunkSet:
         self._directory = directory
         self._path = f"{directory}/{SPOOL}"
         self._unreferenced_packs: set[str] = set()  # the packs that were stored since the last complete copy
-        self._known: set[bytes] = set()  # the digests of all chunks in `packs` and in the spool
-        self._moving: set[bytes] = set()  # the digests of the chunks whose pack was given up
-        self._spooled: defaultdict[bytes, dict[bytes, ChunkPlace]] = defaultdict(dict)  # by group and digest
+        self._known_digests: set[bytes] = set()  # the digests of all chunks in `packs` and in the spool
+        self._digests_to_repack: set[bytes] = set()  # the digests of the chunks whose pack was given up
+        self._spooled_chunks: defaultdict[bytes, dict[bytes, ChunkPlace]] = defaultdict(dict)  # by group and digest
         self._spool: int | None = None
         self._spool_bytes = 0
         self._allowed_bytes = 0  # up to this size, the spool can grow without another look at the disk
         self._rebuild_known()
 
     def has_all(self, digests: Iterable[bytes]) -> bool:
-        return self._known.issuperset(digests)
+        return self._known_digests.issuperset(digests)
 
     def _rebuild_known(self) -> None:
-        self._known.clear()
-        self._known.update(*(pack.chunks for pack in self.packs.values()), *self._spooled.values())
+        self._known_digests.clear()
+        self._known_digests.update(*(pack.chunks for pack in self.packs.values()), *self._spooled_chunks.values())
 
     # -- The spool -----------------------------------------------------------------------------------------------------
 
     def add(self, digest: bytes, data: bytes, name: bytes, file_bytes: int) -> None:
         """Keep a chunk of the file with this name and size, unless it is known. Raises SpoolFull."""
-        if digest in self._known:
+        if digest in self._known_digests:
             return
         self._require_room(self._spool_bytes + len(data))
         if self._spool is None:
@@ -89,9 +89,11 @@ class ChunkSet:
         os.lseek(self._spool, self._spool_bytes, os.SEEK_SET)  # A write that has failed may have left bytes.
         write_content(self._spool, [data], on_bytes=lambda _: None)
         group = name if file_bytes >= OWN_PACK_BYTES_MIN else NEW_FILES
-        self._spooled[OLD_FILES if digest in self._moving else group][digest] = ChunkPlace(self._spool_bytes, len(data))
+        self._spooled_chunks[OLD_FILES if digest in self._digests_to_repack else group][digest] = ChunkPlace(
+            self._spool_bytes, len(data)
+        )
         self._spool_bytes += len(data)
-        self._known.add(digest)
+        self._known_digests.add(digest)
 
     def _require_room(self, size_bytes: int) -> None:
         """Raise SpoolFull unless the spool may grow to this size. The disk is measured about once per CHUNK_BYTES."""
@@ -107,7 +109,7 @@ class ChunkSet:
         return disk.f_bavail * disk.f_frsize
 
     @property
-    def is_in_the_way(self) -> bool:
+    def is_disk_too_full(self) -> bool:
         """Whether the disk has become too full for the spool. Any thread may ask."""
         return self._spool_bytes > 0 and self._free_bytes() < FREE_PER_SPOOLED_MIN * self._spool_bytes
 
@@ -120,7 +122,7 @@ class ChunkSet:
         self._spool = None
         self._spool_bytes = 0
         self._allowed_bytes = 0
-        self._spooled.clear()
+        self._spooled_chunks.clear()
         self._rebuild_known()
 
     # -- Packs ---------------------------------------------------------------------------------------------------------
@@ -131,14 +133,14 @@ class ChunkSet:
         With `in_groups`, the largest files get a pack each, and so do the chunks of discarded packs together. Chunks
         that become obsolete at the same time then share a pack. All other chunks go into one common pack.
         """
-        sizes = {group: sum(it.size for it in chunks.values()) for group, chunks in self._spooled.items()}
+        sizes = {group: sum(it.size for it in chunks.values()) for group, chunks in self._spooled_chunks.items()}
         if any(sizes.values()):
             store.check_room(sum(sizes.values()))
         large = sorted((group for group in sizes if sizes[group] >= OWN_PACK_BYTES_MIN), key=sizes.__getitem__)
         with_own_pack = {OLD_FILES, *large[-OWN_PACKS_MAX:]} if in_groups else set()
         for group in sizes.keys() - with_own_pack - {NEW_FILES}:
-            self._spooled[NEW_FILES].update(self._spooled.pop(group))
-        for chunks in filter(None, self._spooled.values()):
+            self._spooled_chunks[NEW_FILES].update(self._spooled_chunks.pop(group))
+        for chunks in filter(None, self._spooled_chunks.values()):
             self._store_pack(chunks, store)
         self.drop_spool()
 
@@ -163,7 +165,7 @@ class ChunkSet:
 
     def keep_only(self, needed: Collection[bytes]) -> None:
         """Forget the chunks whose digests are not in `needed`, and the packs that this leaves empty."""
-        for chunks in (*self._spooled.values(), *(pack.chunks for pack in self.packs.values())):
+        for chunks in (*self._spooled_chunks.values(), *(pack.chunks for pack in self.packs.values())):
             for digest in [digest for digest in chunks if digest not in needed]:
                 del chunks[digest]
         self.packs = {name: pack for name, pack in self.packs.items() if pack.chunks}
@@ -176,7 +178,7 @@ class ChunkSet:
         """
         lost = {name for name in self.packs if not store.has(name)}
         for name in lost | packs_to_merge(self.packs):
-            self._moving.update(self.packs.pop(name).chunks)
+            self._digests_to_repack.update(self.packs.pop(name).chunks)
         self._rebuild_known()
 
     def release_unused(self, store: CopyStore) -> None:
@@ -188,7 +190,7 @@ class ChunkSet:
     def on_copy_complete(self) -> None:
         """Note that a stored index now refers to all current packs, so `release_unused` must leave them alone."""
         self._unreferenced_packs.clear()
-        self._moving.clear()
+        self._digests_to_repack.clear()
 
 
 def packs_to_merge(packs: dict[str, Pack]) -> set[str]:

@@ -45,7 +45,8 @@ class CopiedResults:
         self.warnings: list[str] = []
         self._index = decode_index(index_file.read(INDEX_BYTES_MAX))
         self._tree = _CopiedTree(self._index)
-        self._places: defaultdict[str, list[tuple[int, ChunkPlace]]] = defaultdict(list)  # in the archive, by pack
+        # Each chunk comes with its offset in the archive.
+        self._chunks_by_pack: defaultdict[str, list[tuple[int, ChunkPlace]]] = defaultdict(list)
         start = posixpath.normpath(f"{WORK}/{start}")
         search = ResultSearch("", start, patterns, self._tree.sent(), self._warn, tree=self._tree)
         search.run()
@@ -71,7 +72,7 @@ class CopiedResults:
     @property
     def packs(self) -> dict[str, int]:
         """After `begin`: the size of each pack that is needed, by its name in the file store."""
-        return {name: self._index.packs[name].size for name in self._places}
+        return {name: self._index.packs[name].size for name in self._chunks_by_pack}
 
     def begin(self, archive: BinaryIO) -> None:
         """Write the archive into an empty file, with zeros for all content."""
@@ -88,12 +89,12 @@ class CopiedResults:
         for offset, pack, chunk in self._index.chunks_of(node):
             if chunk.size > node.size - offset or not re.fullmatch(ARCHIVE_NAME_PATTERN, pack):
                 raise ProtocolError("the copy is damaged: a part of a file is invalid")
-            self._places[pack].append((start + offset, chunk))
+            self._chunks_by_pack[pack].append((start + offset, chunk))
         archive.seek(start + node.size + len(tar.padding(node.size)))
 
     def fill(self, archive: BinaryIO, name: str, pack: BinaryIO) -> None:
         """Put the content from one pack into the archive, whose position is 0 afterwards."""
-        for archive_offset, chunk in self._places[name]:
+        for archive_offset, chunk in self._chunks_by_pack[name]:
             pack.seek(chunk.offset)
             data = pack.read(chunk.size)
             if len(data) != chunk.size:

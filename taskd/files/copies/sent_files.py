@@ -36,35 +36,35 @@ class SentFiles:
     """
 
     def __init__(self, top: str, unpacked: str, history: DirectoryHistory, on_bytes: OnBytes) -> None:
-        self.mended: list[bytes] = []  # the files that `lay_over` has added, replaced or removed
+        self.updated: list[bytes] = []  # the files that `overlay` has added, replaced or removed
         self.declined: list[bytes] = []  # the sent files in whose place the task's own version stays
         self._top = os.fsencode(os.path.realpath(top))
-        self._unpacked = os.fsencode(unpacked)
+        self._unpack_directory = os.fsencode(unpacked)
         self._history = history
         self._on_bytes = on_bytes
-        self._moved: set[bytes] = set()  # These are known to have the content that the history says.
-        self._fetched = _take_fetched_list(unpacked)
+        self._moved_names: set[bytes] = set()  # These are known to have the content that the history says.
+        self._fetched_list = _take_fetched_list(unpacked)
         self._files = {
             name: SentFile(status.st_mode, content_of(self._source_of(name), status, on_bytes), status.st_mtime_ns)
-            for name, status in walk(self._unpacked, with_caches=True)
+            for name, status in walk(self._unpack_directory, with_caches=True)
         }
 
     def restore(self, name: bytes) -> None:
         """Create a file that a copy lacks because it was sent. If the user has changed or removed the file since, it
-        stays empty until `lay_over`."""
+        stays empty until `overlay`."""
         os.close(os.open(self._path_of(name), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
         if self._is_same_as_before(name) and stat.S_ISREG(self._files[name].mode):
             os.rename(self._source_of(name), self._path_of(name))
-        self._moved.add(name)
+        self._moved_names.add(name)
 
     def move_all(self) -> None:
         """Move all sent files into a top directory that is still empty. The files keep their times."""
-        for basename in os.listdir(self._unpacked):
+        for basename in os.listdir(self._unpack_directory):
             os.rename(self._source_of(basename), self._path_of(basename))
         self._history.sent.update(self._files)
-        self._moved.update(self._files)
+        self._moved_names.update(self._files)
 
-    def lay_over(self, is_result: IsResult) -> None:
+    def overlay(self, is_result: IsResult) -> None:
         """Bring the directory of an earlier attempt up to date with what the user has sent this time.
 
         First remove the outdated sent files that the task has not changed, then move the new versions in. Those get the
@@ -76,7 +76,7 @@ class SentFiles:
         for name in outdated:
             was_directory = stat.S_ISDIR(before.pop(name).mode)
             if name in removed and name not in self._files and not was_directory:
-                self.mended.append(name)
+                self.updated.append(name)
         now_ns = time.time_ns()
         parents = set(map(os.path.dirname, self._files))
         for name, sent in self._files.items():
@@ -96,7 +96,7 @@ class SentFiles:
             if status is None or status.st_mode != sent.mode:
                 continue
             has_its_time = sent.has_time_of(status) or stat.S_ISDIR(sent.mode)
-            if has_its_time and (name in self._moved or self._has_content(name, sent)):
+            if has_its_time and (name in self._moved_names or self._has_content(name, sent)):
                 found[name] = status
         return found
 
@@ -107,14 +107,14 @@ class SentFiles:
         now = self._files.get(name)
         if before is None or now is None:
             return False
-        is_put_back = self._fetched.get(name) is False and now.modified_ns != before.modified_ns
+        is_put_back = self._fetched_list.get(name) is False and now.modified_ns != before.modified_ns
         return not is_put_back and (before.mode, before.content) == (now.mode, now.content)
 
     def _remove_if_as_sent(self, name: bytes) -> bool:
         """Remove what was sent before, unless the task has changed it. Returns whether it was removed."""
         before = self._history.sent[name]
         path = self._path_of(name)
-        if name not in self._moved and not self._has_content(name, before):
+        if name not in self._moved_names and not self._has_content(name, before):
             return False
         with _writable(os.path.dirname(path)):
             if not stat.S_ISDIR(before.mode):
@@ -125,7 +125,7 @@ class SentFiles:
 
     def _is_change_of_user(self, name: bytes) -> bool:
         """Whether a sent file is a new edit: not merely fetched from the task, and not already declined before."""
-        return not self._fetched.get(name) and self._history.declined.get(name) != self._files[name]
+        return not self._fetched_list.get(name) and self._history.declined.get(name) != self._files[name]
 
     def _install_or_decline(self, name: bytes, now_ns: int, *, is_result: bool) -> None:
         """Move a sent file into place, or record it as declined if what is already there has to stay.
@@ -153,8 +153,8 @@ class SentFiles:
         os.utime(path, ns=(now_ns, now_ns), follow_symlinks=False)
         self._history.sent[name] = replace(sent, laid_ns=os.lstat(path).st_mtime_ns)
         self._history.declined.pop(name, None)
-        self._moved.add(name)
-        self.mended.append(name)
+        self._moved_names.add(name)
+        self.updated.append(name)
 
     def _make_directories(self, name: bytes) -> bool:
         """Make a sent directory and its parents. Returns False if the task has a link or a file in their place."""
@@ -181,7 +181,7 @@ class SentFiles:
         """Return `lstat` of a name in the top directory; None if it does not exist, or leads through a link."""
         self._on_bytes(0)
         parent = os.path.dirname(self._path_of(name))
-        if name not in self._moved:
+        if name not in self._moved_names:
             is_inside_top = is_plain_name(name) and os.path.realpath(parent) == parent
             if not is_inside_top:
                 return None
@@ -194,7 +194,7 @@ class SentFiles:
         return self._top + b"/" + name
 
     def _source_of(self, name: bytes) -> bytes:
-        return self._unpacked + b"/" + name
+        return self._unpack_directory + b"/" + name
 
 
 def _take_fetched_list(unpacked: str) -> dict[bytes, bool]:

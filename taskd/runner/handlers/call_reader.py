@@ -44,7 +44,7 @@ class CallReader:
         self._stream = stream
         self._received = bytearray()
         self._descriptors: deque[int] = deque()
-        self._open = weakref.WeakValueDictionary[str, _OpenInputs]()  # by the worker's path
+        self._open_inputs = weakref.WeakValueDictionary[str, _OpenInputs]()  # by the worker's path
 
     def read(self) -> list[Call] | None:
         """Wait for data, and return the calls that are complete. None at the end of the stream. Raises OSError."""
@@ -65,8 +65,8 @@ class CallReader:
         Calls with the same path share one open file. Only the first of them in a frame brings a descriptor.
         """
         path = call.env.get(INPUTS_VARIABLE, "")
-        inputs = self._open.get(path)
+        inputs = self._open_inputs.get(path)
         if call.brings_inputs:
             brought = _OpenInputs(self._descriptors.popleft())
-            inputs = self._open.setdefault(path, brought)
+            inputs = self._open_inputs.setdefault(path, brought)
         return call if inputs is None else replace(call, env=_VariablesWithInputs(call.env, inputs))

@@ -63,13 +63,13 @@ class CallRunner:
         self.processes = LeftoverProcesses()
         self._handlers = handlers
         self._problems = problems
-        self._printed = printed
+        self._output_capture = printed
         self._streams = StandardStreams()
         self._streams.flush()
         self._log = log
         self._fork_guard = fork_guard
         self._has_hooks = has_hooks()
-        self._runner: asyncio.Runner | None = None
+        self._asyncio_runner: asyncio.Runner | None = None
         self._task: asyncio.Task[Any] | None = None
         self._leftover_tasks: LeftoverTasks | None = None
         self._has_used_loop = False  # whether the current call has used the event loop
@@ -83,10 +83,10 @@ class CallRunner:
         if handler is None:
             return self._fail_without_handler(call)
         if call.env or call.cwd or call.secrets:
-            return self._make_in_environment(handler, call)
-        return self._make(handler, call)
+            return self._run_in_environment(handler, call)
+        return self._run_handler(handler, call)
 
-    def _make(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
+    def _run_handler(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
         """Run the handler, and clean up after it. Returns the outcome and the encoded report."""
         enter(call.current)
         self._began_at = time.monotonic()
@@ -109,7 +109,7 @@ class CallRunner:
         except UnusableResult as error:
             return self._fail_with_exception(error, handler)
         warnings = self._end_leftovers(has_failed=failed is not None)
-        report = Report(result=result, error=failed, warnings=warnings, **self._printed.take()._asdict())
+        report = Report(result=result, error=failed, warnings=warnings, **self._output_capture.take()._asdict())
         return Outcome.OK if failed is None else Outcome.EXCEPTION, encode(report)
 
     def _call(self, handler: Handler, params: bytes) -> Any:
@@ -166,14 +166,16 @@ class CallRunner:
 
     def close(self) -> None:
         """End the asyncio tasks that async handlers have left on their event loop."""
-        if self._runner is not None:
-            self._runner.close()
+        if self._asyncio_runner is not None:
+            self._asyncio_runner.close()
 
     # -- How it ended --------------------------------------------------------------------------------------------------
 
     def _finish_failure(self, failure: Report) -> bytes:
         """Clean up after a failed call, and return its encoded report with its output and warnings added."""
-        return encode(replace(failure, warnings=self._end_leftovers(has_failed=True), **self._printed.take()._asdict()))
+        return encode(
+            replace(failure, warnings=self._end_leftovers(has_failed=True), **self._output_capture.take()._asdict())
+        )
 
     def _end_leftovers(self, *, has_failed: bool) -> tuple[str, ...]:
         """Clean up what the call left running, and return warnings. Child processes end when this process exits."""
@@ -227,7 +229,7 @@ class CallRunner:
 
     # -- Seldom needed -------------------------------------------------------------------------------------------------
 
-    def _make_in_environment(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
+    def _run_in_environment(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
         """Make a call that has its own variables, secrets or working directory."""
         environment = _CallEnvironment()
         try:
@@ -237,7 +239,7 @@ class CallRunner:
             kind = DIRECTORY_NOT_FOUND if call.cwd and isinstance(error, OSError) else type(error).__name__
             ending = self._fail(kind, problem, outcome=Outcome.SPAWN_FAILED)
         else:
-            ending = self._make(handler, call)
+            ending = self._run_handler(handler, call)
         self.must_leave |= not environment.leave()
         return ending
 
@@ -254,11 +256,11 @@ class CallRunner:
 
     def _ensure_loop(self) -> asyncio.AbstractEventLoop:
         """The event loop that all async calls of this process share. It is created on first use."""
-        if self._runner is None:
-            self._runner = new_runner()
+        if self._asyncio_runner is None:
+            self._asyncio_runner = new_runner()
             packages = {handler.function.__module__.partition(".")[0] for handler in self._handlers.values()}
-            self._leftover_tasks = LeftoverTasks(self._runner.get_loop(), packages)
-        return self._runner.get_loop()
+            self._leftover_tasks = LeftoverTasks(self._asyncio_runner.get_loop(), packages)
+        return self._asyncio_runner.get_loop()
 
     def _cancel(self, task: asyncio.Task[Any]) -> None:
         """Cancel the asyncio task of a call, unless that call has ended since `cancel` scheduled this."""

@@ -1,7 +1,7 @@
 """One handler process as the pool sees it: its start, its calls, its messages and its exit.
 
 The calls of a process are numbered from 1. A call is *outstanding* from when it is sent until it has ended or was given
-back. The *page* is memory shared with the process, and `page.begun` is the number of the call that started last.
+back. The *page* is memory shared with the process, and `page.last_started` is the number of the call that started last.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Child:
         self.outstanding: dict[int, Begin] = {}  # by call number, in the order sent; the first call is running
         self.is_ready = False
         self.pid = 0  # 0 until the process is ready
-        self.is_proved = False  # True: its exit does not count as a failed start, as after a completed call.
+        self.has_started_well = False  # True: its exit does not count as a failed start, as after a completed call.
         self.wants_recycling = False
         self.is_leaving = False  # True: the process gets no more calls.
         self.is_stuck = False  # Its current call has run for at least STUCK_S (pool.py).
@@ -123,9 +123,9 @@ class Child:
         self._owner = owner
         self._log = log
         self._loop = asyncio.get_running_loop()
-        self._last_sent = 0  # the number of the last call that was sent to the process
+        self._last_sent_number = 0  # the number of the last call that was sent to the process
         self._may_return_up_to = 0  # the last call that the process was asked to give back or to end
-        self._told_to_end_at: dict[int, float] = {}  # monotonic, by call number
+        self._end_requested_at: dict[int, float] = {}  # monotonic, by call number
         self._memory_checked_at = 0.0  # monotonic
         self._leave_timer: asyncio.TimerHandle | None = None
         with TaskProcess(supervisor, mark, "handler") as process:  # messages.py describes these connections.
@@ -150,7 +150,7 @@ class Child:
     @property
     def next_number(self) -> int:
         """The number that the next call gets."""
-        return self._last_sent + 1
+        return self._last_sent_number + 1
 
     @property
     def takes_calls(self) -> bool:
@@ -167,14 +167,14 @@ class Child:
         inputs: dict[str, int] = {}  # the open files of this frame, by path
         size = 0
         for begin in begins:
-            self._last_sent += 1
-            self.outstanding[self._last_sent] = begin
+            self._last_sent_number += 1
+            self.outstanding[self._last_sent_number] = begin
             spec = begin.spec
             key = begin.key.without_signature
             memory_bytes = memory_limit(spec) if spec.resources else 0
             # Positional arguments, because this runs for every call.
             call = Call(
-                self._last_sent,
+                self._last_sent_number,
                 spec.type,
                 spec.params,
                 key,
@@ -199,23 +199,23 @@ class Child:
 
     def take_back(self) -> None:
         """Ask the process to return all calls that it has not started."""
-        self._may_return_up_to = self._last_sent
-        self._send_control(TakeBack(self._last_sent))
+        self._may_return_up_to = self._last_sent_number
+        self._send_control(TakeBack(self._last_sent_number))
 
     def terminate(self, number: int) -> None:
         """Ask the process to end a call, and note the time of the first such request for `has_ignored`."""
         self._may_return_up_to = max(self._may_return_up_to, number)
-        if number not in self._told_to_end_at:
-            self._told_to_end_at = {
-                other: at for other, at in self._told_to_end_at.items() if other in self.outstanding
+        if number not in self._end_requested_at:
+            self._end_requested_at = {
+                other: at for other, at in self._end_requested_at.items() if other in self.outstanding
             }
-            self._told_to_end_at[number] = time.monotonic()
+            self._end_requested_at[number] = time.monotonic()
         self._send_control(Terminate(number))
 
     def has_ignored(self, number: int, for_s: float) -> bool:
         """Whether the process has ignored `terminate` for `for_s` seconds, although no running call keeps it busy."""
-        waited_s = time.monotonic() - self._told_to_end_at.get(number, math.inf)
-        return waited_s >= for_s and self.page.begun not in self.outstanding
+        waited_s = time.monotonic() - self._end_requested_at.get(number, math.inf)
+        return waited_s >= for_s and self.page.last_started not in self.outstanding
 
     def kill(self, number: int | None = None) -> None:
         """Kill the process and its group. `number` is the call that has to end, if there is one."""
@@ -250,21 +250,21 @@ class Child:
 
     def read_output(self, number: int, stream: Stream, offset: int) -> tuple[int, bytes] | None:
         """The next output of a call from `offset` on, and its offset. None unless this call is running."""
-        if number not in self.outstanding or self.page.begun != number:
+        if number not in self.outstanding or self.page.last_started != number:
             return None
         is_stdout = stream == "stdout"
         descriptor = self._process.stdout if is_stdout else self._process.stderr
         first = self.page.output_from[0 if is_stdout else 1]
         start, data = read_kept(descriptor, first + offset, CHUNK_BYTES)
         # The data may belong to a later call if this one has just ended.
-        return (start - first, data) if self.page.begun == number else None
+        return (start - first, data) if self.page.last_started == number else None
 
     def _progress_if_start_is_due(self) -> int | None:
         """For the HangDetector: the number of the last started call if the next one is due, otherwise None.
 
         A process is not watched while it is idle or runs a call, however long that call takes.
         """
-        begun = self.page.begun
+        begun = self.page.last_started
         first = next(iter(self.outstanding), 0)
         return begun if first > begun else None
 
@@ -293,7 +293,7 @@ class Child:
     def on_unreadable(self) -> None:
         """Kill the process: a handler has written to one of our pipes, so no further message can be trusted."""
         self.is_leaving = True
-        self.kill(None if self.setup.is_concurrent else self.page.begun)
+        self.kill(None if self.setup.is_concurrent else self.page.last_started)
 
     def on_notice(self, frame: bytes) -> None:
         """Handle a frame from the pipe for notices: log a record, or pass the event to the pool."""

@@ -60,11 +60,11 @@ class ConcurrentCalls:
     ) -> None:
         self.processes = ProcessManager(lambda setup: start_child(self, setup), setup, 0)
         self._on_progress = on_progress
-        self._ends = ends
+        self._end_buffer = ends
         self._check_processes = check_processes
         self._parts_by_type: dict[str, int] = {}  # by type: the parts of a process that one call takes
-        self._waiting: deque[Begin] = deque()
-        self._sent: dict[AttemptKey, SentCall] = {}
+        self._waiting_calls: deque[Begin] = deque()
+        self._sent_calls: dict[AttemptKey, SentCall] = {}
         self._parts_taken: dict[Child, int] = {}
         self._unreported_starts: list[AttemptKey] = []
         self._idle_check: asyncio.TimerHandle | None = None
@@ -104,15 +104,15 @@ class ConcurrentCalls:
 
     def start(self, begins: list[Begin]) -> None:
         """Send these calls to processes with free capacity. The rest wait, unless no process can be started."""
-        self._waiting += begins
+        self._waiting_calls += begins
         self._send_waiting()
-        if self._waiting:
+        if self._waiting_calls:
             self._check_processes()
 
     def take_waiting(self) -> list[Begin]:
         """Remove the calls that no process has yet, and return them."""
-        waiting = list(self._waiting)
-        self._waiting.clear()
+        waiting = list(self._waiting_calls)
+        self._waiting_calls.clear()
         return waiting
 
     def interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
@@ -120,31 +120,31 @@ class ConcurrentCalls:
 
         A call that still waits for a process is dropped, and an unknown call is ignored.
         """
-        if (sent := self._sent.get(key)) is not None:
+        if (sent := self._sent_calls.get(key)) is not None:
             if sent.cancelled_at is None:
                 sent.cancelled_at = time.monotonic()
                 sent.child.terminate(sent.number)
             if by_force:
                 wait_s = sent.cancelled_at + GRACE_S_MIN - time.monotonic()
                 asyncio.get_running_loop().call_later(max(0.0, wait_s), self._kill, key)
-        for begin in [begin for begin in self._waiting if begin.key == key]:
-            self._waiting.remove(begin)
-            self._ends.add(ended(key, Outcome.PREEMPTED, Report()))
+        for begin in [begin for begin in self._waiting_calls if begin.key == key]:
+            self._waiting_calls.remove(begin)
+            self._end_buffer.add(ended(key, Outcome.PREEMPTED, Report()))
 
     def _kill(self, key: AttemptKey) -> None:
-        if (sent := self._sent.get(key)) is not None:
+        if (sent := self._sent_calls.get(key)) is not None:
             sent.child.kill(sent.number)
 
     def find_output(self, task_id: bytes, attempt: int) -> OutputReader | None:
         """If this attempt is a running concurrent call, a reader that finds no output until the call has ended."""
-        for key in self._sent:
+        for key in self._sent_calls:
             if (key.task_id, key.number) == (task_id, attempt):
                 return partial(self._read_nothing, key)
         return None
 
     def _read_nothing(self, key: AttemptKey, offset: int) -> tuple[int, bytes] | None:
         """The OutputReader of a concurrent call, which has no output of its own: empty while it runs, then None."""
-        return (offset, b"") if key in self._sent else None
+        return (offset, b"") if key in self._sent_calls else None
 
     def _send_waiting(self) -> None:
         """Send waiting calls to processes with free capacity, and start more processes if calls are left.
@@ -156,18 +156,18 @@ class ConcurrentCalls:
             taken = self._parts_taken.get(child, 0)
             while (
                 child.takes_calls
-                and self._waiting
-                and taken + self._parts_by_type[self._waiting[0].spec.type] <= SLOT_PARTS
+                and self._waiting_calls
+                and taken + self._parts_by_type[self._waiting_calls[0].spec.type] <= SLOT_PARTS
             ):
-                taken += self._parts_by_type[self._waiting[0].spec.type]
-                batch.append(self._waiting.popleft())
+                taken += self._parts_by_type[self._waiting_calls[0].spec.type]
+                batch.append(self._waiting_calls.popleft())
             if batch:
                 self._parts_taken[child] = taken
                 self._send(child, batch)
-        if self._waiting:
+        if self._waiting_calls:
             in_use = sum(parts for child, parts in self._parts_taken.items() if child.takes_calls)
             self.processes.keep_at_least(
-                slots_for(in_use + sum(self._parts_by_type[it.spec.type] for it in self._waiting))
+                slots_for(in_use + sum(self._parts_by_type[it.spec.type] for it in self._waiting_calls))
             )
             if self._idle_check is None:
                 self._idle_check = asyncio.get_running_loop().call_later(IDLE_S, self._end_idle)
@@ -189,12 +189,14 @@ class ConcurrentCalls:
         if not self._unreported_starts:
             asyncio.get_running_loop().call_later(STARTED_AFTER_S, self._report_started)
         for number, begin in enumerate(begins, first):
-            self._sent[begin.key] = SentCall(child, number, self._parts_by_type[begin.spec.type])
+            self._sent_calls[begin.key] = SentCall(child, number, self._parts_by_type[begin.spec.type])
             self._unreported_starts.append(begin.key)
 
     def _report_started(self) -> None:
         started = [
-            AttemptStarted(key, self._sent[key].started_utc) for key in self._unreported_starts if key in self._sent
+            AttemptStarted(key, self._sent_calls[key].started_utc)
+            for key in self._unreported_starts
+            if key in self._sent_calls
         ]
         self._unreported_starts = []
         if started:
@@ -209,11 +211,13 @@ class ConcurrentCalls:
 
     def on_done(self, child: Child, done: list[Done]) -> None:
         """Report these calls as ended, and reuse their capacity. Replace the process if a call requires that."""
-        child.is_proved = True
+        child.has_started_well = True
         for call in done:
             if (begin := child.outstanding.pop(call.number, None)) is not None:
-                self._parts_taken[child] -= self._sent.pop(begin.key).parts
-                self._ends.add(AttemptEnded(begin.key, call.outcome, call.started_utc, call.ended_utc, call.report))
+                self._parts_taken[child] -= self._sent_calls.pop(begin.key).parts
+                self._end_buffer.add(
+                    AttemptEnded(begin.key, call.outcome, call.started_utc, call.ended_utc, call.report)
+                )
         if not child.is_leaving and any(call.must_leave for call in done):
             child.leave()
             self.processes.on_recycle_requested(child, is_urgent=False)  # There are no calls to take back.
@@ -227,7 +231,7 @@ class ConcurrentCalls:
         A concurrent process never sends Taken, so a handler must have written to our pipe.
         """
         for begin in begins:
-            child.outstanding[self._sent[begin.key].number] = begin
+            child.outstanding[self._sent_calls[begin.key].number] = begin
         child.kill()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
@@ -238,15 +242,15 @@ class ConcurrentCalls:
         for begin in child.outstanding.values():
             if begin.key.fence == message.fence:
                 self._on_progress(
-                    [AttemptStarted(begin.key, self._sent[begin.key].started_utc, message.own_progress)], []
+                    [AttemptStarted(begin.key, self._sent_calls[begin.key].started_utc, message.own_progress)], []
                 )
                 return
 
     def on_exit(self, child: Child) -> None:
         """End the calls that died with the process, and have the process replaced."""
-        child.is_proved |= bool(child.outstanding)  # It has received calls, so this is not a failed start.
+        child.has_started_well |= bool(child.outstanding)  # It has received calls, so this is not a failed start.
         for begin in child.outstanding.values():
-            self._ends.add(_ended_with_process(begin.key, self._sent.pop(begin.key)))
+            self._end_buffer.add(_ended_with_process(begin.key, self._sent_calls.pop(begin.key)))
         child.outstanding.clear()
         self._parts_taken.pop(child, None)
         self.processes.on_exit(child)
@@ -257,7 +261,7 @@ class ConcurrentCalls:
 def _ended_with_process(key: AttemptKey, sent: SentCall) -> AttemptEnded:
     """The end of a call whose shared process has died: lost, unless the process hung before it started the call."""
     child = sent.child
-    if child.has_hung and sent.number > child.page.begun:
+    if child.has_hung and sent.number > child.page.last_started:
         return ended(key, Outcome.PREEMPTED, Report())  # The call has not started.
     # The message leaves out the process's stderr, which may be the output of another user's call.
     why = "was killed, because a call did not end" if child.killed_for else f"died: {status_words(child.status)}"

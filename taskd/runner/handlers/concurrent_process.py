@@ -104,7 +104,7 @@ class ConcurrentProcess:
         self._handlers = handlers
         self._reader = CallReader(pool.stream)
         self._running: dict[int, RunningCall] = {}
-        self._serving: asyncio.Task[None] | None = None
+        self._serve_task: asyncio.Task[None] | None = None
         self._has_abandoned_work = False
         self._last_number = 0
         self._terminated_early: set[int] = set()  # calls that have to end, but have not arrived yet
@@ -112,17 +112,17 @@ class ConcurrentProcess:
         self._is_closed = asyncio.Event()
         self._has_calls = asyncio.Event()
         self._streams = streams
-        self._turned_at = time.monotonic()  # when the event loop was last seen to run
+        self._loop_ran_at = time.monotonic()  # when the event loop was last seen to run
         # 0 means no limit. Otherwise allow at least twice the memory that the loaded application already uses.
         self._memory_bytes_max = setup.memory_bytes_max and max(setup.memory_bytes_max, 2 * _memory_bytes())
 
     async def serve(self) -> None:
         """Make calls as they arrive, until the pool has closed the stream and all calls have ended."""
         loop = asyncio.get_running_loop()
-        self._serving = asyncio.current_task()
+        self._serve_task = asyncio.current_task()
         _watch_executors(loop, self._on_executor_done)
         logging.getLogger().addHandler(self._log)
-        reporter = asyncio.create_task(self._keep_reporting())
+        reporter = asyncio.create_task(self._report_periodically())
         async with asyncio.TaskGroup() as calls:
             loop.add_reader(self._pool.stream.fileno(), self._read_calls, calls)
             loop.add_reader(self._pool.control.fileno(), self._read_control)
@@ -135,14 +135,14 @@ class ConcurrentProcess:
         if received is None:
             asyncio.get_running_loop().remove_reader(self._pool.stream.fileno())
             self._is_closed.set()
-        self._notice_blocking()
+        self._detect_blocked_loop()
         for call in received or ():
             running = self._running[call.number] = RunningCall(call)
             running.is_terminated = call.number in self._terminated_early
             self._terminated_early.discard(call.number)
             self._last_number = call.number
             self._page.begin(call.number, time.time(), stdout_from=0, stderr_from=0)
-            calls.create_task(self._make(running)).add_done_callback(_exit_if_failed)
+            calls.create_task(self._run_call(running)).add_done_callback(_exit_if_failed)
             self._has_calls.set()
 
     def _read_control(self) -> None:
@@ -150,7 +150,7 @@ class ConcurrentProcess:
         packet = self._pool.control.recv(PACKET_BYTES_MAX)
         if not packet:
             os._exit(0)  # The pool is gone.
-        self._notice_blocking()
+        self._detect_blocked_loop()
         message = decode_to_process.decode(packet)
         if not isinstance(message, Terminate):
             return  # No call waits here, so there is none to take back.
@@ -161,7 +161,7 @@ class ConcurrentProcess:
             if running.task is not None:
                 running.task.cancel()
 
-    async def _make(self, running: RunningCall) -> None:
+    async def _run_call(self, running: RunningCall) -> None:
         """Make one call, and send its outcome to the pool."""
         call = running.call
         if self.is_exiting:  # The pool has sent this call before it learned of the exit. It runs again elsewhere.
@@ -176,13 +176,15 @@ class ConcurrentProcess:
             outcome, report = Outcome.OK, Report(result=result_json(await self._call(handler, running)))
         except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
             self.is_exiting |= asks_to_exit(error)
-            if self._serving is not None and self._serving.cancelling():  # Some call has cancelled all asyncio tasks.
+            if (
+                self._serve_task is not None and self._serve_task.cancelling()
+            ):  # Some call has cancelled all asyncio tasks.
                 _crash(error)
             # Only `error` is deleted after this block. Under another name, the exception would keep the call's frames.
             if running.is_terminated:
                 error = Terminated().with_traceback(error.__traceback__)
             outcome, report = failure_of(error, handler)
-            self._notice_blocking()
+            self._detect_blocked_loop()
             if running.is_terminated and running.was_blocked:
                 # Another call may have used up this call's time. Only an attempt in a process of its own can tell.
                 why = "the process that it shared with other calls was blocked"
@@ -209,11 +211,11 @@ class ConcurrentProcess:
             raise Terminated
         return value
 
-    async def _keep_reporting(self) -> None:
+    async def _report_periodically(self) -> None:
         """While calls run, send their progress regularly, and ask to be replaced if the memory limit is exceeded."""
         while await self._has_calls.wait():
             await asyncio.sleep(REPORT_S)
-            self._notice_blocking()
+            self._detect_blocked_loop()
             for fence, report in take_progress():
                 self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
             if self._memory_bytes_max and _memory_bytes() > self._memory_bytes_max:
@@ -229,16 +231,16 @@ class ConcurrentProcess:
         """
         self._has_abandoned_work |= waiting.cancelled()
 
-    def _notice_blocking(self) -> None:
+    def _detect_blocked_loop(self) -> None:
         """Mark all running calls as `was_blocked` if the event loop has stalled.
 
         While calls run, this method is called at least every REPORT_S. So a much longer gap means a stall.
         """
         now = time.monotonic()
-        if now - self._turned_at > BLOCKED_S:
+        if now - self._loop_ran_at > BLOCKED_S:
             for running in self._running.values():
                 running.was_blocked = True
-        self._turned_at = now
+        self._loop_ran_at = now
 
     def _flush_streams(self) -> None:
         """Flush stdout and stderr. If a call has closed one of them, ask the pool to replace this process."""

@@ -92,22 +92,22 @@ class HandlerPool:
     ) -> None:
         self._context = context
         self._on_progress = on_progress
-        self._ends = EndBuffer(on_progress)
+        self._end_buffer = EndBuffer(on_progress)
         self._supervisor = supervisor
         setup = Setup(tuple(modules), tuple(path), (), calls_max, memory_max, start_share_max)
         self._process_manager = ProcessManager(partial(self._start_child, self), setup, processes)
         self._concurrent = ConcurrentCalls(
-            self._start_child, setup, on_progress, self._ends, self._handle_unusable_processes
+            self._start_child, setup, on_progress, self._end_buffer, self._handle_unusable_processes
         )
         self._log = HandlerLog()
-        self._loading = asyncio.Lock()
+        self._load_lock = asyncio.Lock()
         self._wanted_setup: Setup | None = None  # for the next reload
         self._on_handlers_changed: Callable[[], object] = lambda: None
-        self._offered: tuple[HandlerInfo, ...] = ()
+        self._offered_handlers: tuple[HandlerInfo, ...] = ()
         self._children_started = 0
-        self._waiting: list[Begin] = []  # calls that wait until a process is ready
+        self._waiting_calls: list[Begin] = []  # calls that wait until a process is ready
         # Calls that were sent to a process and must not start in another. True: the call is to be killed.
-        self._unwanted: dict[AttemptKey, bool] = {}
+        self._interrupted_calls: dict[AttemptKey, bool] = {}
         self._monitor_timer: asyncio.TimerHandle | None = None
         self._is_loading = True
         self._is_stopping = False  # True: no more calls start.
@@ -116,7 +116,7 @@ class HandlerPool:
     @property
     def handlers(self) -> tuple[HandlerInfo, ...]:
         """The handlers that the processes can run."""
-        return self._offered
+        return self._offered_handlers
 
     @property
     def problems(self) -> tuple[LoadProblem, ...]:
@@ -139,7 +139,7 @@ class HandlerPool:
         From now on, `on_loaded` is called whenever `handlers` has changed.
         """
         self._on_handlers_changed = on_loaded
-        async with self._loading:
+        async with self._load_lock:
             await self._load()
         self._is_loading = False
         self._handle_unusable_processes()
@@ -163,8 +163,8 @@ class HandlerPool:
                     if problem not in logged:
                         say(logging.ERROR, "handlers are missing", reason=str(problem))
                 logged = self.problems
-            if self._process_manager.handlers != self._offered:
-                self._use_loaded()
+            if self._process_manager.handlers != self._offered_handlers:
+                self._offer_loaded_handlers()
             if is_complete:
                 return
 
@@ -174,7 +174,7 @@ class HandlerPool:
         If the new code cannot be loaded, the old processes stay, and `broken_code` says why.
         """
         self._wanted_setup = replace(self._process_manager.setup, modules=tuple(modules), path=tuple(path), skipped=())
-        async with self._loading:
+        async with self._load_lock:
             setup = self._wanted_setup
             self._wanted_setup = None
             if setup is None:
@@ -183,7 +183,7 @@ class HandlerPool:
                 self._process_manager.reload(setup, LOAD_S_MAX), self._concurrent.reload(setup, LOAD_S_MAX)
             )
             if is_loaded:
-                self._use_loaded(is_concurrent_loaded=is_concurrent_loaded)
+                self._offer_loaded_handlers(is_concurrent_loaded=is_concurrent_loaded)
                 if self.handlers:
                     say(logging.INFO, "handlers reloaded", handlers=len(self.handlers))
             for problem in self.problems:
@@ -191,7 +191,7 @@ class HandlerPool:
             for problem in self.broken_code:
                 say(logging.ERROR, "the new code of handlers cannot be loaded; the old code stays", reason=str(problem))
 
-    def _use_loaded(self, *, is_concurrent_loaded: bool = False) -> None:
+    def _offer_loaded_handlers(self, *, is_concurrent_loaded: bool = False) -> None:
         """Offer the newly loaded handlers, and route waiting concurrent calls again according to them."""
         waiting = self._concurrent.use(self._process_manager, is_reloaded=is_concurrent_loaded)
         self._update_offer()
@@ -208,8 +208,8 @@ class HandlerPool:
             handlers = ()
         elif self._concurrent.processes.lacks_code:
             handlers = tuple(info for info in handlers if info.concurrency == 1)
-        if handlers != self._offered:
-            self._offered = handlers
+        if handlers != self._offered_handlers:
+            self._offered_handlers = handlers
             self._on_handlers_changed()
 
     def stop_starting(self) -> None:
@@ -222,8 +222,8 @@ class HandlerPool:
 
     def give_back(self) -> None:
         """Give back the calls that wait for a process to start."""
-        waiting = self._waiting + self._concurrent.take_waiting()
-        self._waiting = []
+        waiting = self._waiting_calls + self._concurrent.take_waiting()
+        self._waiting_calls = []
         for begin in waiting:
             self._end_unstarted(begin)
 
@@ -241,10 +241,10 @@ class HandlerPool:
         for child in (*self._process_manager.children, *self._concurrent.processes.children):
             for begin in child.outstanding.values():
                 problem = error_info("Unkillable", f"process {child.pid} was killed but has not exited")
-                self._ends.add(ended(begin.key, Outcome.SIGNAL, Report(signal=signal.SIGKILL, error=problem)))
+                self._end_buffer.add(ended(begin.key, Outcome.SIGNAL, Report(signal=signal.SIGKILL, error=problem)))
         if self._monitor_timer is not None:
             self._monitor_timer.cancel()
-        self._ends.close()
+        self._end_buffer.close()
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
@@ -258,7 +258,7 @@ class HandlerPool:
             begins = self._start_concurrent(begins)
         children = [child for child in self._process_manager.children if child.takes_calls]
         if not children:
-            self._waiting += begins
+            self._waiting_calls += begins
             self._handle_unusable_processes()
             return
         if self._monitor_timer is None:
@@ -305,7 +305,7 @@ class HandlerPool:
     def _find_output(self, task_id: bytes, attempt: int, stream: Stream) -> OutputReader | None:
         """A reader for the output of this attempt, or None if no process is running it."""
         for child in self._process_manager.children:
-            number = child.page.begun
+            number = child.page.last_started
             begin = child.outstanding.get(number)
             if begin is not None and (begin.key.task_id, begin.key.number) == (task_id, attempt):
                 return partial(child.read_output, number, stream)
@@ -316,13 +316,13 @@ class HandlerPool:
         for child in self._process_manager.children:
             found = [begin.key for begin in child.outstanding.values() if begin.key in keys]
             for key in found:
-                self._unwanted.setdefault(key, False)
+                self._interrupted_calls.setdefault(key, False)
             if found:
                 child.take_back()
-        for begin in self._waiting:
+        for begin in self._waiting_calls:
             if begin.key in keys:
                 self._end_unstarted(begin)
-        self._waiting = [begin for begin in self._waiting if begin.key not in keys]
+        self._waiting_calls = [begin for begin in self._waiting_calls if begin.key not in keys]
 
     def terminate(self, key: AttemptKey) -> None:
         """Interrupt a call. A queued call is dropped."""
@@ -341,15 +341,15 @@ class HandlerPool:
         for child in self._process_manager.children:
             for number, begin in child.outstanding.items():
                 if begin.key == key:
-                    self._unwanted[key] = by_force or self._unwanted.get(key, False)
-                    if by_force and (child.page.begun == number or child.has_ignored(number, UNANSWERED_S)):
+                    self._interrupted_calls[key] = by_force or self._interrupted_calls.get(key, False)
+                    if by_force and (child.page.last_started == number or child.has_ignored(number, UNANSWERED_S)):
                         child.kill(number)
                     else:  # The call may start before this message arrives, so `_monitor_calls` tries again.
                         child.terminate(number)
                     return
-        for begin in self._waiting:
+        for begin in self._waiting_calls:
             if begin.key == key:
-                self._waiting.remove(begin)
+                self._waiting_calls.remove(begin)
                 self._end_unstarted(begin)
                 return
 
@@ -357,7 +357,7 @@ class HandlerPool:
         """Queue calls again that a process has returned, or had not started when it died."""
         wanted: list[Begin] = []
         for begin in begins:
-            if begin.key in self._unwanted:
+            if begin.key in self._interrupted_calls:
                 self._end_unstarted(begin)
             else:
                 wanted.append(begin)
@@ -365,19 +365,19 @@ class HandlerPool:
             self.start(wanted)
 
     def _start_waiting(self) -> None:
-        if self._waiting:
-            begins = self._waiting
-            self._waiting = []
+        if self._waiting_calls:
+            begins = self._waiting_calls
+            self._waiting_calls = []
             self.start(begins)
 
     # -- Events of processes -------------------------------------------------------------------------------------------
 
     def on_done(self, child: Child, done: list[Done]) -> None:
         """Report the ends of these calls, except those that were already reported."""
-        child.is_proved = True
+        child.has_started_well = True
         outstanding = child.outstanding
-        add_end = self._ends.add
-        unwanted = self._unwanted
+        add_end = self._end_buffer.add
+        unwanted = self._interrupted_calls
         for call in done:
             begin = outstanding.pop(call.number, None)
             if begin is not None:
@@ -390,7 +390,7 @@ class HandlerPool:
     def on_ready(self, child: Child, ready: Ready) -> None:
         """Start the waiting calls, now that a process has loaded its modules."""
         self._process_manager.on_ready(child, ready)
-        if not self._loading.locked():
+        if not self._load_lock.locked():
             self._handle_unusable_processes()
         self._start_waiting()
 
@@ -406,18 +406,18 @@ class HandlerPool:
 
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
         """Pass on the progress of a call, unless that call has ended meanwhile."""
-        begin = child.outstanding.get(child.page.begun)
+        begin = child.outstanding.get(child.page.last_started)
         if begin is not None and begin.key.fence == message.fence:
             self._on_progress([AttemptStarted(begin.key, child.page.started_utc, message.own_progress)], [])
 
     def on_exit(self, child: Child) -> None:
         """A process is gone. Its current call ends, and its queued calls go to other processes."""
-        begun = child.page.begun
+        begun = child.page.last_started
         culprit = child.outstanding.pop(begun, None)
         if culprit is not None:
-            child.is_proved = True  # The call ended the process, so this is not a failed start.
-            self._unwanted.pop(culprit.key, None)
-            self._ends.add(self._ended_with_process(child, begun, culprit))
+            child.has_started_well = True  # The call ended the process, so this is not a failed start.
+            self._interrupted_calls.pop(culprit.key, None)
+            self._end_buffer.add(self._ended_with_process(child, begun, culprit))
         elif child.has_hung:
             pass  # This is already logged.
         elif child.is_leaving and child.status in (-signal.SIGALRM, -signal.SIGKILL):
@@ -429,9 +429,9 @@ class HandlerPool:
         for number in [number for number in child.outstanding if number < begun]:
             # This call may have run, and its result was lost on the way. So the attempt must not start again.
             begin = child.outstanding.pop(number)
-            self._unwanted.pop(begin.key, None)
+            self._interrupted_calls.pop(begin.key, None)
             lost = error_info("ProcessEnded", "the process that ran the handler died before its result had arrived")
-            self._ends.add(ended(begin.key, Outcome.LOST, Report(error=lost)))
+            self._end_buffer.add(ended(begin.key, Outcome.LOST, Report(error=lost)))
         begins = list(child.outstanding.values())
         child.outstanding.clear()
         if begins:
@@ -465,8 +465,8 @@ class HandlerPool:
 
     def _end_unstarted(self, begin: Begin) -> None:
         """Give back a call that has not started."""
-        self._unwanted.pop(begin.key, None)
-        self._ends.add(ended(begin.key, Outcome.PREEMPTED, Report()))
+        self._interrupted_calls.pop(begin.key, None)
+        self._end_buffer.add(ended(begin.key, Outcome.PREEMPTED, Report()))
 
     def _handle_unusable_processes(self) -> None:
         """Update the offered handlers, and end the waiting calls for which no process will become ready.
@@ -479,22 +479,24 @@ class HandlerPool:
         if self._process_manager.lacks_code or self._concurrent.processes.lacks_code:
             self.give_back()
             return
-        if self._concurrent.processes.is_hopeless:
+        if self._concurrent.processes.is_crash_looping:
             for begin in self._concurrent.take_waiting():
-                self._ends.add(not_started(begin.key, error_info("NoHandler", self._concurrent.processes.last_failure)))
+                self._end_buffer.add(
+                    not_started(begin.key, error_info("NoHandler", self._concurrent.processes.last_failure))
+                )
         if not self._process_manager.handlers:
             if self._is_loading:
                 return
             why = "this worker has no handlers"
-        elif self._process_manager.is_hopeless:
+        elif self._process_manager.is_crash_looping:
             why = self._process_manager.last_failure
         else:
             return
         kind = MACHINE_ERROR if self._process_manager.is_machine_at_fault else "NoHandler"
-        waiting = self._waiting
-        self._waiting = []
+        waiting = self._waiting_calls
+        self._waiting_calls = []
         for begin in waiting:
-            self._ends.add(not_started(begin.key, error_info(kind, why)))
+            self._end_buffer.add(not_started(begin.key, error_info(kind, why)))
 
     # -- Monitoring ----------------------------------------------------------------------------------------------------
 
@@ -507,7 +509,7 @@ class HandlerPool:
         started: list[AttemptStarted] = []
         is_busy = False
         for child in self._process_manager.children:
-            number = child.page.begun
+            number = child.page.last_started
             begin = child.outstanding.get(number)
             is_busy |= bool(child.outstanding)
             child.is_stuck = False
@@ -525,7 +527,7 @@ class HandlerPool:
                 child.is_stuck = True
                 if has_idle and len(child.outstanding) > 1:
                     child.take_back()
-        for key, by_force in tuple(self._unwanted.items()):
+        for key, by_force in tuple(self._interrupted_calls.items()):
             if by_force:
                 self.kill(key)
         self._monitor_timer = self._loop.call_later(CHECK_S, self._monitor_calls) if is_busy else None

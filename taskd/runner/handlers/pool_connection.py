@@ -23,7 +23,7 @@ class PoolConnection:
         self.control = socket.socket(fileno=control_fd)
         self._results_fd = results_fd
         self._notices_fd = notices_fd
-        self._sending = threading.RLock()  # A signal handler may log while its thread holds the lock.
+        self._send_lock = threading.RLock()  # A signal handler may log while its thread holds the lock.
 
     def send_results(self, frame: bytes | memoryview) -> None:
         """Send a whole frame: Ready, or a list of Done. Only one thread may call this at a time. Raises OSError."""
@@ -34,7 +34,7 @@ class PoolConnection:
         if self._notices_fd < 0:  # Another thread may have held the lock at the fork.
             raise OSError(errno.EBADF, "a forked child is not connected to the pool")
         frame = framed(encode(message))
-        with self._sending:
+        with self._send_lock:
             if len(frame) <= select.PIPE_BUF:  # Such a write is atomic.
                 os.write(self._notices_fd, frame)
                 return

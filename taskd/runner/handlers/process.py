@@ -75,12 +75,12 @@ class HandlerProcess:
         self._calls: deque[Call] = deque()  # not yet started
         # The main thread adds calls and the watcher removes calls under this lock. `popleft` needs no lock.
         self._calls_lock = threading.Lock()
-        self._last_read = 0  # The number of the last call that was read.
+        self._last_read_number = 0  # The number of the last call that was read.
         self._given_back_up_to = 0  # Calls up to this number were given back, including unread calls.
-        self._dropped: set[int] = set()  # Calls that were terminated before they were read.
+        self._dropped_numbers: set[int] = set()  # Calls that were terminated before they were read.
         self._results_lock = threading.Lock()
         self._flushed_utc = 0.0
-        self._usual_s: dict[str, float] = {}  # How long calls take, by type.
+        self._estimated_call_s: dict[str, float] = {}  # How long calls take, by type.
         self._is_busy = False
         self._watcher_sleeps = False
         self._wake_watcher_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -100,7 +100,7 @@ class HandlerProcess:
             if self._watcher_sleeps:
                 self._watcher_sleeps = False
                 os.eventfd_write(self._wake_watcher_fd, 1)
-            self._make_calls()
+            self._run_calls()
             self._is_busy = False
             self._flush(time.time())
         self._call_runner.close()
@@ -109,11 +109,11 @@ class HandlerProcess:
         """Load the application, work out when this process should be replaced, and send Ready to the pool."""
         loaded, problems = load_application(setup, self._page.enter)
         has_failed_steps = bool(problems)
-        self._printed = MemoryCapture()
+        self._output_capture = MemoryCapture()
         log = TaskLog(self._send_record)
         logging.getLogger().addHandler(log)
-        self._call_runner = CallRunner(loaded, problems, self._printed, log, self._fork_guard)
-        self._printed.take()  # What modules printed while they were loaded belongs to no call.
+        self._call_runner = CallRunner(loaded, problems, self._output_capture, log, self._fork_guard)
+        self._output_capture.take()  # What modules printed while they were loaded belongs to no call.
         start_took_s = time.monotonic() - self._began_at
         self._calls_made = 0
         self._calls_max = setup.calls_max
@@ -122,7 +122,7 @@ class HandlerProcess:
         self._page_bytes = os.sysconf("SC_PAGE_SIZE")
         self._recycling_checked_utc = 0.0
         self._wants_recycling = False
-        self._is_urgent = False
+        self._is_recycling_urgent = False
         self._loaded_bytes = self._private_bytes()
         self._memory_bytes_max = setup.memory_bytes_max
         if setup.memory_bytes_max and (memory_bytes := self._memory_bytes()) >= setup.memory_bytes_max:
@@ -141,21 +141,23 @@ class HandlerProcess:
     def _enqueue(self, calls: list[Call]) -> None:
         """Queue newly read calls, except those that the pool took back or terminated while they were in transit."""
         with self._calls_lock:
-            self._last_read = calls[-1].number
-            if self._dropped or calls[0].number <= self._given_back_up_to:
+            self._last_read_number = calls[-1].number
+            if self._dropped_numbers or calls[0].number <= self._given_back_up_to:
                 calls = [
-                    call for call in calls if call.number > self._given_back_up_to and call.number not in self._dropped
+                    call
+                    for call in calls
+                    if call.number > self._given_back_up_to and call.number not in self._dropped_numbers
                 ]
-                self._dropped = {number for number in self._dropped if number > self._last_read}
+                self._dropped_numbers = {number for number in self._dropped_numbers if number > self._last_read_number}
             self._calls.extend(calls)
 
-    def _make_calls(self) -> None:
+    def _run_calls(self) -> None:
         """Make all calls that were read."""
         next_call = self._calls.popleft
         page = self._page
-        printed = self._printed
+        printed = self._output_capture
         make = self._call_runner.make
-        usual_s = self._usual_s
+        usual_s = self._estimated_call_s
         ended_utc = time.time()
         while True:
             try:
@@ -163,7 +165,7 @@ class HandlerProcess:
             except IndexError:
                 return
             if call.memory_bytes and self._has_outgrown(call.memory_bytes):
-                self._leave()  # The pool gives the call to another process.
+                self._exit_for_replacement()  # The pool gives the call to another process.
             usually_s = usual_s.get(call.type, UNKNOWN_S)
             if usually_s > SHORT_S and page.has_results:
                 self._flush(ended_utc)
@@ -177,7 +179,7 @@ class HandlerProcess:
             usual_s[call.type] = took_s if took_s > usually_s else usually_s * 0.8 + took_s * 0.2
             done = encode(Done(call.number, outcome, started_utc, ended_utc, report))
             if self._call_runner.must_leave:
-                self._leave(done)
+                self._exit_for_replacement(done)
             self._store_result(done)
             self._calls_made += 1
             if progress_reports:
@@ -185,7 +187,7 @@ class HandlerProcess:
             if ended_utc - self._flushed_utc > FLUSH_S or ended_utc < self._flushed_utc:
                 self._flush(ended_utc)
 
-    def _leave(self, last_result: bytes = b"") -> NoReturn:
+    def _exit_for_replacement(self, last_result: bytes = b"") -> NoReturn:
         """Ask the pool for a replacement, and exit. `last_result` is put into shared memory instead of being sent.
 
         The pool reads that result from shared memory after this process and its descendants have died, so the call ends
@@ -237,9 +239,9 @@ class HandlerProcess:
     def _check_recycling(self, now_utc: float) -> None:
         """Ask the pool to replace this process: urgently above the memory limit, or after enough calls and time."""
         self._recycling_checked_utc = now_utc
-        if not self._is_urgent and self._memory_bytes_max and self._memory_bytes() > self._memory_bytes_max:
+        if not self._is_recycling_urgent and self._memory_bytes_max and self._memory_bytes() > self._memory_bytes_max:
             self._wants_recycling = True
-            self._is_urgent = True
+            self._is_recycling_urgent = True
             self._send_notice(RecycleRequested(is_urgent=True))
         elif (
             not self._wants_recycling
@@ -307,7 +309,7 @@ class HandlerProcess:
                 continue
             quiet_ticks = 0
             before = begun
-            begun = self._page.begun
+            begun = self._page.last_started
             if begun == before:  # The same call has run for a whole tick.
                 ticks += 1
                 self._watch_slow_call(ticks)
@@ -319,7 +321,7 @@ class HandlerProcess:
                 if self._page.has_results and not self._is_leaving:
                     self._send_results()
         if tick % TICKS_PRINTED == 0:
-            self._printed.bound()
+            self._output_capture.bound()
         if tick % TICKS_PROGRESS == 0:
             for fence, report in take_progress():
                 self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
@@ -340,7 +342,7 @@ class HandlerProcess:
         """Drop all unstarted calls up to number `last`, including unread ones. Returns the notice with their range."""
         with self._calls_lock:
             self._given_back_up_to = last
-            first = self._last_read + 1
+            first = self._last_read_number + 1
             try:
                 while True:  # From the right, because the main thread keeps taking calls from the left.
                     first = self._calls.pop().number
@@ -350,10 +352,10 @@ class HandlerProcess:
     def _terminate(self, number: int) -> None:
         """Drop a call that has not started. Interrupt a running one: by cancellation if it is async, else by TERM."""
         with self._calls_lock:
-            is_unread = number > self._last_read
+            is_unread = number > self._last_read_number
             waiting = [call for call in tuple(self._calls) if call.number == number]
             if is_unread:
-                self._dropped.add(number)
+                self._dropped_numbers.add(number)
             for call in waiting:
                 try:
                     self._calls.remove(call)
@@ -368,7 +370,7 @@ class HandlerProcess:
                     self._term_target = number
                     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
                 return
-            if self._page.begun > number:
+            if self._page.last_started > number:
                 return  # The call has ended.
             time.sleep(TICK_S)  # The call is about to start, or was the last to end.
 

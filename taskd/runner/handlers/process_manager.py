@@ -44,7 +44,7 @@ class ProcessManager:
         self.children: list[Child] = []
         self.handlers: tuple[HandlerInfo, ...] = ()
         self.problems: list[LoadProblem] = []  # what could not be loaded, and why
-        self._too_slow: set[LoadProblem] = set()  # the problems that a longer time limit may solve
+        self._timeout_problems: set[LoadProblem] = set()  # the problems that a longer time limit may solve
         self.last_failure = ""  # why the last start failed
         self.is_machine_at_fault = False  # whether the machine caused that failure
         # Why the modules on disk cannot replace those that the processes have loaded. Empty if they can.
@@ -57,15 +57,17 @@ class ProcessManager:
         self._wanted_count = count
         self._start_timeout_s = START_S_FIRST
         self._start_timers: dict[Child, asyncio.TimerHandle] = {}  # of processes that are not ready yet
-        self._failures = 0  # failed starts in a row
-        self._starts_missing = False  # Whether missing processes are started. False before loading and after `close`.
-        self._next_start: asyncio.Handle | None = None
-        self._changed = asyncio.Event()
+        self._failed_start_count = 0  # failed starts in a row
+        self._is_respawn_enabled = (
+            False  # Whether missing processes are started. False before loading and after `close`.
+        )
+        self._respawn_timer: asyncio.Handle | None = None
+        self._children_changed = asyncio.Event()
 
     @property
-    def is_hopeless(self) -> bool:
+    def is_crash_looping(self) -> bool:
         """Whether no process takes calls, and starting one has failed again and again."""
-        return self._failures >= FAILURES_MAX and not any(child.takes_calls for child in self.children)
+        return self._failed_start_count >= FAILURES_MAX and not any(child.takes_calls for child in self.children)
 
     @property
     def lacks_code(self) -> bool:
@@ -83,7 +85,7 @@ class ProcessManager:
         self._loop = asyncio.get_running_loop()
         slow: tuple[str, ...] = ()
         # Slow steps get another try.
-        self.problems = [problem for problem in self.problems if problem not in self._too_slow]
+        self.problems = [problem for problem in self.problems if problem not in self._timeout_problems]
         while True:
             skipped = (*self._crashing_steps, *slow)
             self._loader = child = self._start_child(msgspec.structs.replace(self.setup, skipped=skipped))
@@ -100,14 +102,14 @@ class ProcessManager:
             step = child.step
             self.problems.append(_why_not_loaded(child, None if is_in_time else step_s))
             if not is_in_time:
-                self._too_slow.add(self.problems[-1])
+                self._timeout_problems.add(self.problems[-1])
             if not step or step in skipped or len(skipped) >= SKIPPED_MAX:
                 break
             if is_in_time:
                 self._crashing_steps += (step,)
             else:
                 slow += (step,)
-            if self._starts_missing and {*self._crashing_steps, *slow} == {*self.setup.skipped}:
+            if self._is_respawn_enabled and {*self._crashing_steps, *slow} == {*self.setup.skipped}:
                 break  # The running processes already skip exactly these steps.
         if not self.handlers:
             await self.close()  # Without handlers, processes would only waste memory.
@@ -153,14 +155,14 @@ class ProcessManager:
     def retire(self, child: Child) -> None:
         """End a process, and keep one process less."""
         self._wanted_count = max(1, self._wanted_count - 1)
-        child.is_proved = True
+        child.has_started_well = True
         child.leave()
 
     async def close(self) -> None:
         """Let idle processes exit, and kill the others. Returns when all are gone, or after a time limit."""
-        self._starts_missing = False
-        if self._next_start is not None:
-            self._next_start.cancel()
+        self._is_respawn_enabled = False
+        if self._respawn_timer is not None:
+            self._respawn_timer.cancel()
         for child in self.children:
             if child.outstanding or not child.is_ready:
                 child.kill()
@@ -191,8 +193,8 @@ class ProcessManager:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while not condition():
-                    self._changed.clear()
-                    await self._changed.wait()
+                    self._children_changed.clear()
+                    await self._children_changed.wait()
         return condition()
 
     # -- Events of processes -------------------------------------------------------------------------------------------
@@ -203,7 +205,7 @@ class ProcessManager:
         The loader determines the handlers. Any other process must have all of them, or it is ended. If it has them, it
         takes the place of a process that wants recycling, if there is one.
         """
-        self._changed.set()
+        self._children_changed.set()
         self._cancel_start_timer(child)
         self._start_timeout_s = max(START_S_FIRST, min(2 * (time.monotonic() - child.started_at), START_S_MAX))
         if child is self._loader:
@@ -232,9 +234,9 @@ class ProcessManager:
         has_lost_all_handlers = self.handlers and child.setup.modules and not ready.handlers
         if self._reloaded_at is None:
             self.problems += [problem for problem in ready.problems if problem not in self.problems]
-        elif self._is_worse(ready) or has_lost_all_handlers:
+        elif self._has_new_load_problem(ready) or has_lost_all_handlers:
             self.broken_code = _why_unusable(ready)
-            child.is_proved = True
+            child.has_started_well = True
             child.leave()
             return
         else:
@@ -244,7 +246,7 @@ class ProcessManager:
         if self.handlers:
             self._replace_others(child.setup, child)
 
-    def _is_worse(self, ready: Ready) -> bool:
+    def _has_new_load_problem(self, ready: Ready) -> bool:
         """Whether a step of loading has failed that works in the present processes."""
         newly_failed_steps = {problem.step for problem in ready.problems} - {problem.step for problem in self.problems}
         return bool(self.handlers) and ready.has_failed_steps and bool(newly_failed_steps)
@@ -254,9 +256,9 @@ class ProcessManager:
         self.setup = setup
         for other in self.children:
             if other is not child:
-                other.is_proved = True  # We end this process, so its exit is not a failed start.
+                other.has_started_well = True  # We end this process, so its exit is not a failed start.
                 other.leave()
-        self._starts_missing = True
+        self._is_respawn_enabled = True
         self.try_again()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
@@ -270,11 +272,11 @@ class ProcessManager:
         """Replace a process that has ended, with a delay if it ended early."""
         self.children.remove(child)
         self._cancel_start_timer(child)
-        self._changed.set()
-        if not self._starts_missing or child is self._loader:
+        self._children_changed.set()
+        if not self._is_respawn_enabled or child is self._loader:
             return
-        if child.is_proved or (time.monotonic() - child.started_at > PROVED_S and not self.broken_code):
-            self._failures = 0
+        if child.has_started_well or (time.monotonic() - child.started_at > PROVED_S and not self.broken_code):
+            self._failed_start_count = 0
             self._start_missing()
         else:
             self._back_off(
@@ -283,14 +285,14 @@ class ProcessManager:
 
     def try_again(self) -> None:
         """Start the missing processes without a pause, because the machine works again."""
-        self._failures = 0
-        if self._next_start is not None:
-            self._next_start.cancel()
+        self._failed_start_count = 0
+        if self._respawn_timer is not None:
+            self._respawn_timer.cancel()
         self._resume_starting()
 
     def _start_missing(self) -> None:
         """Start missing processes, one per iteration of the event loop, because each start blocks for a millisecond."""
-        if not self._starts_missing or self._next_start is not None:
+        if not self._is_respawn_enabled or self._respawn_timer is not None:
             return
         staying = [child for child in self.children if not child.is_leaving and child is not self._loader]
         # A process that wants recycling keeps working until its successor is ready.
@@ -306,14 +308,14 @@ class ProcessManager:
             self._start_timers[child] = self._loop.call_later(
                 self._start_timeout_s, self._on_slow_start, child, self._start_timeout_s
             )
-            self._next_start = self._loop.call_soon(self._resume_starting)
+            self._respawn_timer = self._loop.call_soon(self._resume_starting)
 
     def _on_slow_start(self, child: Child, waited_s: float) -> None:
         """Kill a process that has not become ready in time, and allow the next one twice as long."""
         reason = f"{child.page.step or 'its start'} has not ended after {waited_s:.0f} s"
         say(logging.WARNING, "a handler process did not become ready, and is being replaced", reason=reason)
         self._start_timeout_s = min(2 * waited_s, START_S_MAX)
-        child.is_proved = True  # Waiting calls must not fail for a hang that may pass.
+        child.has_started_well = True  # Waiting calls must not fail for a hang that may pass.
         child.kill()
 
     def _cancel_start_timer(self, child: Child) -> None:
@@ -323,16 +325,16 @@ class ProcessManager:
     def _back_off(self, why: str, is_machine_at_fault: bool) -> None:
         """Record a failed start, and schedule the next try with exponential backoff."""
         self.is_machine_at_fault = is_machine_at_fault
-        self._failures += 1
+        self._failed_start_count += 1
         self.last_failure = why
-        if self._next_start is not None:
-            self._next_start.cancel()
-        delay_s = min(BACKOFF_S_MIN * 2 ** min(self._failures, 16), BACKOFF_S_MAX)
-        self._next_start = self._loop.call_later(delay_s, self._resume_starting)
+        if self._respawn_timer is not None:
+            self._respawn_timer.cancel()
+        delay_s = min(BACKOFF_S_MIN * 2 ** min(self._failed_start_count, 16), BACKOFF_S_MAX)
+        self._respawn_timer = self._loop.call_later(delay_s, self._resume_starting)
 
     def _resume_starting(self) -> None:
         """End the pause between two starts, and start the next missing process."""
-        self._next_start = None
+        self._respawn_timer = None
         self._start_missing()
 
 

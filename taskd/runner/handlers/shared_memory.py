@@ -112,7 +112,7 @@ class SharedPage:
         return self._memory[_ITEMS : _ITEMS + min(self._words[_STEP], 1024)].decode(errors="replace")
 
     @property
-    def begun(self) -> int:
+    def last_started(self) -> int:
         """The number of the call that started last."""
         return self._words[_BEGUN]
 

@@ -41,7 +41,7 @@ class GpuChecks:
         self._send = send
         self._required_groups: set[int] = set()  # by the device files
         self._groups: set[int] = set()  # the required groups that tasks may get
-        self._named: tuple[str, ...] | None = None
+        self._named_gpus: tuple[str, ...] | None = None
         self._hardware = GpuHardware("")
         self._outside_use = OutsideUse(lambda: children.unkillable)
         self._started_at: float | None = None  # monotonic; None while no helper runs
@@ -51,7 +51,7 @@ class GpuChecks:
 
         The hardware is scanned at once, because tasks that start before the first check need the GPUs' groups too.
         """
-        self._named = named
+        self._named_gpus = named
         self._scan()
 
     def with_groups(self, user: TaskIdentity) -> TaskIdentity:
@@ -79,10 +79,10 @@ class GpuChecks:
 
     def _scan(self) -> None:
         """Find the GPUs, unless the settings turn them off, and the groups that their device files require."""
-        if self._named == ():
+        if self._named_gpus == ():
             self._hardware = GpuHardware("")
         else:
-            self._hardware = find_hardware(ROOT, are_gpus_named=self._named is not None)
+            self._hardware = find_hardware(ROOT, are_gpus_named=self._named_gpus is not None)
         required = device_files.required_group_ids(self._hardware)
         if required != self._required_groups:  # Looking up a group can be slow.
             self._required_groups = required
@@ -102,7 +102,7 @@ class GpuChecks:
             self.with_groups(self._user).become(self._processes_max)
             linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The memory of this process is a copy of the supervisor's.
             smi = NvidiaSmi(environment, time_max_s, is_wsl=self._hardware.platform == "wsl")
-            os.write(answer, msg.encode(check_gpus(ROOT, self._hardware, smi, self._named, self._user.name)))
+            os.write(answer, msg.encode(check_gpus(ROOT, self._hardware, smi, self._named_gpus, self._user.name)))
 
         def on_exit(status: int) -> None:
             self._started_at = None

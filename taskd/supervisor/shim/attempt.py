@@ -127,16 +127,16 @@ class ShimAttempt:
         self.processes = Descendants()
         self._supervisor = supervisor
         self._directory = directory
-        self._common = common
+        self._process_environment = common
         self._start = assignment.start
         self._command_line = msg.decode_command_line(assignment.start.command)
         self._oom_score = oom_score
-        self._meter = MemoryMeter(assignment.memory_group)
-        self._reported_bytes = 0
+        self._memory_meter = MemoryMeter(assignment.memory_group)
+        self._reported_memory_bytes = 0
         self._reserved_call_until = 0.0  # monotonic
         self._assignment = assignment
-        self._cgroup = files[assignment.start.descriptors] if assignment.has_cgroup else None
-        self._freezer = files[-1] if assignment.has_freezer else None
+        self._cgroup_fd = files[assignment.start.descriptors] if assignment.has_cgroup else None
+        self._freezer_fd = files[-1] if assignment.has_freezer else None
         self._open_files = files
         self._outputs: list[OutputCopier] = []
         self._tails = OutputTails(POINTS_COPIED) if self._start.chain else OutputTails()
@@ -145,10 +145,10 @@ class ShimAttempt:
         given = files[: assignment.start.descriptors]  # see StartProcess
         inherited = 2 if self._start.is_command else len(given) - self._start.stored
         self._passed_files = given[:inherited]
-        self._piped = STANDARD_STREAMS if self._start.is_command else self._start.piped
-        self._inputs = given.pop() if self._command_line.has_inputs else None
-        self._stored = StoredFiles.of(self._transfer, given[inherited:])
-        self._staging = Staging(self._transfer, directory.work, self._stored.names, self._on_unpacked)
+        self._piped_positions = STANDARD_STREAMS if self._start.is_command else self._start.piped
+        self._inputs_fd = given.pop() if self._command_line.has_inputs else None
+        self._stored_files = StoredFiles.of(self._transfer, given[inherited:])
+        self._staging = Staging(self._transfer, directory.work, self._stored_files.names, self._on_unpacked)
         self._needs_autogroup = common.settings.nice != 0
         self._sessions = Sessions(has_terminal=self._command_line.has_terminal)
         self.processes.on_child_ended = self._on_child_ended
@@ -162,14 +162,14 @@ class ShimAttempt:
         )
 
         # Monotonic times at which something is due.
-        self._check_at = time.monotonic() + CHECK_S
-        self._alive_at = time.monotonic() + ALIVE_S
+        self._next_check_at = time.monotonic() + CHECK_S
+        self._next_heartbeat_at = time.monotonic() + ALIVE_S
 
         # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
         self._user_signals: deque[msg.SignalProcess] = deque(maxlen=USER_SIGNALS_MAX)
         self._warnings: list[str] = []
-        self._notices: set[str] = set()  # notices that were already written to stderr
-        self._returned: ReturnedFiles | None = None
+        self._written_notices: set[str] = set()  # notices that were already written to stderr
+        self._returned_files: ReturnedFiles | None = None
         self._missed_submit_dir = False
         self._may_keep_directory = False  # True: the command has started in a private directory that can be kept.
         self._known_files = KnownFiles()
@@ -177,9 +177,9 @@ class ShimAttempt:
         self._results_bytes = 0
         self._lacks_room = False
         self._is_in_setup = False  # True once a step of the setup has suspended the time limit
-        self._tools_end_at = math.inf
+        self._tools_deadline = math.inf
         self._unpacked_bytes = 0  # by the current step of the setup
-        self._activation: dict[str, str] = {}  # the variables that activate the project's environment
+        self._activation_variables: dict[str, str] = {}  # the variables that activate the project's environment
 
     @property
     def _reserved_bytes(self) -> int | None:
@@ -195,7 +195,7 @@ class ShimAttempt:
             self._wait_for_leftovers()
             self._kill_leftovers()
             self._look_for_oom_kill()
-            self._explain_failure()
+            self._report_full_disk()
             self._copy_last_state()
             self._send_results()
             self._warn_of_private_directory()
@@ -222,26 +222,31 @@ class ShimAttempt:
             os.umask(0o077)
             self._make_directories()
             if self._command_line.needs_home:
-                directories.require_home(self._common.variables["HOME"])
+                directories.require_home(self._process_environment.variables["HOME"])
             if self._start.is_command:
                 self._require_space()
-            for position in self._piped:
+            for position in self._piped_positions:
                 self._outputs.append(self._make_output(position))
-            if self._stored.send or self._stored.after_files or self._start.chain or self._stored.input:
+            if (
+                self._stored_files.send
+                or self._stored_files.after_files
+                or self._start.chain
+                or self._stored_files.input
+            ):
                 self.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
-            stdin = self._make_input()
-            if self._inputs is not None:
+            stdin = self._open_stdin()
+            if self._inputs_fd is not None:
                 with open(self._directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
-                    self._staging.copy_input(self._inputs, file)
+                    self._staging.copy_input(self._inputs_fd, file)
             os.umask(self._command_line.umask)
             if self._transfer.resume is not None:
                 self._resumed = ResumedDirectory(
-                    self._directory, self._transfer, self._stored, self._start.name, self._on_unpacked
+                    self._directory, self._transfer, self._stored_files, self._start.name, self._on_unpacked
                 )
                 self._resumed.fill(self._staging)
-                self._close_early(self._stored.copy)
+                self._close_unpacked_archives(self._stored_files.copy)
             elif self._command_line.files is not None:
-                self._staging.unpack_sent(self._stored)
+                self._staging.unpack_sent(self._stored_files)
             if self._start.cached:
                 self._set_up_from_cache()
             self._known_files = self._staging.known_files()
@@ -281,7 +286,7 @@ class ShimAttempt:
     def _on_unpacked(self, size_bytes: int) -> None:
         """Count unpacked bytes. Once per CHECK_S, report the total and raise Interrupted if the attempt has to end."""
         self._unpacked_bytes += size_bytes
-        if time.monotonic() >= self._check_at:
+        if time.monotonic() >= self._next_check_at:
             self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
             self._raise_if_ending()
 
@@ -291,12 +296,14 @@ class ShimAttempt:
         A command's output is also scanned for metrics. With `resume`, its end is remembered for the copies.
         """
         if self._start.is_command:
-            kept_bytes = self._common.settings.output_bytes_max
+            kept_bytes = self._process_environment.settings.output_bytes_max
             tail = self._tails.streams[position]
             copied_bytes = OUTPUT_TAIL_BYTES if self._start.chain else 0
-            return OutputCopier(self._passed_files[position], kept_bytes, self._wait_a_moment, tail.add, copied_bytes)
+            return OutputCopier(
+                self._passed_files[position], kept_bytes, self._pause_before_retry, tail.add, copied_bytes
+            )
         bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: answers to the worker
-        return OutputCopier(self._passed_files[position], bytes_max, self._wait_a_moment)
+        return OutputCopier(self._passed_files[position], bytes_max, self._pause_before_retry)
 
     def _set_up_from_cache(self) -> None:
         """Provide the task's data and environment from the worker's cache, and then close the archives of the data."""
@@ -309,17 +316,19 @@ class ShimAttempt:
             worker_variables=self._worker_variables(),
             task_variables=self._command_line.environment,
         )
-        self._activation = setup.run(self._stored)
-        self._close_early({archive for parts in self._stored.data.values() for archive in parts.values()})
+        self._activation_variables = setup.run(self._stored_files)
+        self._close_unpacked_archives(
+            {archive for parts in self._stored_files.data.values() for archive in parts.values()}
+        )
 
     def _worker_variables(self) -> dict[str, str]:
         """What the task gets from its worker. Its own variables, and those of its environment, replace these."""
-        variables = {**self._common.variables, "TMPDIR": self._directory.tmp}
+        variables = {**self._process_environment.variables, "TMPDIR": self._directory.tmp}
         if self._transfer.project is not None and not self._command_line.software:
             variables |= WITHOUT_USER_PACKAGES
         return variables
 
-    def _close_early(self, archives: Collection[int]) -> None:
+    def _close_unpacked_archives(self, archives: Collection[int]) -> None:
         """Close archives that have been unpacked, because evicting an archive frees no space while it is open."""
         self._open_files = [file for file in self._open_files if file not in archives]
         close_all(archives)
@@ -338,16 +347,16 @@ class ShimAttempt:
                     return problem.text
         return ""
 
-    def _make_input(self) -> int:
+    def _open_stdin(self) -> int:
         """Return the descriptor for the command's standard input: a new file with the task's input, or /dev/null."""
-        if not self._command_line.input and self._stored.input is None:
+        if not self._command_line.input and self._stored_files.input is None:
             if not stat.S_ISCHR(os.fstat(0).st_mode):  # Our own standard input is /dev/null.
                 message = "/dev/null is not a device on this machine, so its standard input would not be empty"
                 raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS)
             return 0
         with open(self._directory.input, "xb") as file:
-            if self._stored.input is not None:
-                self._staging.copy_input(self._stored.input, file)
+            if self._stored_files.input is not None:
+                self._staging.copy_input(self._stored_files.input, file)
             else:
                 file.write(self._command_line.input)
         self._open_files.append(os.open(self._directory.input, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC))
@@ -359,17 +368,19 @@ class ShimAttempt:
         command.require_software(line)
         working_directory = self._enter_working_directory()
         environment = {
-            **apptainer.variables(self._directory.path, self._common.variables.get("HOME", "")),
+            **apptainer.variables(self._directory.path, self._process_environment.variables.get("HOME", "")),
             **self._worker_variables(),
             "PWD": working_directory,
             **line.environment,
-            **self._activation,
+            **self._activation_variables,
         }
         if line.has_inputs:
             environment[INPUTS_VARIABLE] = self._directory.inputs
         if self._start.is_command:
             environment |= self._directory.variables()
-        pipes = {position: output.write_end for position, output in zip(self._piped, self._outputs, strict=True)}
+        pipes = {
+            position: output.write_end for position, output in zip(self._piped_positions, self._outputs, strict=True)
+        }
         files = [stdin, *(pipes.get(position, file) for position, file in enumerate(self._passed_files))]
         if line.has_port:
             line = self._with_port(line)
@@ -384,7 +395,7 @@ class ShimAttempt:
             terminal, environment["TERM"] = self._wait_for_terminal()
             files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
         self._raise_if_ending()
-        self.processes.add_first(self._spawn(line, environment, files, self._cgroup))
+        self.processes.add_first(self._spawn(line, environment, files, self._cgroup_fd))
         if self._resumed is not None and self._copier is not None:
             self._announce_origin(self._resumed)
             self._copier.on_command_started()
@@ -446,7 +457,7 @@ class ShimAttempt:
         try:
             with self._copier.pauses.held_off() if self._copier is not None else contextlib.nullcontext():
                 return self._spawn(
-                    replace(self._command_line, argv=tuple(argv)), environment | more, files, self._cgroup
+                    replace(self._command_line, argv=tuple(argv)), environment | more, files, self._cgroup_fd
                 )
         finally:
             os.chdir("/")
@@ -456,7 +467,7 @@ class ShimAttempt:
         if self._sessions:
             self._sessions.on_task_ended()
             until = time.monotonic() + LAST_OUTPUT_S
-            self._wait_while(lambda: self._sessions.are_open and not self._ending.must_hurry, until)
+            self._wait_while(lambda: self._sessions.are_open and not self._ending.must_end_now, until)
         self._sessions.start_command = None
 
     def _wait_for_command(self) -> None:
@@ -475,7 +486,7 @@ class ShimAttempt:
     def _wait_for_leftovers(self) -> None:
         """Give the leftovers a moment to exit, and warn about those that are about to be killed."""
         until = self._ending.leftovers_end_at(time.monotonic())
-        self._wait_while(lambda: self.processes.are_alive and not self._ending.must_hurry, until)
+        self._wait_while(lambda: self.processes.are_alive and not self._ending.must_end_now, until)
         if self.processes.are_alive and not self._ending.last_signal and (names := self.processes.names()):
             self.warn(
                 f"the command left processes behind, which were killed after {LEFTOVERS_S:g} s: {', '.join(names)}. "
@@ -499,14 +510,14 @@ class ShimAttempt:
         """
         status = 0 if self._ending.last_signal else self.processes.status or 0
         resident_bytes = self.processes.resident_peak_bytes
-        if self._meter.was_killed(
+        if self._memory_meter.was_killed(
             resident_bytes, has_failed=status != 0, has_ended_by_kill=_signal_in(status) == signal.SIGKILL
         ):
             self._on_oom_kill()
-        elif self._meter.has_lost_large_process:
+        elif self._memory_meter.has_lost_large_process:
             self.warn(PERHAPS_KILLED)
 
-    def _explain_failure(self) -> None:
+    def _report_full_disk(self) -> None:
         """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
         has_failed_by_itself = self._start.is_command and self.processes.status and not self._ending.last_signal
         if has_failed_by_itself and (why := self._why_no_space()):
@@ -527,7 +538,7 @@ class ShimAttempt:
         try:
             if found := self._staging.find_results(self.warn, status=self.processes.status):
                 upload = ResultUpload(self._transfer, found, self._report_delivery, wait, copy_id)
-                self._returned = upload.run(self.warn)
+                self._returned_files = upload.run(self.warn)
                 self._known_files = self._staging.known_files(with_results=True)
                 self._results_bytes = sum(member.size for member in found)
         except (OSError, TaskdError, Interrupted) as error:
@@ -599,7 +610,7 @@ class ShimAttempt:
         if self._resumed is not None:
             self._resumed.former_paths.remove()
         self._sessions.close()
-        self._meter.close()
+        self._memory_meter.close()
         close_all(self._open_files)
         for output in self._outputs:
             output.close()
@@ -607,7 +618,9 @@ class ShimAttempt:
     def _build_report(self, status: int | None) -> shim_msg.AssignmentEnded:
         """The outcome and the report of the attempt so far. `status` is an exit code or a negative signal number."""
         result = b""
-        peak_bytes = max(self._meter.peak_bytes(self.processes.resident_peak_bytes), self.processes.checked_peak_bytes)
+        peak_bytes = max(
+            self._memory_meter.peak_bytes(self.processes.resident_peak_bytes), self.processes.checked_peak_bytes
+        )
         error = self._ending.error
         if error is not None and error.type == MEMORY_FULL:
             error = memory_full(peak_bytes)  # The size of the killed process is only known after its end.
@@ -623,7 +636,7 @@ class ShimAttempt:
             error=error,
             memory_peak_bytes=peak_bytes,
             cpu_s=self.processes.cpu_s,
-            files=self._returned,
+            files=self._returned_files,
             metrics=self._tails.metrics,
             missed_submit_dir=self._missed_submit_dir,
             warnings=tuple(self._warnings),
@@ -638,8 +651,8 @@ class ShimAttempt:
         It pauses the command with the cgroup freezer if there is one, and with signals otherwise.
         """
         freezer: Freezer = SignalFreezer()
-        if self._freezer is not None:
-            freezer = GroupFreezer(self._freezer, self._assignment.memory_group)
+        if self._freezer_fd is not None:
+            freezer = GroupFreezer(self._freezer_fd, self._assignment.memory_group)
         installed = resumed.installed(self._known_files.sent)
         return Copier(self._directory, self._transfer, resumed.index, installed, Pauses(freezer), self._copied_output)
 
@@ -741,13 +754,13 @@ class ShimAttempt:
         With `has_limits`, the task's resource limits apply. All tools of an attempt together may take TOOL_S_MAX.
         """
         tool = Descendants()
-        cgroup = self._cgroup if has_limits else None
+        cgroup = self._cgroup_fd if has_limits else None
         tool.add_first(self._spawn(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
         memory_bytes_max = self._assignment.memory_bytes if has_limits else None
-        self._tools_end_at = min(self._tools_end_at, time.monotonic() + TOOL_S_MAX)
+        self._tools_deadline = min(self._tools_deadline, time.monotonic() + TOOL_S_MAX)
         try:
             while tool.status is None:
-                if time.monotonic() > self._tools_end_at:
+                if time.monotonic() > self._tools_deadline:
                     raise not_built(f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours")
                 if memory_bytes_max is not None and tool.exceed(memory_bytes_max):
                     self._fail(out_of_memory(memory_bytes_max), Outcome.OOM)
@@ -764,9 +777,9 @@ class ShimAttempt:
         """Handle events and timers while `condition` holds, but not beyond the monotonic time `until`."""
         while condition() and (now := time.monotonic()) < until:
             term_at = self._termination.due_at if self._termination is not None else math.inf
-            sample_at = self._meter.due_at if self.processes.are_alive else math.inf
+            sample_at = self._memory_meter.due_at if self.processes.are_alive else math.inf
             quiet_at = now + QUIET_POLL_S if self._ending.stage is EndingStage.STOPPING else math.inf
-            due_at = min(until, self._ending.due_at, quiet_at, term_at, self._check_at, sample_at)
+            due_at = min(until, self._ending.due_at, quiet_at, term_at, self._next_check_at, sample_at)
             self._handle_events(max(0.0, due_at - now))
 
     def _raise_if_ending(self, wait_s: float = 0.0) -> None:
@@ -777,9 +790,9 @@ class ShimAttempt:
 
     def _handle_events(self, timeout_s: float) -> None:
         """Wait for an event, and do everything that is due."""
-        oom_events = [] if self._meter.events is None else [self._meter.events]
+        oom_events = [] if self._memory_meter.events is None else [self._memory_meter.events]
         readable = self._supervisor.wait(timeout_s, self._outputs, *self._sessions.descriptors(), oom_events)
-        if self._meter.kills():
+        if self._memory_meter.kills():
             self._on_oom_kill()
         self.processes.reap()
         self._handle_messages()
@@ -794,20 +807,20 @@ class ShimAttempt:
         now = time.monotonic()
         if self._termination is not None and now >= self._termination.due_at:
             self._termination.advance(now)
-        if now >= self._meter.due_at and self.processes.are_alive:
+        if now >= self._memory_meter.due_at and self.processes.are_alive:
             self._sample_memory()
-        if now >= self._check_at:
+        if now >= self._next_check_at:
             self._report_alive(now)
             self._monitor_copies()
             self._report_progress_and_apply_limits()
-            self._check_at = time.monotonic() + CHECK_S
+            self._next_check_at = time.monotonic() + CHECK_S
 
     def _handle_messages(self) -> None:
         """Act on the supervisor's messages, and send the signals that are due."""
         while self._supervisor.received:
             message = self._supervisor.received.popleft()
             if isinstance(message, msg.KillProcess):
-                self._ending.hurry()
+                self._ending.end_now()
             elif isinstance(message, msg.CheckMemory):
                 self._reserved_call_until = time.monotonic() + RESERVED_CALL_S
                 self._enforce_memory_limit(message.limit_bytes)
@@ -820,7 +833,7 @@ class ShimAttempt:
         while self._user_signals and job_processes.has_started(self._directory.work):
             self._pass_signal(self._user_signals.popleft())
         if self._supervisor.is_closed:
-            self._ending.hurry()  # The worker reports this attempt as lost, so it will run elsewhere.
+            self._ending.end_now()  # The worker reports this attempt as lost, so it will run elsewhere.
         self._advance_ending()
 
     def _on_child_ended(self, pid: int, status: int) -> None:
@@ -837,19 +850,19 @@ class ShimAttempt:
         else:
             job_processes.send_signal(self._directory.work, message.target, message.number)
 
-    def _wait_a_moment(self) -> bool:
+    def _pause_before_retry(self) -> bool:
         """Pause before a retry. Returns False if the attempt has to end at once."""
-        if not self._ending.must_hurry:
+        if not self._ending.must_end_now:
             self._supervisor.wait(RETRY_S)
             self.processes.reap()
             self._handle_messages()
-        return not self._ending.must_hurry
+        return not self._ending.must_end_now
 
     def _wait_for_files(self, error: TaskdError) -> None:
         """Pause because the results cannot be stored at the moment. Raises Interrupted."""
         reason = error.message
-        if reason not in self._notices:
-            self._notices.add(reason)
+        if reason not in self._written_notices:
+            self._written_notices.add(reason)
             self._record_known_files()
             self._write_notice(f"files have to wait: {reason}")
         self._handle_events(RETRY_S)
@@ -859,8 +872,8 @@ class ShimAttempt:
     # -- Limits --------------------------------------------------------------------------------------------------------
 
     def _report_alive(self, now: float) -> None:
-        if now >= self._alive_at and self._supervisor.is_writable:
-            self._alive_at = now + ALIVE_S
+        if now >= self._next_heartbeat_at and self._supervisor.is_writable:
+            self._next_heartbeat_at = now + ALIVE_S
             self._supervisor.send(shim_msg.ShimAlive())
 
     def _report_progress_and_apply_limits(self) -> None:
@@ -889,18 +902,24 @@ class ShimAttempt:
 
     def _sample_memory(self) -> None:
         """Measure the memory, adjust the OOM scores, and report the recent peak if it has changed noticeably."""
-        self._meter.sample()
+        self._memory_meter.sample()
         if self._reserved_bytes is None:
             has_reservation = time.monotonic() < self._reserved_call_until
-            self._oom_score.update(self._meter.process_bytes, self._meter.growth_bytes, has_reservation=has_reservation)
-        if self._meter.has_lost_large_process and self._start.is_command and PERHAPS_KILLED not in self._notices:
-            self._notices.add(PERHAPS_KILLED)  # Warn now: a process pool may wait for its lost member for ever.
+            self._oom_score.update(
+                self._memory_meter.process_bytes, self._memory_meter.growth_bytes, has_reservation=has_reservation
+            )
+        if (
+            self._memory_meter.has_lost_large_process
+            and self._start.is_command
+            and PERHAPS_KILLED not in self._written_notices
+        ):
+            self._written_notices.add(PERHAPS_KILLED)  # Warn now: a process pool may wait for its lost member for ever.
             self._write_notice(PERHAPS_KILLED)
-        size_bytes = max(1, self._meter.recent_peak_bytes)
-        is_notable = self._start.is_command and max(size_bytes, self._reported_bytes) >= NOTABLE_MEMORY_BYTES
-        is_news = not math.isclose(size_bytes, self._reported_bytes, rel_tol=MEMORY_STEP)
+        size_bytes = max(1, self._memory_meter.recent_peak_bytes)
+        is_notable = self._start.is_command and max(size_bytes, self._reported_memory_bytes) >= NOTABLE_MEMORY_BYTES
+        is_news = not math.isclose(size_bytes, self._reported_memory_bytes, rel_tol=MEMORY_STEP)
         if is_notable and is_news and self._supervisor.is_writable:
-            self._reported_bytes = size_bytes
+            self._reported_memory_bytes = size_bytes
             self._supervisor.send(shim_msg.MemoryChanged(size_bytes))
 
     def _on_oom_kill(self) -> None:
@@ -910,10 +929,10 @@ class ShimAttempt:
         """
         if self._ending.error is not None:
             return
-        if self._reserved_bytes and self._meter.has_reached_own_limit():
+        if self._reserved_bytes and self._memory_meter.has_reached_own_limit():
             self._fail(out_of_memory(self._reserved_bytes), Outcome.OOM)
         else:
-            self._fail(memory_full(self._meter.peak_bytes()), Outcome.OOM)
+            self._fail(memory_full(self._memory_meter.peak_bytes()), Outcome.OOM)
 
     def _set_autogroup(self) -> None:
         """Apply the worker's `nice` setting to the command's whole session: see "autogroup" in sched(7).
@@ -922,7 +941,7 @@ class ShimAttempt:
         """
         with contextlib.suppress(OSError):  # The kernel allows ten such changes a second. The next check tries again.
             with open(f"/proc/{self.processes.first_pid}/autogroup", "w") as file:
-                file.write(str(self._common.settings.nice))
+                file.write(str(self._process_environment.settings.nice))
             self._needs_autogroup = False
 
     # -- Ending --------------------------------------------------------------------------------------------------------

@@ -76,18 +76,20 @@ class Copier:
         self._capture = DirectoryCapture(
             self._top, index, self._chunks, installed, self._inodes_being_written, self._on_bytes
         )
-        self._history = ActivityHistory()
+        self._activity_history = ActivityHistory()
         self._last_sample_cpu_s = 0.0
         self._all_samples_cpu_s = 0.0
         self._started_at = time.monotonic()
         self._copied_at = self._started_at
         # A program can repeat its own last minute, but not a repair by hand.
         self._first_due_at = self._started_at + (0.0 if transfer.resume.is_repaired else COPY_S)
-        self._obstacle = ""  # why the last try has failed, or why the next one has to wait
+        self._why_delayed = ""  # why the last try has failed, or why the next one has to wait
         self._is_sending = False
-        self._largest = ""  # the largest part of the directory, in words
+        self._largest_part_text = ""  # the largest part of the directory, in words
         self._upload: CopyUpload | None = None  # while a copy is being made
-        self._quiet_wanted: tuple[float, float] | None = None  # from when until when a stop waits for a quiet moment
+        self._quiet_wait_window: tuple[float, float] | None = (
+            None  # from when until when a stop waits for a quiet moment
+        )
         self._may_begin = threading.Event()  # Until the command has started, a pause would miss its first process.
         self._is_ending = threading.Event()  # The thread makes no more copies.
         self._is_closed = threading.Event()
@@ -112,23 +114,24 @@ class Copier:
         """
         self.pauses.end_if_overdue()
         with contextlib.suppress(OSError):
-            if self._chunks.is_in_the_way:
+            if self._chunks.is_disk_too_full:
                 self._abort_upload(SpoolFull("the disk of the worker is nearly full"))
 
     def problem(self) -> str:
         """Why the next copy is long overdue; empty if it is not."""
         if time.monotonic() < self._copied_at + COPY_S + OVERDUE_S:
             return ""
-        reason = self._obstacle or ("the upload is slow" if self._is_sending else "reading its files is slow")
-        return f"its directory could not be copied for over {format_duration(OVERDUE_S)}{self._largest}: {reason}"
+        reason = self._why_delayed or ("the upload is slow" if self._is_sending else "reading its files is slow")
+        duration = format_duration(OVERDUE_S)
+        return f"its directory could not be copied for over {duration}{self._largest_part_text}: {reason}"
 
     def is_quiet_for_stop(self, wait_s: float) -> bool:
         """Stop making copies, and return whether the quiet moment for TERM has come. Call this repeatedly.
 
         The first call tells the thread to watch for such a moment, for at most `wait_s`. The thread then exits.
         """
-        if self._quiet_wanted is None:
-            self._quiet_wanted = time.monotonic(), time.monotonic() + wait_s
+        if self._quiet_wait_window is None:
+            self._quiet_wait_window = time.monotonic(), time.monotonic() + wait_s
         self._end_copies()
         return not self._thread.is_alive()
 
@@ -191,8 +194,8 @@ class Copier:
             due_at = max(affordable_at, self._copied_at + COPY_S if is_copied else time.monotonic() + RETRY_S)
             if is_copied and due_at > self._copied_at + OVERDUE_S - QUIET_WAIT_S:
                 self._note_obstacle("more frequent copies would cost more than a twentieth of its time")
-        if self._quiet_wanted is not None:
-            self._wait_for_quiet_stop(*self._quiet_wanted)
+        if self._quiet_wait_window is not None:
+            self._wait_for_quiet_stop(*self._quiet_wait_window)
 
     def _cost_s(self) -> float:
         """The cost of all copies so far: the pauses, plus this thread's CPU time outside pauses and samples."""
@@ -213,7 +216,7 @@ class Copier:
         finally:
             self._upload = None
             self._is_sending = False
-        self._obstacle = ""
+        self._why_delayed = ""
         return True
 
     def _copy(self, store: CopyUpload) -> None:
@@ -224,7 +227,7 @@ class Copier:
         began_at = time.monotonic()
 
         def is_quiet(activity: int) -> bool:
-            return self._history.is_quiet(activity, (time.monotonic() - began_at) / QUIET_WAIT_S)
+            return self._activity_history.is_quiet(activity, (time.monotonic() - began_at) / QUIET_WAIT_S)
 
         self._chunks.review_packs(store)
         while True:
@@ -237,7 +240,7 @@ class Copier:
                     if is_quiet(activity_of(self._top, self._inodes_being_written())):
                         taken_at = time.monotonic()
                         self._capture.capture()
-                        self._capture.check_stillness()
+                        self._capture.require_unchanged()
                         break
             wasted_s = self._cost_s() - cost_before_s
             if self._is_ending.wait(max(self._sample_interval_s, wasted_s / COPY_SHARE)):
@@ -276,8 +279,8 @@ class Copier:
     def _note_obstacle(self, reason: str) -> None:
         """Remember for `problem` why copies are delayed, and which part of the directory is the largest."""
         name, size_bytes = self._capture.largest_part()
-        self._largest = f" (its largest part is {name[:60]}, with {format_size(size_bytes)})"
-        self._obstacle = reason
+        self._largest_part_text = f" (its largest part is {name[:60]}, with {format_size(size_bytes)})"
+        self._why_delayed = reason
 
     # -- Quiet moments -------------------------------------------------------------------------------------------------
 
@@ -295,7 +298,7 @@ class Copier:
     def _wait_for_quiet_stop(self, began_at: float, until: float) -> None:
         """Wait for a quiet moment in which to send TERM. More activity is tolerated as `until` approaches."""
         while not self._is_closed.is_set() and (now := time.monotonic()) < until:
-            if self._history.is_quiet(self._sample_activity(), (now - began_at) / (until - began_at)):
+            if self._activity_history.is_quiet(self._sample_activity(), (now - began_at) / (until - began_at)):
                 return
             self._is_closed.wait(LOOK_S)
 
@@ -312,7 +315,7 @@ class Copier:
         activity = 0
         with contextlib.suppress(OSError):
             activity = activity_of(self._top, self._inodes_being_written())
-        self._history.add(activity, time.monotonic())
+        self._activity_history.add(activity, time.monotonic())
         self._last_sample_cpu_s = time.thread_time() - cpu_before_s
         self._all_samples_cpu_s += self._last_sample_cpu_s
         return activity

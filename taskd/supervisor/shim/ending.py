@@ -42,7 +42,7 @@ class AttemptEnding:
     def __init__(self, now: float, timeout_s: float, grace_s: float, term_delay_s: float = 0.0) -> None:
         self.stage = EndingStage.RUNNING
         self.error: ErrorInfo | None = None
-        self.must_hurry = False  # True: the grace period is over, or the supervisor is gone.
+        self.must_end_now = False  # True: the grace period is over, or the supervisor is gone.
         self._timeout_s = timeout_s or math.inf
         self._grace_s = grace_s
         self._term_delay_s = term_delay_s
@@ -77,9 +77,9 @@ class AttemptEnding:
             self.stage = EndingStage.STOPPING
             self._term_at = now + self._term_delay_s
 
-    def hurry(self) -> None:
+    def end_now(self) -> None:
         """The command has to end at once, and nothing is waited for any more."""
-        self.must_hurry = True
+        self.must_end_now = True
 
     def fail(self, error: ErrorInfo, outcome: Outcome | None = None) -> None:
         """Record an error, so that `advance` kills the command. An earlier error or outcome takes precedence."""
@@ -114,16 +114,16 @@ class AttemptEnding:
                 self._begin_grace_of_timeout(now)
         if now >= self._kill_at:
             self._kill_at = math.inf
-            self.must_hurry = True
+            self.must_end_now = True
         if self._has_exited or self.stage is EndingStage.KILLED:
             return 0
-        if self.must_hurry or self.error is not None:
-            return self._move(EndingStage.KILLED, now)
+        if self.must_end_now or self.error is not None:
+            return self._enter_stage(EndingStage.KILLED, now)
         if self.stage is EndingStage.STOPPING and (is_quiet or now >= self._term_at):
-            return self._move(EndingStage.TERMINATED, now)
+            return self._enter_stage(EndingStage.TERMINATED, now)
         return 0
 
-    def _move(self, stage: EndingStage, now: float) -> int:
+    def _enter_stage(self, stage: EndingStage, now: float) -> int:
         """Enter a stage, and return the signal to send for it. After a timeout, this signal starts the grace period."""
         if self.stage is EndingStage.STOPPING and self._has_timed_out:
             self._begin_grace_of_timeout(now)

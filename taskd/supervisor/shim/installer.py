@@ -128,7 +128,7 @@ class Installer:
         }
         self._is_offline = is_offline
         self._log = f"{self.scratch}/uv.log"
-        self._inherited: list[int] = []
+        self._inherited_fds: list[int] = []
         self._has_downloaded = False
         self._had_cache = bool(os.listdir(places.downloads))
         self._started_utc = time.time()
@@ -139,7 +139,7 @@ class Installer:
 
         uv inherits `lock`. So if the shim is killed, nobody gets its environment until uv has stopped too.
         """
-        self._inherited = [lock]
+        self._inherited_fds = [lock]
         end_of_search = Path(self._places.attempt.top, "pyproject.toml")
         end_of_search.write_text(_END_OF_SEARCH, "utf-8")
         try:
@@ -306,7 +306,7 @@ class Installer:
             end = self._host.run_tool(
                 [self._places.program, "--quiet", *options, *run.arguments] if run.is_uv else run.arguments,
                 {**self._variables, **self.activation, **run.variables},
-                [0, log.fileno() if run.stdout is None else run.stdout, log.fileno(), *self._inherited],
+                [0, log.fileno() if run.stdout is None else run.stdout, log.fileno(), *self._inherited_fds],
                 has_limits=run.is_own_code,
             )
         self._host.report_step(run.step)

@@ -67,7 +67,7 @@ class SignalFreezer:
 
     def __init__(self) -> None:
         self._signalled: dict[int, None] = {}  # parents first
-        self._still_before: list[int] = []
+        self._previously_stopped: list[int] = []
 
     def advance(self) -> bool:
         """Send STOP to the next level of the process tree. Returns True once all processes are known to be stopped."""
@@ -83,13 +83,13 @@ class SignalFreezer:
                     os.kill(pid, signal.SIGSTOP)
                     self._signalled[pid] = None
         # A process that ends during a look hands its children to us, so only a second look is sure to find them.
-        is_complete = not has_running and set(still) <= set(self._still_before)
-        self._still_before = still
+        is_complete = not has_running and set(still) <= set(self._previously_stopped)
+        self._previously_stopped = still
         return is_complete
 
     def release(self) -> None:
         """Send CONT to the processes that `advance` has stopped, children first."""
-        self._still_before = []
+        self._previously_stopped = []
         while self._signalled:
             pid, _ = self._signalled.popitem()
             with contextlib.suppress(OSError):

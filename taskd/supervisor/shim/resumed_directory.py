@@ -69,7 +69,7 @@ class ResumedDirectory:
         history = self.index.history
         unpacked = f"{self._directory.path}/sent"
         os.makedirs(f"{unpacked}/{WORK}", 0o700)
-        with staging.elsewhere(f"{unpacked}/{WORK}"):
+        with staging.redirected_to(f"{unpacked}/{WORK}"):
             staging.unpack_sent(self._stored)
         sent = SentFiles(top, unpacked, history, self._on_bytes)
         if self._plan.kind == "copy":
@@ -79,16 +79,16 @@ class ResumedDirectory:
         if self._plan.kind == "beginning":
             sent.move_all()
         else:
-            sent.lay_over(is_result=lambda name: matches(_in_work(name), self._patterns))
+            sent.overlay(is_result=lambda name: matches(_in_work(name), self._patterns))
         remove_contents(unpacked)
         os.makedirs(f"{self._directory.work}/{self._transfer.directory}", exist_ok=True)
         # These names are relative to the top, so a name without a slash is not inside the private directory.
         staging.set_sent([_in_work(name) for name in sent.unchanged() if b"/" in name])
         history.tops = list(dict.fromkeys([*history.tops, os.fsencode(top)]))[-TOPS_MAX:]
-        make_durable([f"{top}/{os.fsdecode(name)}" for name in sent.mended])  # The history says that they are there.
+        make_durable([f"{top}/{os.fsdecode(name)}" for name in sent.updated])  # The history says that they are there.
         self._save_history()
-        if sent.mended:
-            self._remarks.append(f"Your changes apply to {_listed(sent.mended)}")
+        if sent.updated:
+            self._remarks.append(f"Your changes apply to {_listed(sent.updated)}")
         if sent.declined:
             self._remarks.append(f"The task keeps its own {_listed(sent.declined)}")
 

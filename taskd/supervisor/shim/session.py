@@ -44,11 +44,11 @@ class AttemptSession:
         self._stream: StreamEnd | None = None
         self._detached_at = time.monotonic()
         self._heartbeat_at = time.monotonic() + HEARTBEAT_S
-        self._connection = connection
+        self._port_connection = connection
         self._input = input_file
         self._outputs = outputs
         self._open_files = {input_file, *outputs}
-        self._unwritten = bytearray()
+        self._input_buffer = bytearray()
         self._has_input_ended = False
         self._has_sent_all = False  # The client closes the stream then, so that no reset can overtake the last frames.
         for file in self._open_files:
@@ -74,10 +74,10 @@ class AttemptSession:
         A source is left out while its buffer is full.
         """
         stream = self._stream
-        if self._unwritten:
+        if self._input_buffer:
             writers.append(self._input)
         if stream is not None:
-            if len(self._unwritten) < BUFFER_BYTES_MAX:
+            if len(self._input_buffer) < BUFFER_BYTES_MAX:
                 readers.append(stream.fileno())
             if stream.wants_to_write:
                 writers.append(stream.fileno())
@@ -90,12 +90,12 @@ class AttemptSession:
         Close the session once its client is gone for good.
         """
         stream = self._stream
-        if stream is not None and len(self._unwritten) < BUFFER_BYTES_MAX:
+        if stream is not None and len(self._input_buffer) < BUFFER_BYTES_MAX:
             for kind, data in stream.receive():
                 self._on_frame(kind, data)
         elif stream is not None and stream.has_write_failed:  # While we do not read, nothing else shows its end.
             stream.close()
-            self._unwritten.clear()
+            self._input_buffer.clear()
         self._write_input()
         if stream is not None and not stream.is_closed:
             stream.flush()
@@ -107,7 +107,7 @@ class AttemptSession:
         elif time.monotonic() > self._detached_at + DETACHED_S_MAX:
             self.close()
         may_attach_again = self.is_terminal and not self._has_sent_all
-        has_last_request = self._connection is not None and bool(self._unwritten)
+        has_last_request = self._port_connection is not None and bool(self._input_buffer)
         if self._stream is None and not (may_attach_again or has_last_request):
             self.close()
 
@@ -119,7 +119,7 @@ class AttemptSession:
 
     def _on_frame(self, kind: int, data: bytes) -> None:
         if kind == FrameKind.DATA and self._input in self._open_files:
-            self._unwritten += data
+            self._input_buffer += data
         elif kind == FrameKind.EOF:
             self._has_input_ended = True
         elif kind == FrameKind.RESIZE and self.is_terminal:
@@ -152,8 +152,8 @@ class AttemptSession:
             self._stream.close()
         if self.pid and self.status is None:
             process_tree.signal_groups([self.pid], signal.SIGHUP)
-        if self._connection is not None:
-            self._connection.close()
+        if self._port_connection is not None:
+            self._port_connection.close()
         else:
             for file in self._open_files:
                 os.close(file)
@@ -170,22 +170,22 @@ class AttemptSession:
         After the last byte, pass on the client's EOF.
         """
         try:
-            if self._unwritten:
-                del self._unwritten[: os.write(self._input, self._unwritten)]
+            if self._input_buffer:
+                del self._input_buffer[: os.write(self._input, self._input_buffer)]
         except BlockingIOError:
             return
         except OSError:  # The program has closed its input.
-            self._unwritten.clear()
-        if self._has_input_ended and not self._unwritten and not self.is_terminal:
+            self._input_buffer.clear()
+        if self._has_input_ended and not self._input_buffer and not self.is_terminal:
             self._has_input_ended = False
             self._end_input()
 
     def _end_input(self) -> None:
         """Give the program EOF, by shutting down the sending half of the connection or by closing its input pipe."""
-        if self._connection is not None:
+        if self._port_connection is not None:
             with contextlib.suppress(OSError):
-                reset_at_close(self._connection, is_wanted=False)
-                self._connection.shutdown(socket.SHUT_WR)
+                reset_at_close(self._port_connection, is_wanted=False)
+                self._port_connection.shutdown(socket.SHUT_WR)
         elif self._input in self._open_files:
             self._open_files.remove(self._input)
             os.close(self._input)
@@ -205,7 +205,7 @@ class AttemptSession:
                         del self._outputs[file]
                     break
                 except OSError:
-                    if self._connection is not None:  # The client gets no EOF, and so resets its connection too.
+                    if self._port_connection is not None:  # The client gets no EOF, and so resets its connection too.
                         self.close()
                         return
                     data = b""  # A terminal reports its end as an error.
@@ -217,7 +217,7 @@ class AttemptSession:
                     break
         if self._outputs or self._has_sent_all:
             return
-        if self._connection is not None:
+        if self._port_connection is not None:
             stream.send(FrameKind.EOF)
             self._has_sent_all = True
         elif self.status is not None:

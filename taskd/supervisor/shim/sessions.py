@@ -68,12 +68,12 @@ class Sessions:
         self.start_command: StartCommand | None = None
         self.task_terminal: tuple[int, str] | None = None
         self._awaits_terminal = has_terminal
-        self._opening: dict[StreamEnd, float] = {}  # the streams without a session, each with its deadline
+        self._handshake_deadlines: dict[StreamEnd, float] = {}  # the streams without a session, each with its deadline
         self._sessions: list[AttemptSession] = []
         self._terminals: dict[str, AttemptSession] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._opening or self._sessions)
+        return bool(self._handshake_deadlines or self._sessions)
 
     @property
     def are_open(self) -> bool:
@@ -84,10 +84,10 @@ class Sessions:
 
         Nothing happens after an error, or if too many streams are waiting. The client then tries again.
         """
-        if len(self._opening) < SESSIONS_MAX // 4:
+        if len(self._handshake_deadlines) < SESSIONS_MAX // 4:
             with contextlib.suppress(OSError):
                 stream = StreamEnd(message.socket, request_head(message.stream, "task", message.key))
-                self._opening[stream] = time.monotonic() + OPEN_TIMEOUT_S
+                self._handshake_deadlines[stream] = time.monotonic() + OPEN_TIMEOUT_S
 
     def choose_port(self) -> None:
         """Find a free port. Raises OSError."""
@@ -97,7 +97,7 @@ class Sessions:
 
     def descriptors(self) -> tuple[list[int], list[int]]:
         """The descriptors for which `advance` waits: to read, and to write."""
-        readers = [stream.fileno() for stream in self._opening]
+        readers = [stream.fileno() for stream in self._handshake_deadlines]
         writers: list[int] = []
         for session in self._sessions:
             session.add_descriptors(readers, writers)
@@ -108,7 +108,7 @@ class Sessions:
 
         Call this after each wait, and at least once a second.
         """
-        for stream, deadline in list(self._opening.items()):
+        for stream, deadline in list(self._handshake_deadlines.items()):
             frames = stream.receive()
             if frames and not stream.is_closed:
                 kind, payload = frames[0]
@@ -116,7 +116,7 @@ class Sessions:
                     self._answer(stream, payload)
                     continue
             if stream.is_closed or time.monotonic() > deadline:
-                del self._opening[stream]
+                del self._handshake_deadlines[stream]
                 stream.close()
         for session in self._sessions:
             session.advance()
@@ -144,7 +144,7 @@ class Sessions:
         self._forget_ended()
 
     def close(self) -> None:
-        for stream in self._opening:
+        for stream in self._handshake_deadlines:
             stream.close()
         for session in self._sessions:
             session.refuse("the task has ended")
@@ -161,7 +161,7 @@ class Sessions:
     def _answer(self, stream: StreamEnd, content: bytes) -> None:
         """Answer a client's OPEN frame with OPENED or REFUSED, and attach its stream to the requested session.
 
-        A stream that gets no session stays in `_opening`, until the client has read the answer and closed it.
+        A stream without a session stays in `_handshake_deadlines`, until the client has read the answer and closed it.
         """
         try:
             request = _decode_request(content)
@@ -176,7 +176,7 @@ class Sessions:
         else:
             stream.send_json(FrameKind.OPENED, port=port if is_described else 0)
             if session is not None:
-                del self._opening[stream]
+                del self._handshake_deadlines[stream]
                 session.attach(stream)
 
     def _open(self, request: OpenRequest) -> AttemptSession | None:
