@@ -810,11 +810,15 @@ class Cancel(Message, frozen=True):
 
     With `is_repeated`, a user has cancelled these tasks a second time. That ends a long grace period, or a
     delivery of files that has begun.
+
+    With `is_given_up`, the leader has closed these attempts already, and their tasks may still be wanted. The worker
+    reports them as preempted, because another leader may still have them open, and would take a signal for a failure.
     """
 
     term: Term
     keys: tuple[AttemptKey, ...]
     is_repeated: bool = False
+    is_given_up: bool = False
 
 
 class Recall(Message, frozen=True):

@@ -1,7 +1,7 @@
 """Workers that come back with commands that were given up.
 
 48. Such a command is not cancelled while its task only waits to start again. It is not adopted once a later attempt
-    has been handed out.
+    has been handed out. If it is ended, the next leader does not take that for a failure (a scripted case).
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ class SimulatedAdoptions:
         self._world = world
         self._counts = Counter[AttemptKey]()
         self.terminated: set[AttemptKey] = set()
+        self.given_up: set[AttemptKey] = set()  # A leader has told their workers so.
 
     def on_row(self, host: Host, row: TaskRow) -> None:
         """A leader writes this row."""

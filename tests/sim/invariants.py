@@ -528,6 +528,8 @@ class InvariantChecker:
     def _sent_cancel(self, host: Host, to: int, message: msg.Cancel) -> None:
         for key in message.keys:
             self.world.adoptions.on_cancel(host, key)
+        if message.is_given_up:
+            self.world.adoptions.given_up.update(message.keys)
 
     def _check_leads(self, host: Host, term: Term, what: str) -> None:
         if self.world.shared is not None:
@@ -767,6 +769,7 @@ class InvariantChecker:
             raise Violation("17", f"{host.name} calls {key} lost, and its supervisor has kept it")
         is_wanted = host.is_to_end_tasks or host.is_to_move_tasks or key in self.world.clients.requeued
         is_wanted = is_wanted or key in supervisor.started_late or key in self.world.shortages.stopped
+        is_wanted = is_wanted or key in self.world.adoptions.given_up
         if process is not None and process.survives and ended.outcome == Outcome.PREEMPTED and not is_wanted:
             raise Violation("17", f"{host.name} ends {key}, and nobody has stopped it")
 

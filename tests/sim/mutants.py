@@ -1733,6 +1733,17 @@ def ends_the_command_of_a_returning_worker(patch: Patch) -> None:
 
 
 @mutant
+def takes_a_given_up_attempt_for_a_failure(patch: Patch) -> None:
+    """One leader ends an attempt that it has given up, and the next one takes the signal for a failure."""
+    on_cancel = Worker.on_cancel
+
+    def as_if_by_a_user(worker: Worker, sender: int, message: msg.Cancel, now: float) -> None:
+        on_cancel(worker, sender, replace(message, is_given_up=False), now)
+
+    patch.set(Worker, "on_cancel", as_if_by_a_user)
+
+
+@mutant
 def gives_killed_tasks_back_for_ever(patch: Patch) -> None:
     """A task that has filled the largest machine alone starts again."""
     patch.set(MemoryNeeds, "_why_it_fails", lambda *_, was_alone: "")

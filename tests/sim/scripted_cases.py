@@ -1543,6 +1543,30 @@ def ends_the_command_of_a_returning_worker(world: World) -> None:
         wait_for_state(world, leader, ids, TaskState.RUNNING)
 
 
+@scripted_case("48")
+def takes_a_given_up_attempt_for_a_failure(world: World) -> None:
+    """While its standby is down, a leader replaces a lost attempt. It ends the old one when it turns up, and dies."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings(worker_grace_s=5.0)) for node_id in (1, 2))
+    lead_and_follow(world, s1, s2)
+    first, second = (world.add(node_id, "worker") for node_id in (11, 12))
+    first.start()
+    ids = submit(world, [s1], [Plan((55.0,))])
+    wait_for_state(world, s2, ids, TaskState.RUNNING)
+    s2.kill()
+    cut(world, s1, first)
+    second.start()
+    until(world, lambda: bool(second.processes.running), "the task runs again")
+    mend(world, s1, first)
+    until(world, lambda: bool(world.adoptions.terminated), "the first attempt gets TERM")
+    s1.kill()
+    s2.start()
+    wait_for_lead(world, s2)
+    wait(world, 5.0)
+    if s2.database.rows[ids[0]].state == TaskState.FAILED:
+        raise Violation("48", "a task has failed of the signal that its earlier leader has sent")
+    s1.start()
+
+
 @scripted_case("41")
 def gives_killed_tasks_back_for_ever(world: World) -> None:
     """One entry of a sweep needs more memory than any worker has."""

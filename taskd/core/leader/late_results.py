@@ -86,7 +86,7 @@ class LateResults:
         worker = self._registry.known(task.record.attempts[-1].worker)
         worker.release(task)
         if worker.is_connected:
-            self._outbox.send(worker.node_id, Cancel(self._context.term, (key,)))
+            self._outbox.send(worker.node_id, Cancel(self._context.term, (key,), is_given_up=True))
 
     def _look_up(self, sender: int, not_in_memory: dict[AttemptEnded, bool], now: float) -> None:
         """Read the tasks of these results from disk. A result is added to the record of a finished task. Results of

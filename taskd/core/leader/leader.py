@@ -295,8 +295,14 @@ class Leader:
     def _reconcile(self, worker: KnownWorker, held: tuple[msg.AttemptKey, ...], now: float) -> None:
         """Reconcile the attempts that a worker holds, and cancel the unwanted attempts."""
         unwanted = self._reconciler.sort_out(worker, held, now)
-        if unwanted and worker.is_connected:
-            self.outbox.send(worker.node_id, msg.Cancel(self.term, tuple(unwanted)))
+        if not worker.is_connected:
+            return
+        cancelled = tuple(key for key in unwanted if self.lifecycle.current(key) is not None)
+        if cancelled:
+            self.outbox.send(worker.node_id, msg.Cancel(self.term, cancelled))
+        given_up = tuple(key for key in unwanted if self.lifecycle.current(key) is None)
+        if given_up:
+            self.outbox.send(worker.node_id, msg.Cancel(self.term, given_up, is_given_up=True))
 
     def _reconcile_again(self, worker: KnownWorker, rows: dict[bytes, msg.TaskRow], now: float) -> None:
         """Reconcile the worker's unknown attempts again, now that their tasks are in memory."""

@@ -269,6 +269,8 @@ class Worker:
             running = self._running.get(key)
             if running is not None and running.is_delivering and message.is_repeated:
                 self._effects.append(EndDelivery(key, "the task was cancelled a second time"))
+            elif running is not None and message.is_given_up:
+                self._preempt(key, now, running.spec.grace_s)
             elif running is not None:
                 is_impatient = message.is_repeated and now >= running.terminated_at + REPEATED_CANCEL_S
                 self._terminate(key, now, 0.0 if is_impatient else running.spec.grace_s)
