@@ -1,6 +1,7 @@
 """`make bench NAME=fleet`: 120 real workers on a LAN of network namespaces, and a sweep during which the leader dies.
 
-All nodes find each other by mDNS. It needs root, and about 100 MiB of memory for each worker.
+All nodes find each other by mDNS. It needs root, and for each worker about 100 MiB of memory and 1 % of a core. On
+two slow cores, 120 workers starve their schedulers: use `--scale 0.5` there.
 """
 
 from __future__ import annotations

@@ -42,6 +42,7 @@ FUNCTION_CALLS = 4000
 BACKGROUND_TASKS = 4000
 SMALL_FILES = 20_000
 WORKER_COUNTS = (10, 100, 1000)
+REAL_WORKERS = 60  # An idle worker uses up to 1 % of a slow core, so twice as many can saturate a small machine.
 QUEUE_LENGTHS = (10_000, 100_000, 1_000_000)
 LEADER_FAILURES = 3
 
@@ -202,7 +203,7 @@ def queue_rows() -> Iterator[str]:
 
 def fleet_rows() -> Iterator[str]:
     with scratch() as directory:
-        for figure in fleet.fleet(directory, 1.0):
+        for figure in fleet.fleet(directory, REAL_WORKERS / fleet.WORKERS):
             yield row(figure.name, f"{figure.value:.0f} {figure.unit}")
 
 
