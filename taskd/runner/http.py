@@ -53,6 +53,7 @@ from taskd.supervisor.shim.task_files import ERROR_BYTES_MAX, Fault
 from taskd.version import VERSION
 
 CONNECT_S_MAX = 30.0
+CONNECTION_CHECK_S = 1.0  # How often the connection is checked while no part of the body arrives.
 REDIRECTS_MAX = 5
 HEADER_BYTES_MAX = 64 << 10  # one header of an answer
 EXCERPT_BYTES = 1024  # How much of an error response is shown.
@@ -285,6 +286,8 @@ def _cause_of(error: Exception) -> str:
     """The text of an error. Some errors of aiohttp have the whole URL in theirs, which may contain a secret."""
     if isinstance(error, aiohttp.ConnectionTimeoutError):
         return f"no connection within {CONNECT_S_MAX:.0f} s"
+    if isinstance(error, aiohttp.ServerDisconnectedError):  # Its text may list the headers that have arrived.
+        return "the service closed the connection without a complete answer"
     if isinstance(error, aiohttp.ClientResponseError):
         return f"the answer cannot be read as HTTP: {error.message}"
     if isinstance(error, aiohttp.ClientOSError) and not isinstance(error, aiohttp.ClientConnectorError):
@@ -338,10 +341,16 @@ async def _success(response: aiohttp.ClientResponse) -> CallResult:
 
     The service has done its work, so a body that cannot be kept is only a warning.
     """
+    protocol = response.connection.protocol if response.connection else None  # aiohttp drops it after the body.
     body = await _read(response, RESULT_BYTES_MAX + 1)
     # Read and discard the rest, because a service may stop its work when the connection closes.
-    while response.content.total_bytes < DISCARDED_BYTES_MAX and await response.content.readany():
+    while response.content.total_bytes < DISCARDED_BYTES_MAX and await _next_part(response):
         pass
+    if protocol is not None and _ends_with_connection(response):
+        # aiohttp takes such a body for complete even if the connection was reset, or the service's machine has died.
+        error = protocol.exception()
+        if isinstance(error, OSError):
+            raise error
     try:
         body = _decompressed(body, response)
     except zlib.error:
@@ -350,6 +359,11 @@ async def _success(response: aiohttp.ClientResponse) -> CallResult:
     if len(result) > RESULT_BYTES_MAX:
         return CallResult(warning="the answer is not kept, because it is larger than 1 MiB", has_answered=True)
     return CallResult(result, warning=warning, has_answered=True)
+
+
+def _ends_with_connection(response: aiohttp.ClientResponse) -> bool:
+    """Whether only the end of the connection marks the end of the body, as is usual in HTTP/1.0."""
+    return "Content-Length" not in response.headers and "Transfer-Encoding" not in response.headers
 
 
 def _decompressed(body: bytes, response: aiohttp.ClientResponse) -> bytes:
@@ -441,8 +455,24 @@ def _wanted_wait_s(response: aiohttp.ClientResponse) -> float | None:
 async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
     """The body, or its first `bytes_max` bytes: the rest is never read."""
     body = bytearray()
-    async for part in response.content.iter_any():
+    while part := await _next_part(response):
         body += part
         if len(body) >= bytes_max:
             break
     return bytes(body[:bytes_max])
+
+
+async def _next_part(response: aiohttp.ClientResponse) -> bytes:
+    """Wait for the next bytes of the body. They are empty at its end.
+
+    After a malformed chunk, aiohttp closes the connection without waking the reader, which would wait for ever. Only a
+    new read notices the closed connection, so the read is restarted regularly.
+    """
+    while True:
+        try:
+            async with asyncio.timeout(CONNECTION_CHECK_S):
+                return await response.content.readany()
+        except TimeoutError:
+            continue
+        except RuntimeError as error:  # aiohttp's error for a read from a closed connection
+            raise aiohttp.ClientPayloadError("the body of the answer cannot be read as HTTP") from error

@@ -10,6 +10,7 @@ import os
 import pwd
 import signal
 import socket
+import struct
 import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -370,6 +371,52 @@ async def test_a_call_that_was_redirected_counts_as_sent(calls: Calls) -> None:
 async def test_an_attempt_sends_one_request_when_the_connection_breaks(calls: Calls, method: str) -> None:
     end = await calls.run("disconnects", method=method)
     assert (end.outcome, len(calls.service.requests)) == (Outcome.EXCEPTION, 1)
+
+
+async def call_raw_server(calls: Calls, answer: bytes, *, resets: bool = False) -> End:
+    """Call a server that sends these bytes, and then closes or resets the connection."""
+    loop = asyncio.get_running_loop()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.setblocking(False)
+        key = calls.start(f"http://127.0.0.1:{server.getsockname()[1]}/", method="GET")
+        connection, _ = await loop.sock_accept(server)
+    with connection:
+        await loop.sock_recv(connection, 4096)
+        await loop.sock_sendall(connection, answer)
+        if resets:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    return await calls.end_of(key)
+
+
+@pytest.mark.parametrize("chunk_bytes", [RESULT_BYTES_MAX // 2, RESULT_BYTES_MAX * 2])
+async def test_a_malformed_body_ends_the_call(calls: Calls, chunk_bytes: int) -> None:
+    head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+    chunk = b"%x\r\n%s\r\n" % (chunk_bytes, b"x" * chunk_bytes)  # So large that the head is read before the fault.
+    end = await call_raw_server(calls, head + chunk + b"Traceback (most recent call last):\r\n")
+    assert end.outcome is Outcome.EXCEPTION
+    assert end.error.message.endswith("the body of the answer cannot be read as HTTP")
+
+
+@pytest.mark.parametrize(
+    ("answer", "resets", "outcome"),
+    [
+        (b"HTTP/1.0 200 OK\r\n\r\n12", False, Outcome.OK),
+        (b"HTTP/1.0 200 OK\r\n\r\n12", True, Outcome.EXCEPTION),
+        (b"HTTP/1.0 204 No Content\r\n\r\n", True, Outcome.OK),
+        (b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\n12", True, Outcome.OK),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n12\r\n0\r\n\r\n", True, Outcome.OK),
+    ],
+)
+async def test_a_reset_fails_the_call_unless_the_body_is_known_to_be_complete(
+    calls: Calls, answer: bytes, *, resets: bool, outcome: Outcome
+) -> None:
+    end = await call_raw_server(calls, answer, resets=resets)
+    assert end.outcome is outcome
+
+
+async def test_headers_that_are_cut_off_are_not_shown(calls: Calls) -> None:
+    end = await call_raw_server(calls, b"HTTP/1.1 200 OK\r\nSet-Cookie: session=secret\r\nContent-Ty")
+    assert end.error.message.endswith("failed: the service closed the connection without a complete answer")
 
 
 async def test_proxies_of_the_environment_are_not_used(monkeypatch: pytest.MonkeyPatch, calls: Calls) -> None:
