@@ -115,17 +115,7 @@ async def find_entries(
 
     Returns None if the text names a whole task. Raises the same as find_row, also if the sweep has no such entry.
     """
-    # The positions at which the name may end and the choice of entries may begin.
-    name_ends = [found.start() for found in islice(NEXT_CHOICE.finditer(text), NAMES_MAX)]
-    name_ends += [found.start() for found in NUMBER_CHOICE.finditer(text)]
-    if not name_ends:
-        return None
-    name = text[: name_ends[0]]
-    if name != "last" and not _is_surely_id(name):
-        # A name can look like a choice, as "release-1.2" and "train lr=0.1" do. The longest name that exists counts.
-        names = tuple(filter(str.isprintable, (text, *(text[:end] for end in name_ends[1:]))))
-        rows = await service.tasks.list(Query(owners=(request.caller.user,), names=names, limit=10)) if names else []
-        name = max((row.name for row in rows if row.name == text or is_array(row.id)), key=len, default=name)
+    name = await _name_before_choice(text, request, service)
     if name == text:
         return None
     # An empty name becomes a space, which is reported as not found. `find_array` would accept an empty text.
@@ -136,6 +126,22 @@ async def find_entries(
     if text[len(name)] == ".":
         return sweep, _numbers_in(choice, sweep, field)
     return sweep, iter(await _numbers_with(read_choices(choice), sweep, service, field))
+
+
+async def _name_before_choice(text: str, request: ApiRequest, service: Service) -> str:
+    """The start of `text` that names a task or a sweep. This is the whole text if no choice of entries follows."""
+    # The positions at which the name may end and the choice of entries may begin.
+    name_ends = [found.start() for found in islice(NEXT_CHOICE.finditer(text), NAMES_MAX)]
+    name_ends += [found.start() for found in NUMBER_CHOICE.finditer(text)]
+    if not name_ends:
+        return text
+    name = text[: name_ends[0]]
+    if name != "last" and not _is_surely_id(name):
+        # A name can look like a choice, as "release-1.2" and "train lr=0.1" do. The longest name that exists counts.
+        names = tuple(filter(str.isprintable, (text, *(text[:end] for end in name_ends[1:]))))
+        rows = await service.tasks.list(Query(owners=(request.caller.user,), names=names, limit=10)) if names else []
+        name = max((row.name for row in rows if row.name == text or is_array(row.id)), key=len, default=name)
+    return name
 
 
 def _numbers_in(text: str, sweep: Sweep, field: str) -> Iterator[int]:
@@ -174,11 +180,13 @@ async def _numbers_with(
 
     def compare(number: int) -> None:
         """Add this entry to `found` if each chosen parameter matches."""
-        if sum(matches(name, text) for name, text in parameters_of(number).items() if name in choices) == len(choices):
+        verdicts = [matches(name, text) for name, text in parameters_of(number).items() if name in choices]
+        if len(verdicts) == len(choices) and all(verdicts):
             found.append(number)
 
     await service.time_slicer.each(compare, list(sweep.numbers()))
-    for name, value in unmatched:
+    if unmatched:
+        name, value = next(iter(unmatched))
         if not examples[name]:
             names = short_list(list(parameters_of(next(sweep.numbers()))), CHOICES_SHOWN) or "none"
             raise NotFound(f"this sweep has no parameter {name}: it has {names}", field=field)
@@ -201,18 +209,18 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
     if task_id is not None:
         return task_id
     found: bytes | None = None
-    missing = None
+    digits_error = None
     try:
         found = await _find_by_digits(text, request, service, field)
     except NotFound as error:
-        missing = error
+        digits_error = error
     # A name such as "2026-12" can also be the end of an id. Users can choose their ids, so the caller's name wins
     # over the id of another user's task.
     if found is not None and (_is_surely_id(text) or await _is_own(found, request, service)):
         return found
     found = await _find_by_name(text, request, service, only_arrays=only_arrays) or found
     if found is None:
-        raise missing or NotFound(
+        raise digits_error or NotFound(
             f"you have no {'sweep' if only_arrays else 'task'} with the name {text[:255]!r}: {_FORMS}", field=field
         )
     return found
@@ -331,24 +339,14 @@ async def selected(
 ) -> AsyncGenerator[list[TaskRow], None]:
     """The selected tasks in one of `states`, newest first, up to ROWS_AT_ONCE in one step. Filters select the caller's
     own tasks unless they name owners. Raises the same as find_ids, and Forbidden for the tasks of others."""
-    wanted = set(find_states(selection.states, "states")) or {int(state) for state in TaskState}
-    wanted &= {int(state) for state in states}
+    wanted_states = set(find_states(selection.states, "states")) or {int(state) for state in TaskState}
+    wanted_states &= {int(state) for state in states}
     if selection.ids:
         selection = replace(selection, owners=find_owners(selection.owners, request))
-        async for rows in _selected_by_ids(selection, wanted, request, service):
+        async for rows in _selected_by_ids(selection, wanted_states, request, service):
             yield rows
         return
-    if not any(
-        (
-            selection.states,
-            selection.queues,
-            selection.types,
-            selection.names,
-            selection.labels,
-            selection.owners,
-            selection.within,
-        )
-    ):
+    if not _has_filter(selection):
         raise InvalidRequest("nothing is selected: give ids, states, queues, types, names, labels, owners or in")
     owners = find_owners(selection.owners or ("me",), request)
     if set(owners) != {request.caller.user} and not request.caller.is_admin:
@@ -356,10 +354,10 @@ async def selected(
     array = await find_array(selection.within, request, service)
     if array and not selection.owners:
         await _check_own_array(array, request, service)
-    if not wanted:
+    if not wanted_states:
         return
     query = Query(
-        states=tuple(sorted(wanted)),
+        states=tuple(sorted(wanted_states)),
         queues=selection.queues,
         types=selection.types,
         owners=owners,
@@ -373,6 +371,19 @@ async def selected(
     async for rows in scan_pages(query, Sweeps(service)):
         if rows:
             yield rows
+
+
+def _has_filter(selection: Selection) -> bool:
+    filters = (
+        selection.states,
+        selection.queues,
+        selection.types,
+        selection.names,
+        selection.labels,
+        selection.owners,
+        selection.within,
+    )
+    return any(filters)
 
 
 async def _check_own_array(array: bytes, request: ApiRequest, service: Service) -> None:

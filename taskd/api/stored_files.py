@@ -50,6 +50,11 @@ async def stored_files(row: TaskRow, service: Service) -> list[StoredFiles]:
             if not task.retried_as and (state := _state_archives(task)):
                 groups.append(("state", state))
     absent = await service.node.absent_archives({name for _, names in groups for name in names})
+    return _count_by_status(groups, absent)
+
+
+def _count_by_status(groups: list[tuple[FilesKind, set[str]]], absent: AbsentArchives) -> list[StoredFiles]:
+    """Count the groups by kind and status. Each group has the names of one task's archives of one kind."""
     counts = Counter[tuple[FilesKind, str]]()
     deleted_utc: dict[tuple[FilesKind, str], float] = {}
     for kind, names in groups:
@@ -58,7 +63,9 @@ async def stored_files(row: TaskRow, service: Service) -> list[StoredFiles]:
             deleted_utc[kind, deletion.reason] = max(deletion.at_utc, deleted_utc.get((kind, deletion.reason), 0.0))
         else:
             counts[kind, "stored" if absent.keys().isdisjoint(names) else "missing"] += 1
-    return [StoredFiles(*key, count, deleted_utc.get(key)) for key, count in counts.items()]
+    return [
+        StoredFiles(kind, status, count, deleted_utc.get((kind, status))) for (kind, status), count in counts.items()
+    ]
 
 
 def deletion_among(names: set[str], absent: AbsentArchives) -> Deletion | None:

@@ -35,7 +35,7 @@ class _SweepWatch:
         deadline = clock() + timeout_s
         ended: list[Change] = []
         while changes := await self._watch.next(0 if ended else max(0.0, deadline - clock())):
-            postponed: dict[bytes, bytes] = {}
+            postponed: dict[bytes, bytes] = {}  # for each awaited array: the unfinished array to watch instead
             sweeps = Sweeps(self._service)
             for change in changes:
                 wanted = self._wanted.pop(change.id, [])

@@ -43,14 +43,7 @@ class Sweeps:
     async def of(self, array_id: bytes) -> Sweep:
         """The sweep that an array belongs to. Loads all its arrays, by following the links between retries."""
         if array_id not in self._known:
-            rows: dict[bytes, TaskRow] = {}
-            wanted = [array_id]
-            while wanted:
-                found = await self._service.tasks.rows(wanted)
-                rows.update((row.id, row) for row in found)
-                wanted = [linked for row in found for linked in linked_arrays(row) if linked not in rows]
-            if array_id not in rows:
-                raise NotFound(f"there is no task {id_text(array_id)}")
+            rows = await self._read_linked_arrays(array_id)
             sweep = Sweep(array_id, rows)
             if await self._is_being_purged(sweep):
                 raise _incomplete(sweep.id)
@@ -60,6 +53,18 @@ class Sweeps:
                 # Fill this cached property in a thread, so that it does not block the event loop later.
                 await asyncio.to_thread(lambda: sweep.current)
         return self._known[array_id]
+
+    async def _read_linked_arrays(self, array_id: bytes) -> dict[bytes, TaskRow]:
+        """The rows of an array and of all arrays that retries link it to, by id. Raises NotFound."""
+        rows: dict[bytes, TaskRow] = {}
+        wanted = [array_id]
+        while wanted:
+            found = await self._service.tasks.rows(wanted)
+            rows.update((row.id, row) for row in found)
+            wanted = [linked for row in found for linked in linked_arrays(row) if linked not in rows]
+        if array_id not in rows:
+            raise NotFound(f"there is no task {id_text(array_id)}")
+        return rows
 
     async def of_row(self, row: TaskRow) -> Sweep:
         """The sweep of an array or of an entry."""
@@ -135,6 +140,11 @@ class Sweeps:
         elif len(self._known) > query.limit:
             # Keep the cache small during a long scan. Sweeps without retries are cheap to load again.
             self._known = {array: sweep for array, sweep in self._known.items() if len(sweep.parts) > 1}
+        rows, before = await self._scan_by_shown_state(query)
+        return rows, before or next_array_before
+
+    async def _scan_by_shown_state(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
+        """One page of listed rows, and the next cursor. Open arrays get the state that users see, before filtering."""
         wanted = query.states
         if QUEUED in wanted and not query.array:  # An open array may be shown as queued.
             query = replace(query, states=tuple(sorted({*wanted, int(OPEN)})))
@@ -143,7 +153,7 @@ class Sweeps:
         rows = [replace(row, state=await self._shown_state(row)) if row.state == OPEN else row for row in rows]
         if wanted:
             rows = [row for row in rows if row.state in wanted]
-        return rows, before or next_array_before
+        return rows, before
 
     async def _shown_state(self, array: TaskRow) -> int:
         """The state that users see for an array. An open array is "queued" until its sweep has started a task."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from taskd.api.bodies import answer
-from taskd.api.directories import places_of, states_of
+from taskd.api.directories import AttemptPlace, places_of, states_of
 from taskd.api.selection import find_own_row, scan_rows
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.stored_files import deletion_among, final_deletions
@@ -69,17 +69,28 @@ async def without_deleted_copies(
     deleted, its retry continues in the directory on its worker. If that is gone too, the state is dropped, unless an
     offline scheduler may still have the copy. A copy that is missing without a recorded deletion changes nothing.
     """
-    newest = {task: set(state.newest.copy.archives) for task, state in states.items() if state.newest is not None}
-    absent = await service.node.absent_archives(set[str]().union(*newest.values()))
-    deleted = {task for task, names in newest.items() if deletion_among(names, absent) is not None}
-    final = final_deletions(absent, service)
-    lost = {task for task in deleted if any(name in final for name in newest[task])}
-    usable = {task: state for task, state in states.items() if task not in lost}
-    places = {row.id: it for row in rows if row.id in deleted for it in places_of(row) if it.attempt.origin is not None}
-    directories = await states_of({place.directory: place.attempt.worker for place in places.values()}, service)
-    for task, place in places.items():
-        if directories[place.directory] != "gone":
-            usable[task] = replace(
-                states[task], newest=None, while_running=(), fallback=None, only_on=place.attempt.worker
+    newest_archives = {
+        task_id: set(state.newest.copy.archives) for task_id, state in states.items() if state.newest is not None
+    }
+    absent = await service.node.absent_archives(set[str]().union(*newest_archives.values()))
+    with_deleted_copy = {
+        task_id for task_id, names in newest_archives.items() if deletion_among(names, absent) is not None
+    }
+    deleted_everywhere = final_deletions(absent, service)
+    with_lost_copy = {
+        task_id for task_id in with_deleted_copy if any(name in deleted_everywhere for name in newest_archives[task_id])
+    }
+    usable = {task_id: state for task_id, state in states.items() if task_id not in with_lost_copy}
+    last_places: dict[bytes, AttemptPlace] = {}  # where the last attempt with a directory ran, by task id
+    for row in rows:
+        if row.id in with_deleted_copy:
+            last_places.update((row.id, place) for place in places_of(row) if place.attempt.origin is not None)
+    directory_states = await states_of(
+        {place.directory: place.attempt.worker for place in last_places.values()}, service
+    )
+    for task_id, place in last_places.items():
+        if directory_states[place.directory] != "gone":
+            usable[task_id] = replace(
+                states[task_id], newest=None, while_running=(), fallback=None, only_on=place.attempt.worker
             )
     return usable

@@ -131,22 +131,23 @@ class _CurveReader:
         nothing, they come from the last copy of the directory or from the tail in the report, whichever is newer.
         """
         tail, tail_offset = recorded_tail(attempt, query.stream)
-        gap = ""
-        if tail is None or tail_offset:  # The report does not have the whole stream.
-            found = await self._ask_worker(attempt.worker, query)
-            if found is None or not found.is_found:
+        gap_reason = ""
+        report_has_all = tail is not None and tail_offset == 0
+        if not report_has_all:
+            from_worker = await self._ask_worker(attempt.worker, query)
+            if from_worker is None or not from_worker.is_found:
                 copied = await copied_stream(query.task_id, attempt, query.stream, self._service)
                 if copied is not None and (tail is None or attempt.copies[-1].is_final):
                     return _ReadStream(copied.found, "unreachable" if attempt.outcome is None else "")
-            if found is not None and (found.is_found or tail is None):
-                return _ReadStream(found, "deleted" if found.has_dropped else "")
-            gap = "unreachable" if found is None else "deleted"
+            if from_worker is not None and (from_worker.is_found or tail is None):
+                return _ReadStream(from_worker, "deleted" if from_worker.has_dropped else "")
+            gap_reason = "unreachable" if from_worker is None else "deleted"
         if not tail:
-            return _ReadStream(StreamSeries(), gap)
+            return _ReadStream(StreamSeries(), gap_reason)
         answer = await self._service.tasks.recorded_series(
             RecordedStream(tail, is_whole=not tail_offset), query.points_max
         )
-        return _ReadStream(_decode_series(answer), gap)
+        return _ReadStream(_decode_series(answer), gap_reason)
 
     async def _ask_worker(self, worker: int, query: SeriesQuery) -> StreamSeries | None:
         """The metrics that a worker reads from its stored output. None if it cannot, or sends too many points.
@@ -179,12 +180,12 @@ def _gap_reason(attempt: Attempt, stdout: _ReadStream, stderr: _ReadStream) -> s
 
 async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow, None]:
     """A task and the tasks whose state it has inherited, newest first."""
-    runs = [row.id]
+    chain_ids = [row.id]
     if is_entry(row.id):
         with suppress(NotFound):  # An entry can exist without its array.
             history = (await Sweeps(service).of_row(row)).history(number_of(row.id))
-            runs = history[history.index(row.id) :]
-    for task_id in islice(runs, RETRIES_FOLLOWED_MAX):  # For a single task, the list grows.
+            chain_ids = history[history.index(row.id) :]
+    for task_id in islice(chain_ids, RETRIES_FOLLOWED_MAX):  # For a single task, the list grows.
         for run in await service.tasks.rows([task_id]):
             if run.owner != row.owner:
                 return
@@ -192,8 +193,8 @@ async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow
             spec = decode_spec(run.spec)
             if spec.files is None or spec.files.inherited is None:
                 return
-            if spec.retry_of and spec.retry_of not in runs:
-                runs.append(spec.retry_of)
+            if spec.retry_of and spec.retry_of not in chain_ids:
+                chain_ids.append(spec.retry_of)
 
 
 def _started_attempts(row: TaskRow) -> list[tuple[bytes, Attempt]]:

@@ -54,18 +54,19 @@ async def _views(selection: JobSelection, views: JobViews, service: Service) -> 
     """
     ended_after_utc = 0.0 if selection.ended_within is None else service.node.now_utc() - selection.ended_within
     pages = _jobs_by_number(selection, service) if selection.numbers else _jobs_by_filter(selection, service)
-    async for found in pages:
-        rows = [row for row in found if _is_wanted(row, ended_after_utc)]
+    async for page in pages:
+        rows = [row for row in page if _is_wanted(row, ended_after_utc)]
         yield await service.time_slicer.each(views.of_job, [row for row in rows if not is_array(row.id)])
         for array in (row for row in rows if is_array(row.id)):
-            written: set[int] = set()
+            numbers_with_row: set[int] = set()
+            only_unfinished = selection.ended_within == 0
             # Of an open array, these entries are enough to find the numbers that have no row yet.
-            states = find_states(["unfinished", "cancelled"], "") if selection.ended_within == 0 else ()
+            states = find_states(["unfinished", "cancelled"], field="") if only_unfinished else ()
             async for entries in scan_pages(Query(array=array.id, states=states, limit=ROWS_AT_ONCE), service.tasks):
-                written.update(number_of(entry.id) for entry in entries)
+                numbers_with_row.update(number_of(entry.id) for entry in entries)
                 wanted = [entry for entry in entries if _is_wanted(entry, ended_after_utc)]
                 yield await service.time_slicer.each(views.of_job, wanted)
-            yield views.of_unwritten_entries(array, written)
+            yield views.of_unwritten_entries(array, numbers_with_row)
 
 
 def _is_wanted(row: TaskRow, ended_after_utc: float) -> bool:

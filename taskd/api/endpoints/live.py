@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -60,9 +61,28 @@ async def failures(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
     """The tasks that have failed lately and were not retried, grouped by cause. The newest group comes first."""
+    failed = await _read_failed_tasks(service, owners)
+    causes = await asyncio.to_thread(causes_of, list(failed.entry_failures.values()))
+    cause_by_id = dict(zip(failed.entry_failures, causes, strict=True))
     groups: dict[tuple[str, ...], list[TaskView]] = {}
+    for view in failed.views:
+        shown = replace(view, reason=cause_by_id.get(view.id, view.reason))
+        groups.setdefault(_group_key(shown), []).append(shown)
+    summaries = [_group_summary(views) for views in groups.values()]
+    summaries.sort(key=lambda failure: failure.newest, reverse=True)
+    return Failures(summaries, failed.has_more)
+
+
+class _FailedTasks(NamedTuple):
+    views: list[TaskView]
+    entry_failures: dict[str, tuple[str, dict[str, str]]]  # by id: the message and the values of each failed entry
+    has_more: bool
+
+
+async def _read_failed_tasks(service: Service, owners: tuple[str, ...]) -> _FailedTasks:
+    """Read the tasks that have failed lately and were not retried. Stops after FAILURES_MAX rows."""
     since_utc = service.node.now_utc() - FAILURES_AGE_S
-    seen = 0
+    rows_read = 0
     query = Query(
         states=FAILED_STATES,
         owners=owners,
@@ -73,11 +93,11 @@ async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
     )
     sweeps = Sweeps(service)
     views: list[TaskView] = []
-    entries: dict[str, tuple[str, dict[str, str]]] = {}  # the message and the values of each, by its id
-    before: bytes | None = b""
-    while before is not None and seen < FAILURES_MAX:
-        rows, before = await service.tasks.scan(replace(query, before=before))
-        seen += len(rows)
+    entry_failures: dict[str, tuple[str, dict[str, str]]] = {}
+    cursor: bytes | None = b""  # empty before the first page, and None after the last page
+    while cursor is not None and rows_read < FAILURES_MAX:
+        rows, cursor = await service.tasks.scan(replace(query, before=cursor))
+        rows_read += len(rows)
         for row in rows:
             # An array fails only because its entries fail, and the entries are listed.
             if is_array(row.id) or row.id.startswith(DOCTOR_ID_START):
@@ -86,15 +106,9 @@ async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
                 view = task_view(row, service)
                 views.append(view)
                 if is_entry(row.id):
-                    entries[view.id] = view.reason, own_values(parameters_of(decode_spec(row.spec)), view.index)
+                    entry_failures[view.id] = view.reason, own_values(parameters_of(decode_spec(row.spec)), view.index)
                 await asyncio.sleep(0)
-    causes = dict(zip(entries, await asyncio.to_thread(causes_of, list(entries.values())), strict=True))
-    for view in views:
-        shown = replace(view, reason=causes.get(view.id, view.reason))
-        groups.setdefault(_group_key(shown), []).append(shown)
-    found = [_group_summary(views) for views in groups.values()]
-    found.sort(key=lambda failure: failure.newest, reverse=True)
-    return Failures(found, before is not None)
+    return _FailedTasks(views, entry_failures, has_more=cursor is not None)
 
 
 def _group_key(view: TaskView) -> tuple[str, ...]:

@@ -87,12 +87,13 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
         raise Forbidden(why)
     record = decode_record(row.record)
     if number is not None and number not in {attempt.number for attempt in record.attempts}:
-        had = max((attempt.number for attempt in record.attempts), default=0)
-        raise NotFound(f"the task has no attempt {number}; it has had {had}", field="attempt")
-    newest = _find_attempt(record, number)
+        last_number = max((attempt.number for attempt in record.attempts), default=0)
+        raise NotFound(f"the task has no attempt {number}; it has had {last_number}", field="attempt")
+    chosen_attempt = _find_attempt(record, number)
     wanted = [_WantedOutput(row.id, name, number, offset) for name in _STREAMS if stream in (name, "both")]
     sources = [
-        _follow(each, service) if follow else _output_so_far(each, newest, offset, (), service) for each in wanted
+        _follow(each, service) if follow else _output_so_far(each, chosen_attempt, offset, (), service)
+        for each in wanted
     ]
     if not AS_LINES.read(query) and stream != "both":
         return ApiResponse(content_type="text/plain; charset=utf-8", stream=_plain_bytes(sources[0]))
@@ -144,7 +145,7 @@ async def _output_so_far(
         return
     tail, tail_offset = recorded_tail(attempt, wanted.stream)
     if tail is not None:
-        offset = offset if offset >= 0 else max(0, tail_offset + len(tail) + offset)
+        offset = _absolute_offset(offset, tail_offset + len(tail))
         if tail_offset <= offset:
             yield OutputPart(wanted.stream, tail[offset - tail_offset :], attempt.number)
             return
@@ -156,17 +157,25 @@ async def _output_so_far(
     except (Unavailable, NotFound):
         if tail is None:
             tail, tail_offset = await _copied_tail(wanted, attempt, service)
-        if (reader.offset != offset or tail is None) and attempt.outcome not in may_lack:
+        has_broken_off = reader.offset != offset
+        if (has_broken_off or tail is None) and attempt.outcome not in may_lack:
             raise
     else:
         if tail is None and not reader.is_known:
             tail, tail_offset = await _copied_tail(wanted, attempt, service)
+    if tail is None:
+        return
     # Add the part of the tail that the worker has not delivered.
-    if tail is not None and reader.offset < 0:
-        reader.offset = max(0, tail_offset + len(tail) + offset)
-    if tail is not None and reader.offset < tail_offset + len(tail):
-        rest = tail[max(0, reader.offset - tail_offset) :]
-        yield OutputPart(wanted.stream, rest, attempt.number, missing=max(0, tail_offset - reader.offset))
+    stream_end = tail_offset + len(tail)
+    position = _absolute_offset(reader.offset, stream_end)
+    if position < stream_end:
+        rest = tail[max(0, position - tail_offset) :]
+        yield OutputPart(wanted.stream, rest, attempt.number, missing=max(0, tail_offset - position))
+
+
+def _absolute_offset(offset: int, stream_end: int) -> int:
+    """The position in a stream that `offset` means. A negative offset counts back from the end."""
+    return offset if offset >= 0 else max(0, stream_end + offset)
 
 
 async def _copied_tail(wanted: _WantedOutput, attempt: Attempt, service: Service) -> tuple[bytes | None, int]:
@@ -230,34 +239,36 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
     Each round reads the task's row. If the attempt is over, the rest of its output is sent, and the next attempt
     follows. Otherwise its output is streamed from the worker. The first part is empty, so that the answer can begin.
     """
-    number = wanted.number
+    attempt_number = wanted.number
     offset = wanted.offset
-    is_whole = False  # everything that the attempt wrote was passed on
+    has_sent_all = False  # everything that the attempt wrote was passed on
     pause_s = POLL_S_MIN
     with closing(await watch_entries([wanted.task_id], service)) as watch:
         yield OutputPart(wanted.stream, b"", attempt=0)
         while True:
-            was_open = watch.open > 0  # Read before the row, so that the row shows every end that the watch has seen.
+            was_watched = (
+                watch.open > 0
+            )  # Read before the row, so that the row shows every end that the watch has seen.
             state, record = await _read_task(wanted, service)
-            attempt = _find_attempt(record, number)
+            attempt = _find_attempt(record, attempt_number)
             if attempt is not None and _is_over(attempt, state, record):
-                if not is_whole or attempt.report:  # The report shows whether any output is still missing.
+                if not has_sent_all or attempt.report:  # The report shows whether any output is still missing.
                     async with aclosing(_output_so_far(wanted, attempt, offset, _MAY_LEAVE_NOTHING, service)) as parts:
                         async for part in parts:
                             yield part
                 if wanted.number is not None:
                     return
-                number = attempt.number + 1
+                attempt_number = attempt.number + 1
                 offset = 0
-                is_whole = False
+                has_sent_all = False
                 pause_s = POLL_S_MIN
                 continue
             if state.is_final:
                 return
-            if not was_open:
+            if not was_watched:
                 raise Stopping("this daemon is stopping", advice="ask again")
-            if attempt is not None and not is_whole:
-                number = attempt.number
+            if attempt is not None and not has_sent_all:
+                attempt_number = attempt.number
                 reader = _WorkerReader(wanted, attempt, offset, service)
                 # If the worker does not answer, it will soon return or count as lost. A later read of the row shows
                 # which.
@@ -267,7 +278,7 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
                             pause_s = POLL_S_MIN
                             yield part
                     # The end of the stream means the end of the attempt, unless the attempt has not started there.
-                    is_whole = reader.is_known
+                    has_sent_all = reader.is_known
                 offset = reader.offset
             await watch.next(pause_s)
             pause_s = min(pause_s * 2, POLL_S_MAX)

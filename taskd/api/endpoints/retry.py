@@ -186,10 +186,10 @@ class _Repeats:
         filters, so that even successful entries and notifications run again.
         """
         # Entry numbers to retry (None: all), by the id of the newest array of their sweep.
-        wanted: dict[bytes, set[int] | None] = {}
-        upstreams: set[bytes] = set()
+        numbers_by_sweep: dict[bytes, set[int] | None] = {}
+        checked_upstreams: set[bytes] = set()
         notifications: dict[bytes, TaskSpec] = {}
-        why = ""
+        skip_reason = ""
         for row in rows:  # The list grows: an unsuccessful array is retried before a task that waits for it.
             await asyncio.sleep(0)
             spec = decode_spec(row.spec)
@@ -198,38 +198,48 @@ class _Repeats:
                     notifications[row.id] = spec
             elif spec.exec_of is not None:  # It would change the same files again, and lack its terminal.
                 entered = id_text(spec.exec_of.task)
-                why = f"`taskd exec` started this task. To run the original task again: taskd retry {entered}"
+                skip_reason = f"`taskd exec` started this task. To run the original task again: taskd retry {entered}"
             elif spec.entry is not None:
-                numbers = wanted.setdefault((await self._sweeps.of(spec.entry.array)).newest.id, set())
+                numbers = numbers_by_sweep.setdefault((await self._sweeps.of(spec.entry.array)).newest.id, set())
                 if numbers is not None:
                     numbers.add(spec.entry.number)
             elif spec.array is not None:
-                wanted[await self._sweeps.current(row)] = None
+                numbers_by_sweep[await self._sweeps.current(row)] = None
             elif spec.resumes and await self._sweeps.current(row) != row.id:
                 # The newest retry is repeated instead, because it has the newest state.
                 rows += await self._finished_retry_of(row)
-                why = f"it is being retried as {id_text(row.retried_as)[-8:]}"
+                skip_reason = f"it is being retried as {id_text(row.retried_as)[-8:]}"
             elif row.id not in self._made:
                 self._add_retry(row.id, self._with_requested_changes(row.id, spec))
-            must_succeed = [after.id for after in spec.after if not after.allows_failure]
-            arrays = set(filter(is_array, must_succeed)) - upstreams
-            if not arrays:
-                continue
-            upstreams |= arrays
-            for upstream in await self._service.tasks.rows(list(arrays)):
-                if upstream.owner == row.owner and (await self._sweeps.whole(upstream)).state != SUCCEEDED:
-                    rows.append(upstream)
-        earlier = set(self._made.values())
-        for array, numbers in wanted.items():
+            rows += await self._unsuccessful_upstream_arrays(spec, row.owner, checked_upstreams)
+        retries_made = set(self._made.values())
+        for array, numbers in numbers_by_sweep.items():
             sweep = await self._sweeps.of(array)
-            if earlier.isdisjoint(part.id for part in sweep.parts):
-                why = await self._add_array(sweep, numbers, are_named=are_named) or why
+            if retries_made.isdisjoint(part.id for part in sweep.parts):
+                skip_reason = await self._add_array(sweep, numbers, are_named=are_named) or skip_reason
+        self._add_notifications(notifications)
+        return skip_reason
+
+    def _add_notifications(self, notifications: dict[bytes, TaskSpec]) -> None:
+        """Retry these `notify` tasks, given by id, unless the tasks that they report on are retried too."""
         for old, spec in notifications.items():
             # The retry of a task brings a new message, which replaces the old message.
             is_replaced = any(after.id in self._made for after in spec.after)
             if old not in self._made and not is_replaced:
                 self._add_retry(old, spec)
-        return why
+
+    async def _unsuccessful_upstream_arrays(self, spec: TaskSpec, owner: str, checked: set[bytes]) -> list[TaskRow]:
+        """The arrays of `owner` that must succeed before this task can run, and whose sweeps have not succeeded.
+
+        Arrays in `checked` are skipped, and the others are added to `checked`.
+        """
+        must_succeed = [after.id for after in spec.after if not after.allows_failure]
+        arrays = set(filter(is_array, must_succeed)) - checked
+        if not arrays:
+            return []
+        checked.update(arrays)
+        own = [row for row in await self._service.tasks.rows(list(arrays)) if row.owner == owner]
+        return [row for row in own if (await self._sweeps.whole(row)).state != SUCCEEDED]
 
     async def _finished_retry_of(self, row: TaskRow) -> list[TaskRow]:
         """The row of a task's retry, if that has ended and does not come from this request. Else an empty list."""
@@ -241,28 +251,32 @@ class _Repeats:
 
     async def _add_array(self, sweep: Sweep, picked: set[int] | None, *, are_named: bool) -> str:
         """Add arrays that retry the `picked` numbers (None: all). Returns the reason if nothing can be retried."""
-        wait = f"taskd wait {id_text(sweep.id)[-8:]}"
+        wait_command = f"taskd wait {id_text(sweep.id)[-8:]}"
         if picked is None and any(part.was_cancelled for part in sweep.unfinished):
-            return f"the sweep is still stopping its tasks, and a retry would leave those out. First: {wait}"
+            return f"the sweep is still stopping its tasks, and a retry would leave those out. First: {wait_command}"
         if not sweep.has_all_arrays:
             return "a part of this sweep was deleted, or is on a scheduler that is offline: submit it again"
-        why = _all_succeeded(sweep)
+        why_nothing = _all_succeeded(sweep)
         # Each task keeps the options and the files of its own last run. So one retry may need several arrays.
         groups: list[tuple[TaskSpec, Ranges]] = []
-        by_part: dict[SweepPart, Ranges] = {}
+        ranges_by_part: dict[SweepPart, Ranges] = {}
         async for number, state in self._sweeps.states(sweep, sweep.numbers() if picked is None else sorted(picked)):
             if state not in FINAL:
-                why = f"the remaining tasks have not ended yet; to wait for them: {wait}"
+                why_nothing = f"the remaining tasks have not ended yet; to wait for them: {wait_command}"
             elif state != SUCCEEDED or (picked and are_named):
                 part = sweep.part_with(number)
-                if part not in by_part:
-                    by_part[part] = _group_of(
-                        self._with_requested_changes(sweep.newest.id, _retry_template(part, sweep)), groups
-                    )
-                _append_number(by_part[part], number)
+                if part not in ranges_by_part:
+                    template = self._with_requested_changes(sweep.newest.id, _retry_template(part, sweep))
+                    ranges_by_part[part] = _group_of(template, groups)
+                _append_number(ranges_by_part[part], number)
         if not groups:
-            return why
+            return why_nothing
         _check_size(sweep, [ranges for _, ranges in groups])
+        self._append_arrays(sweep, groups)
+        return ""
+
+    def _append_arrays(self, sweep: Sweep, groups: list[tuple[TaskSpec, Ranges]]) -> None:
+        """Extend the sweep by an array for each template and its entry numbers. Each array retries the array before."""
         self._first_submitted_utc = min(self._first_submitted_utc, sweep.first.spec.submitted_s)
         old = sweep.newest.id
         for spec, ranges in groups:
@@ -270,7 +284,6 @@ class _Repeats:
             if old in self.replacements:
                 self.replacements[new] = self.replacements[old]
             old = new
-        return ""
 
     def _with_requested_changes(self, old: bytes, spec: TaskSpec) -> TaskSpec:
         """The spec of the task `old`, with the new files and options that the request asks for.
@@ -413,16 +426,16 @@ class _Repeats:
         Raises Conflict if the retry needs the files of such a task.
         """
         age_max_s = self._service.cluster.finished_age_max_s()
-        last_old = last_id_of(self._now_utc - age_max_s) if age_max_s else b""
-        old = {after.id for spec in self.new.values() for after in spec.after if after.id <= last_old}
-        purged = old.difference(await self._service.tasks.states(list(old))) if old else old
+        last_purgeable_id = last_id_of(self._now_utc - age_max_s) if age_max_s else b""
+        purgeable = {after.id for spec in self.new.values() for after in spec.after if after.id <= last_purgeable_id}
+        purged = purgeable.difference(await self._service.tasks.states(list(purgeable))) if purgeable else purgeable
         for task_id, spec in self.new.items():
-            left = tuple(after for after in spec.after if after.id not in purged)
-            if left == spec.after or not await self._has_been_released(spec):
+            remaining = tuple(after for after in spec.after if after.id not in purged)
+            if remaining == spec.after or not await self._has_been_released(spec):
                 continue
             if spec.files is not None and spec.files.after_files:
                 raise Conflict("a task whose files this task needs is no longer listed: submit both again")
-            self.new[task_id] = replace(spec, after=left)
+            self.new[task_id] = replace(spec, after=remaining)
             self.without_upstream += 1
 
     async def _has_been_released(self, retry: TaskSpec) -> bool:

@@ -73,21 +73,16 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     row = service.cluster.metadata.get("schedule", owner, name)
     before = decode_schedule(row.value) if row is not None else None
     if owner != request.caller.user:
-        if before is None or not _are_same_tasks(before.tasks, schedule.tasks):
-            raise Forbidden(
-                f"only {owner} can write the tasks of their schedules, because those run with their files and secrets. "
-                "Administrators can pause, resume, run or remove a schedule, and change its times"
-            )
-        schedule = replace(schedule, tasks=before.tasks)  # Different texts can have equal values, such as 1 and true.
+        schedule = _with_tasks_of_owner(schedule, before, owner)
     if before is not None and asked.paused is msgspec.UNSET:
         schedule = replace(schedule, paused=before.paused)
     schedule = _with_rights(schedule, before, owner, request, service)
     if row is not None and before is not None:
         # An unchanged schedule is not stored again, unless a wrong clock has left its times in the future.
-        is_in_future = before.is_in_future(
-            service.cluster.metadata.watermark(owner, watermark_name("dealt", row)), service.node.now_utc()
-        )
-        if replace(before, since_utc=schedule.since_utc, ran_utc=0.0) == schedule and not is_in_future:
+        watermark = service.cluster.metadata.watermark(owner, watermark_name("dealt", row))
+        is_in_future = before.is_in_future(watermark, service.node.now_utc())
+        is_unchanged = replace(before, since_utc=schedule.since_utc, ran_utc=0.0) == schedule
+        if is_unchanged and not is_in_future:
             return answer(await _view(row, service))
         schedule = replace(schedule, ran_utc=0.0 if is_in_future else _last_run_utc(row, before, service))
     value = encode(schedule)
@@ -95,6 +90,16 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
         raise TooLarge(f"a schedule is limited to {METADATA_BYTES_MAX >> 10} KiB: put the rest into a file")
     await service.cluster.set_metadata("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
     return answer(await _view(_find_schedule(request, service), service), did=f"set the schedule {name} of {owner}")
+
+
+def _with_tasks_of_owner(schedule: Schedule, before: Schedule | None, owner: str) -> Schedule:
+    """Another user's version of a schedule, with the tasks as `owner` wrote them. Raises Forbidden if they differ."""
+    if before is None or not _are_same_tasks(before.tasks, schedule.tasks):
+        raise Forbidden(
+            f"only {owner} can write the tasks of their schedules, because those run with their files and secrets. "
+            "Administrators can pause, resume, run or remove a schedule, and change its times"
+        )
+    return replace(schedule, tasks=before.tasks)  # Different texts can have equal values, such as 1 and true.
 
 
 async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:

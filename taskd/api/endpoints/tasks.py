@@ -387,8 +387,8 @@ async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
     """Cancel the unfinished tasks of a selection, batch by batch."""
-    done: list[bytes] = []
-    seen = 0
+    cancelled: list[bytes] = []
+    rows_read = 0
     cursor = None
     selection = decode(_selection, request.body)
     # `notify` tasks are cancelled only if they are selected explicitly. Otherwise `--state waiting` would cancel the
@@ -404,18 +404,18 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
             await check_cancellable(rows, service)
             try:
                 meant = [row for row in rows if row.type != NOTIFY or is_notify_meant]
-                done += await _cancel_rows(meant, request, service, is_by_id=is_by_id)
+                cancelled += await _cancel_rows(meant, request, service, is_by_id=is_by_id)
             except TaskdError:
-                if not done:
+                if not cancelled:
                     raise
                 break  # The answer lists what was done so far. Continuing from the cursor shows the error.
-            seen += len(rows)
+            rows_read += len(rows)
             cursor = rows[-1].id
-            if seen >= SELECTED_MAX:
+            if rows_read >= SELECTED_MAX:
                 break
         else:
-            cursor = None
-    return await _answer_cancelled(service, done, cursor)
+            cursor = None  # The whole selection was read.
+    return await _answer_cancelled(service, cancelled, cursor)
 
 
 async def _with_unwritten(selection: Selection, request: ApiRequest, service: Service) -> Selection:

@@ -166,46 +166,65 @@ async def lines(
     """
     missing = len(ids)
     clock = asyncio.get_running_loop().time
-    next_count_at = 0.0
-    next_search_at = 0.0
-    with_progress = _with_progress_lines(ids)
-    sent_progress: dict[bytes, dict[str, int] | ProgressView | None] = {}
-    were_held: dict[bytes, ProgressView | None] = {}
+    progress = _ProgressLines(ids, service)
+    progress_due_at = held_up_due_at = clock()
     with closing(await watch_all(ids, service)) as watch:
         first = await _already_ended(watch, ids, service)
         yield head
-        async for changes in _ended_batches(watch, wait_s, first, COUNT_S if with_progress else HELD_UP_S):
+        async for changes in _ended_batches(watch, wait_s, first, COUNT_S if progress.watched else HELD_UP_S):
             missing -= len(changes)
-            if with_progress:
+            if progress.watched:
                 ended = {change.id for change in changes}
-                with_progress = [task_id for task_id in with_progress if task_id not in ended]
+                progress.watched = [task_id for task_id in progress.watched if task_id not in ended]
             for part in batches(changes, attrgetter("report_bytes"), PART_BYTES_MAX, RESULTS_AT_ONCE):
                 yield encode_lines(await results_of(list(part), service, caller))
                 await asyncio.sleep(0)
-            if with_progress and clock() >= next_count_at:
-                sweeps = Sweeps(service)
-                known = {task_id: await _progress(task_id, sweeps, service) for task_id in with_progress}
-                changed = [
-                    task_id for task_id, progress in known.items() if progress not in (None, sent_progress.get(task_id))
-                ]
-                for task_id in changed:
-                    field = "count" if is_array(task_id) else "progress"
-                    yield encode_lines([{"id": id_text(task_id), field: known[task_id]}])
-                sent_progress = known
-                next_count_at = clock() + COUNT_S
-            if missing and clock() >= next_search_at:
-                held = {
-                    task_id: service.tasks.reported(task_id) for task_id in await _held_up(ids, with_progress, service)
-                }
-                for task_id in held | were_held:
-                    if held.get(task_id) != were_held.get(task_id):
-                        # A task that is no longer held up gets its normal progress again, or an empty one.
-                        progress = held.get(task_id) or sent_progress.get(task_id) or ProgressView(None, "")
-                        yield encode_lines([{"id": id_text(task_id), "progress": progress}])
-                were_held = held
-                next_search_at = clock() + (COUNT_S if held else HELD_UP_S)
+            if progress.watched and clock() >= progress_due_at:
+                for line in await progress.changes_of_watched():
+                    yield line
+                progress_due_at = clock() + COUNT_S
+            if missing and clock() >= held_up_due_at:
+                for line in await progress.changes_of_held_up():
+                    yield line
+                held_up_due_at = clock() + (COUNT_S if progress.held_up else HELD_UP_S)
         if missing and not watch.open:
             yield error_line(Stopping(advice="ask again for the tasks that are missing here"))
+
+
+class _ProgressLines:
+    """Makes the progress lines of one stream. Remembers what was sent, so that only changes get a line."""
+
+    def __init__(self, ids: list[bytes], service: Service) -> None:
+        self.watched = _with_progress_lines(ids)  # the unfinished tasks whose progress is always reported
+        self.held_up: dict[bytes, ProgressView | None] = {}  # as last sent, by task id
+        self._sent_progress: dict[bytes, dict[str, int] | ProgressView | None] = {}  # of the watched tasks
+        self._awaited_ids = ids
+        self._service = service
+
+    async def changes_of_watched(self) -> list[bytes]:
+        """A line for each watched task or sweep whose progress has changed."""
+        sweeps = Sweeps(self._service)
+        current = {task_id: await _progress(task_id, sweeps, self._service) for task_id in self.watched}
+        changes = []
+        for task_id, progress in current.items():
+            if progress is not None and progress != self._sent_progress.get(task_id):
+                field = "count" if is_array(task_id) else "progress"
+                changes.append(encode_lines([{"id": id_text(task_id), field: progress}]))
+        self._sent_progress = current
+        return changes
+
+    async def changes_of_held_up(self) -> list[bytes]:
+        """A line for each task that is newly held up, is held up in another way, or is no longer held up."""
+        ids = await _held_up(self._awaited_ids, self.watched, self._service)
+        current = {task_id: self._service.tasks.reported(task_id) for task_id in ids}
+        changes = []
+        for task_id in current | self.held_up:
+            if current.get(task_id) != self.held_up.get(task_id):
+                # A task that is no longer held up gets its normal progress again, or an empty one.
+                progress = current.get(task_id) or self._sent_progress.get(task_id) or ProgressView(None, "")
+                changes.append(encode_lines([{"id": id_text(task_id), "progress": progress}]))
+        self.held_up = current
+        return changes
 
 
 def _with_progress_lines(ids: list[bytes]) -> list[bytes]:
@@ -264,14 +283,15 @@ async def _ended_batches(
     deadline = clock() + (WAIT_S_MAX if wait_s is None else wait_s)
     while True:
         # Read `open` before the next batch, so that a task that ends in between is not missed.
-        is_last = not watch.open
+        have_all_ended = not watch.open
         left_s = deadline - clock()
         if wait_s is None and left_s <= 0:
             deadline = clock() + WAIT_S_MAX
             left_s = WAIT_S_MAX
-        changes = await watch.next(0 if is_last else max(0.0, min(left_s, pause_s)))
-        is_last = is_last and not watch.open  # A retry may have prolonged a sweep.
-        if changes or (left_s > pause_s and not is_last):
+        changes = await watch.next(0 if have_all_ended else max(0.0, min(left_s, pause_s)))
+        have_all_ended = have_all_ended and not watch.open  # A retry may have prolonged a sweep.
+        keeps_waiting = left_s > pause_s and not have_all_ended
+        if changes or keeps_waiting:
             yield changes
-        elif is_last or left_s <= 0:
+        elif have_all_ended or left_s <= 0:
             return

@@ -84,6 +84,15 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
     if array.send:
         await entry_files.check_complete(array, entries, service.time_slicer)
 
+    await _check_first_params(array, entries, check, service)
+    return new
+
+
+async def _check_first_params(
+    array: ArraySpec, entries: arrays.Entries, check: ParamsCheck | None, service: Service
+) -> None:
+    """Build and check the params of the first CHECKED_PARAMS entries. Raises InvalidRequest."""
+
     def check_entry(number: int) -> None:
         try:
             params = entries.spec(number).params
@@ -93,7 +102,6 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
             check(params)
 
     await service.time_slicer.each(check_entry, list(islice(arrays.numbers_from(array, 0), CHECKED_PARAMS)))
-    return new
 
 
 def _check_items_are_not_code(spec: TaskSpec, asked: ArrayRequest) -> None:
@@ -124,6 +132,11 @@ def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
         raise InvalidRequest(
             f'{text}: write "${variable_of(name)}". {literal}', field="shell" if spec.shell else "argv"
         )
+    return replace(spec, env=spec.env | _shell_variables(spec, asked))
+
+
+def _shell_variables(spec: TaskSpec, asked: ArrayRequest) -> dict[str, str]:
+    """The variable for each parameter, with its placeholder as value. Raises InvalidRequest if a variable is taken."""
     variables = {variable_of(name): f"{{{name}}}" for name in asked.names}
     if len(variables) < len(asked.names):
         raise InvalidRequest(
@@ -137,7 +150,7 @@ def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
             raise InvalidRequest(
                 f"the shell gets {name} as a variable, so --env and --secret cannot set it", field="env"
             )
-    return replace(spec, env=spec.env | variables)
+    return variables
 
 
 def shell_code(argv: Sequence[str]) -> Iterator[str]:
@@ -228,7 +241,8 @@ async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> Array
     count = 0
     for block, items in _blocks(asked):
         size += len(block)
-        if count % BLOCK_ITEMS or not 0 < len(items) <= BLOCK_ITEMS:
+        follows_short_block = count % BLOCK_ITEMS != 0
+        if follows_short_block or not 0 < len(items) <= BLOCK_ITEMS:
             raise InvalidRequest(f"each block must have {BLOCK_ITEMS} items; only the last may have fewer", field=field)
         if count == ENTRIES_MAX or size > ITEMS_BYTES_MAX:
             text = f"a sweep has at most {ENTRIES_MAX} items, which may take up to {ITEMS_BYTES_MAX} bytes when packed"

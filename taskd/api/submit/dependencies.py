@@ -38,52 +38,52 @@ async def complete(
 
     Raises InvalidRequest, TooLarge, NotFound, Ambiguous.
     """
-    names: dict[str, int] = {}  # the index of the last task so far with each name
-    found: dict[str, bytes] = {}  # by the text that names a task outside this submission
+    index_by_name: dict[str, int] = {}  # the index of the last task so far with each name
+    stored_ids: dict[str, bytes] = {}  # by the text that names a task outside this submission
     sweeps = Sweeps(service)
 
     def index_of(name: str) -> int | None:
         """Where this submission has the task with this "@name" or id."""
         if name.startswith("@"):
-            return names.get(name[1:])
+            return index_by_name.get(name[1:])
         task_id = parse_id(name.lower())
         return own_ids.get(task_id) if task_id is not None else None
 
-    async def find(name: str, place: int, field: str) -> bytes:
-        """The id of the task that the task at `place` names in `after`."""
+    async def find(name: str, index: int, field: str) -> bytes:
+        """The id of the task that the task at `index` names in `after`."""
         earlier = index_of(name)
-        if earlier is not None and earlier < place:
+        if earlier is not None and earlier < index:
             if len(tasks) > WHOLE_TASKS:
                 raise TooLarge(f"at most {WHOLE_TASKS} tasks can refer to each other", field=field)
             return tasks[earlier].id
         if name.startswith("@"):
             raise InvalidRequest(f"no earlier task of this list has the name {name[1:]!r}", field=field)
-        if name not in found:
+        if name not in stored_ids:
             # An empty name becomes a space, because `find_row` takes an empty text for the task in the URL.
-            found[name] = await sweeps.current(await find_row(request, service, name or " ", field))
+            stored_ids[name] = await sweeps.current(await find_row(request, service, name or " ", field))
             await asyncio.sleep(0)  # One task can name thousands of others.
-        return found[name]
+        return stored_ids[name]
 
-    seen = 0
-    for place, (submission, check) in linked.items():
-        names.update((tasks[number].spec.name, number) for number in range(seen, place))
-        seen = place
+    indexed_count = 0
+    for index, (submission, check) in linked.items():
+        index_by_name.update((tasks[number].spec.name, number) for number in range(indexed_count, index))
+        indexed_count = index
         await asyncio.sleep(0)
         try:
             if submission.array is not None:
-                tasks[place] = await new_array(tasks[place], submission, check, service)
+                tasks[index] = await new_array(tasks[index], submission, check, service)
             upstreams = [
-                replace(condition, id=await find(name, place, f"after[{number}]"))
+                replace(condition, id=await find(name, index, f"after[{number}]"))
                 for number, (name, condition) in enumerate(map(read_condition, submission.after))
             ]
             if upstreams:
-                spec = replace(tasks[place].spec, after=conditions(upstreams))
-                tasks[place] = NewTask(tasks[place].id, spec, encode(spec))
+                spec = replace(tasks[index].spec, after=conditions(upstreams))
+                tasks[index] = NewTask(tasks[index].id, spec, encode(spec))
             if submission.after_files:
-                check_sources(tasks[place].spec.owner, await _earlier_specs(tasks[place].spec, tasks, service))
+                check_sources(tasks[index].spec.owner, await _earlier_specs(tasks[index].spec, tasks, service))
         except TaskdError as error:
             if has_list(request.body):
-                locate(error, place)
+                locate(error, index)
             raise
 
 

@@ -126,18 +126,14 @@ def files_of(task: Submission) -> FilesSpec:
     if task.input and task.input_file:
         raise InvalidRequest("give either `input` or `input_file`, not both", field="input_file")
     start = _start_of(task)
-    depth = start.count("/") + 1 if start else 0
+    levels_up_max = start.count("/") + 1 if start else 0
     for pattern in expand_braces(task.fetch):
-        parents, rest = split_parents(pattern)
-        if pattern.startswith("/") or parents > depth or ".." in rest.split("/"):
+        levels_up, rest = split_parents(pattern)
+        if pattern.startswith("/") or levels_up > levels_up_max or ".." in rest.split("/"):
             where = "inside the project" if task.project is not None else "below the directory of the task"
             raise InvalidRequest(f"{pattern!r} is not {where}", field="fetch")
-    for link, parts in task.data.items():
-        if not isinstance(parts, str) and len(set(parts)) < len(parts):
-            raise InvalidRequest(f"{link!r} has the same part twice", field="data")
-        _check_inner_path(link, "data")
-        if not link or any(link.startswith(f"{other}/") for other in task.data):
-            raise InvalidRequest(f"{link!r} is the task's directory, or is inside other data", field="data")
+    if task.data:
+        _check_data_links(task)
     files = FilesSpec(
         send=tuple(dict.fromkeys(task.send)),
         fetch=tuple(task.fetch),
@@ -149,6 +145,16 @@ def files_of(task: Submission) -> FilesSpec:
     )
     check_archive_count(files, len(task.send_each), "send")
     return files
+
+
+def _check_data_links(task: Submission) -> None:
+    """Raise InvalidRequest unless each data set has distinct parts, and a path of its own in the task's directory."""
+    for link, parts in task.data.items():
+        if not isinstance(parts, str) and len(set(parts)) < len(parts):
+            raise InvalidRequest(f"{link!r} has the same part twice", field="data")
+        _check_inner_path(link, "data")
+        if not link or any(link.startswith(f"{other}/") for other in task.data):
+            raise InvalidRequest(f"{link!r} is the task's directory, or is inside other data", field="data")
 
 
 def check_archive_count(files: FilesSpec, of_entries: int, field: str) -> None:

@@ -102,16 +102,20 @@ def with_retry_options(spec: TaskSpec, retry: RetryRequest) -> TaskSpec:
     if retry.timeout is not _UNSET:
         spec = replace(spec, timeout_s=_timeout_s(retry.timeout, _NO_DEFAULTS))
     if retry.constraints:
-        added = _constraints(retry.constraints)
-        # A new constraint replaces those about its label: no machine meets both node=a and node=b.
-        replaced_keys = {parse(text).key for text in added}
-        implied = {*_INTERACTIVE_CONSTRAINTS, SOFTWARE_LABEL + spec.software}
-        implied.update(constraints_of(spec.files) if spec.files is not None else ())
-        kept = [text for text in spec.constraints if text in implied or parse(text).key not in replaced_keys]
-        if len({*kept, *added} - implied) > CONSTRAINTS_MAX:
-            raise InvalidRequest(f"a task can have at most {CONSTRAINTS_MAX} constraints", field="constraints")
-        spec = replace(spec, constraints=tuple(dict.fromkeys([*kept, *added])))
+        spec = _with_constraints(spec, _constraints(retry.constraints))
     return spec
+
+
+def _with_constraints(spec: TaskSpec, added: tuple[str, ...]) -> TaskSpec:
+    """A task with further constraints. Those that taskd has derived from the task stay. Raises InvalidRequest."""
+    # A new constraint replaces those about its label: no machine meets both node=a and node=b.
+    replaced_keys = {parse(text).key for text in added}
+    implied = {*_INTERACTIVE_CONSTRAINTS, SOFTWARE_LABEL + spec.software}
+    implied.update(constraints_of(spec.files) if spec.files is not None else ())
+    kept = [text for text in spec.constraints if text in implied or parse(text).key not in replaced_keys]
+    if len({*kept, *added} - implied) > CONSTRAINTS_MAX:
+        raise InvalidRequest(f"a task can have at most {CONSTRAINTS_MAX} constraints", field="constraints")
+    return replace(spec, constraints=tuple(dict.fromkeys([*kept, *added])))
 
 
 async def new_tasks(request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> list[NewTask]:
@@ -171,12 +175,12 @@ class SubmissionValidator:
         """
         service = self._service
         now_utc = self._now_utc
-        kind = self._kinds.get(submission.type)
-        if kind is None:
+        handler = self._kinds.get(submission.type)
+        if handler is None:
             if submission.type == NOTIFY:
                 raise InvalidRequest("taskd adds tasks of this type itself: set `notify` in another task", field="type")
-            kind = self._kinds[submission.type] = service.cluster.handler(submission.type)
-        defaults, check_params = kind
+            handler = self._kinds[submission.type] = service.cluster.handler(submission.type)
+        defaults, check_params = handler
         is_handler = submission.type not in _BUILT_IN
         changes_process = submission.env or submission.cwd
         if is_handler and changes_process and not self._is_admin:
@@ -196,9 +200,9 @@ class SubmissionValidator:
             check_params(spec.params)
         if submission.id:
             task_id = parse_own_id(submission.id, now_utc, "id")
-            first = self.own_ids.setdefault(task_id, self._place)
-            if first != self._place:
-                raise InvalidRequest(f"the task at [{first}] has the same id", field="id")
+            first_index = self.own_ids.setdefault(task_id, self._place)
+            if first_index != self._place:
+                raise InvalidRequest(f"the task at [{first_index}] has the same id", field="id")
         else:
             task_id = self._id_of(self._place)
         spec_bytes = encode(spec)
@@ -229,18 +233,21 @@ def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, de
                 params = b""
         elif task.http is not None:
             raise InvalidRequest("only a task of type `http` supports this field", field="http")
-    if kind not in checked:
+
+    if kind not in checked:  # `checked` caches the names that are known to be valid.
         check_name(kind, "type")
     queue = defaults.queue if task.queue is _UNSET else task.queue
     if queue not in checked:
         check_name(queue, "queue")
     not_before_utc = _not_before_utc(task, now_utc) if task.delay or task.at else NO_TIME
+
     gets_files = task.send or task.input_file or task.data or task.project or task.after_files
     entries_get_files = task.send_each or task.entry_archives
     returns_files = task.fetch or task.resume
     files = None
     if gets_files or entries_get_files or returns_files:
         files = files_of(task)
+
     constraints = task.constraints if files is None else (*task.constraints, *constraints_of(files))
     if task.input or task.software:
         constraints += implied_by(task)
@@ -251,6 +258,7 @@ def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, de
     on_lost = task.on_lost
     if on_lost is _UNSET:
         on_lost = "fail" if task.terminal or task.port else "retry"
+
     has_resources = task.cpus or task.memory or task.gpus or task.resources or task.exclusive
     if task.name and not task.name.isprintable():
         raise _unprintable("name")
@@ -398,8 +406,19 @@ def _checked_http_call(task: Submission) -> HttpCall:
         raise InvalidRequest(f"{without_password(target.url)!r} is not the URL of a service", field="http.url")
     if target.method in _METHODS_WITHOUT_BODY and bytes(task.params):
         raise InvalidRequest(f"a {target.method} call has no body to carry params", field="params")
+    if target.headers:
+        _check_headers(target.headers, task)
+    used_secrets = {secret for value in target.headers.values() for secret in SECRET_REFERENCE.findall(value)}
+    if unused := sorted(task.secrets.keys() - used_secrets):
+        text = f"the call would not use this secret: write ${{{unused[0]}}} in one of its headers"
+        raise InvalidRequest(text, field=f"secrets.{unused[0]}")
+    return HttpCall(target.url, target.method, target.headers, target.expect_status)
+
+
+def _check_headers(headers: dict[str, str], task: Submission) -> None:
+    """Raise InvalidRequest for a header that is malformed, reserved or repeated, or that names an unknown secret."""
     spellings: dict[str, str] = {}
-    for name, value in target.headers.items():
+    for name, value in headers.items():
         if _HEADER_NAME.fullmatch(name) is None:
             raise InvalidRequest(f"{name!r} cannot be the name of a header", field="http.headers")
         if name.lower() in _CONNECTION_HEADERS | _HEADERS_OF_ATTEMPTS:
@@ -414,11 +433,6 @@ def _checked_http_call(task: Submission) -> HttpCall:
         if unknown := [secret for secret in SECRET_REFERENCE.findall(value) if secret not in task.secrets]:
             text = f"${{{unknown[0]}}} stands for a secret that the task does not have: add --secret {unknown[0]}=NAME"
             raise InvalidRequest(text, field=f"http.headers.{name}")
-    named = {secret for value in target.headers.values() for secret in SECRET_REFERENCE.findall(value)}
-    if unused := sorted(task.secrets.keys() - named):
-        text = f"the call would not use this secret: write ${{{unused[0]}}} in one of its headers"
-        raise InvalidRequest(text, field=f"secrets.{unused[0]}")
-    return HttpCall(target.url, target.method, target.headers, target.expect_status)
 
 
 # -- Where -------------------------------------------------------------------------------------------------------------
