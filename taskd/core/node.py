@@ -103,7 +103,7 @@ class Node:
 
     def take_effects(self, now: float) -> list[Effect]:
         """Return the effects to carry out now, in order. Call this at the end of each turn that had events."""
-        done: list[Effect] = []
+        for_shell: list[Effect] = []
         for _ in range(ROUNDS_MAX):
             effects = self.worker.end_turn(now) if self.worker is not None else []
             if self.scheduler is not None:
@@ -117,7 +117,7 @@ class Node:
                     effect.go_on(now)
                     is_settled = False
                 else:
-                    done.append(effect)
+                    for_shell.append(effect)
             # Another round would find nothing, and cost as much as the first round. The simulator checks this.
             if is_settled:
                 break
@@ -125,8 +125,8 @@ class Node:
             raise AssertionError("a node keeps sending messages to itself")
         if self._is_stopping and self._has_stopped():
             self._is_stopping = False
-            done.append(Exit(0, "stopped"))
-        return done
+            for_shell.append(Exit(0, "stopped"))
+        return for_shell
 
     def _has_stopped(self) -> bool:
         is_worker_done = self.worker is None or self.worker.has_stopped

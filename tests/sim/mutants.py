@@ -44,7 +44,7 @@ from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.at_most_once import AtMostOnceGuard
 from taskd.core.leader.breaker_state import Work
 from taskd.core.leader.breakers import Breakers
-from taskd.core.leader.dependencies import Dependencies
+from taskd.core.leader.dependencies import Dependencies, _EndedUpstream
 from taskd.core.leader.dispatch import Dispatch
 from taskd.core.leader.history_review import HistoryReview
 from taskd.core.leader.late_results import LateResults
@@ -1148,7 +1148,7 @@ def takes_an_array_for_its_sweep(patch: Patch) -> None:
     """A task starts after a retry has succeeded, while the rest of the sweep still runs."""
 
     def hasty(dependencies: Dependencies, upstream: bytes, state: int, spec: object, now: float) -> None:
-        dependencies._ended.append((upstream, b"", state, None))
+        dependencies._ended.append(_EndedUpstream(upstream, state, None))
 
     patch.set(Dependencies, "_on_upstream_ended", hasty)
 

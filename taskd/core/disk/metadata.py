@@ -143,23 +143,23 @@ class MetadataTable:
 
         Returns the rows of queues and schedules that a concurrent change has overwritten or removed.
         """
-        ours = self._outbox.covers
+        we_know = self._outbox.covers
         joined = {}
-        lost = []
+        overwritten = []
         for key in self._rows | dict(rows):
             mine = self._rows.get(key)
             other = rows.get(key)
-            winner = _join(mine, other, ours, theirs.covers)
+            winner = _join(mine, other, we_know, theirs.covers)
             if winner is not None:
                 joined[key] = winner
-            for row, other_side_knows in ((mine, theirs.covers), (other, ours)):
+            for row, other_side_knows in ((mine, theirs.covers), (other, we_know)):
                 if row is None or row == winner:
                     continue
                 if row.kind in _SETTINGS and not other_side_knows(row.commit_id):
-                    lost.append(row)
+                    overwritten.append(row)
         self.replace_all(joined)
         self._remove_unused_watermarks()
-        return lost
+        return overwritten
 
     # -- Memory --------------------------------------------------------------------------------------------------------
 

@@ -351,15 +351,17 @@ class Outbox:
             self.lsn += 1
             batch.lsn = batch.version_vector[commit_id.term] = commit_id.lsn
             if batch.purged_again:
-                taken = {row.id for row in batch.taken}
-                batch.purged += [id for id in batch.purged_again if id not in batch and id not in taken]
+                received_ids = {row.id for row in batch.taken}
+                batch.purged += [id for id in batch.purged_again if id not in batch and id not in received_ids]
             if batch.purged:
                 batch.last_purge = commit_id
+
         changed = (*batch.inserted.values(), *batch.updated.values())
         assert self.lsn or not changed, "tasks are written by leaders alone"
         inserted = [task.row(commit_id) for task in batch.inserted.values()]
         updated = [task.row(commit_id) for task in batch.updated.values()]
         changes = [change_of(task, commit_id) for task in changed if task.id not in batch.amended]
+
         self.recent_changes.note(commit_id, [*batch.inserted, *batch.updated])
         # A page's version vector may be older than the commits that have arrived since the page was read.
         batch.version_vector = {
@@ -374,6 +376,7 @@ class Outbox:
         self.recent_changes.forget(batch.purged)
         if batch.purges:
             self.recent_changes.forget_all()
+
         if batch.last_purge is not None:
             self.last_purge = batch.last_purge
         if changes:

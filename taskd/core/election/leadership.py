@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from taskd.core import events as ev
 from taskd.core.context import LeaderContext, SchedulerContext
@@ -24,6 +24,19 @@ from taskd.core.leader.leader import Leader
 from taskd.core.replication.standby import Stage, Standby
 from taskd.errors import NoLeader
 from taskd.protocol import messages as msg
+
+
+class _ReceivedClaim(NamedTuple):
+    sender: int
+    claim: msg.Claim
+
+
+class _LostLeader(NamedTuple):
+    """A leader that we have lost while we were in sync, and the commits that it had."""
+
+    node: msg.NodeInfo
+    lost_utc: float
+    commit_ids: list[msg.CommitId]
 
 
 class Leadership:
@@ -44,11 +57,11 @@ class Leadership:
         self._signer = common.signer
         self._sender = common.sender
         self._standby = standby
-        # A claim that we answer once all our rows are durable, and its sender.
-        self._unanswered_claim: tuple[int, msg.Claim] | None = None
-        # The leader that we have lost while we were in sync: when, UTC, and the commits that it had.
-        self._last_leader: tuple[msg.NodeInfo, float, list[msg.CommitId]] | None = None
-        self._last_sent: tuple[msg.Term | None, bool] = (None, False)
+        self._unanswered_claim: _ReceivedClaim | None = None  # answered once all our rows are durable
+        self._last_leader: _LostLeader | None = None
+        # What we have last broadcast: the term that we follow, and whether we are willing to lead.
+        self._announced_term: msg.Term | None = None
+        self._announced_may_lead = False
         self._refused_peers: dict[int, None] = {}  # connected peers whose invalid term was already logged
 
     def ask_leader(self, do: Callable[[Leader, float], None], now: float) -> None:
@@ -82,18 +95,18 @@ class Leadership:
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
         """Remove a disconnected node from the election, from replication, and from our claim or term."""
         node_id = event.node_id
-        was_followed = self.election.followed
+        term_before = self.election.followed
         node = self._connected.pop(node_id, None)
         self._refused_peers.pop(node_id, None)
         self.election.peer_down(node_id, now, event.is_orderly)
         self._sender.stop(node_id)
-        if self._unanswered_claim is not None and self._unanswered_claim[0] == node_id:
+        if self._unanswered_claim is not None and self._unanswered_claim.sender == node_id:
             self._unanswered_claim = None
         is_scheduler = node is not None and "scheduler" in node.roles
         if node is not None and not event.is_orderly:
             self._common.flaps.note(node_id, now)
-        if was_followed is not None and self.election.followed is None:
-            if was_followed.node_id == node_id:
+        if term_before is not None and self.election.followed is None:
+            if term_before.node_id == node_id:
                 self._note_leader(node, now)
             self._standby.leave()
         if self.claim is not None:
@@ -108,7 +121,7 @@ class Leadership:
     def _note_leader(self, node: msg.NodeInfo | None, now: float) -> None:
         """Remember which commits the leader had that we stop following, so that we can store that if we lead next."""
         if node is not None and self._standby.stage is Stage.IN_SYNC:
-            self._last_leader = (node, self._common.utc(now), self._standby.leader_commits())
+            self._last_leader = _LostLeader(node, self._common.utc(now), self._standby.leader_commits())
 
     def on_collided(self, event: ev.Collided, now: float) -> None:
         """Handle another live node with our id.
@@ -188,13 +201,13 @@ class Leadership:
 
     def _broadcast_change(self, now: float) -> None:
         """Notify the shell and all nodes if our leader, or our willingness to lead, has changed."""
-        status = self._own_status(now)
-        if status == self._last_sent:
+        term, may_lead = self._own_status(now)
+        if term == self._announced_term and may_lead == self._announced_may_lead:
             return
-        if status[0] != self._last_sent[0]:  # The leader has changed.
-            term = status[0]
+        if term != self._announced_term:
             self._outbox.at_once(Follow(term.node_id if term is not None else None, term))
-        self._last_sent = status
+        self._announced_term = term
+        self._announced_may_lead = may_lead
         self.broadcast_leading(now)
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
@@ -272,7 +285,7 @@ class Leadership:
         since = self._standby.in_sync_since
         is_behind = since is None or now < since + self._common.settings.restart_grace_s
         is_behind &= not self._common.is_shared
-        if self._last_leader is not None and self._nodes.is_scheduler(self._last_leader[0].node_id):
+        if self._last_leader is not None and self._nodes.is_scheduler(self._last_leader.node.node_id):
             self._nodes.write_scheduler(*self._last_leader)
         self._last_leader = None
         leader.begin(list(self.election.schedulers()), now, is_behind=is_behind)
@@ -284,7 +297,8 @@ class Leadership:
             self.claim = None
             self._resign()
             # Force a new Leading message, so that the schedulers that granted the claim stop waiting for us.
-            self._last_sent = (None, not self._last_sent[1])
+            self._announced_term = None
+            self._announced_may_lead = not self._announced_may_lead
 
     def _resign(self) -> None:
         """Discard our uncommitted changes. Waiting clients get NoLeader; log lines and node events still go out."""
@@ -317,7 +331,7 @@ class Leadership:
             return
         self.election.grant(message.term, now)
         self._standby.leave()
-        self._unanswered_claim = (sender, message)
+        self._unanswered_claim = _ReceivedClaim(sender, message)
 
     def on_page_taken(self, sender: int, message: msg.PageTaken, now: float) -> None:
         """The receiver has made one of our pages durable."""

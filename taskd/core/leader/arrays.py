@@ -146,7 +146,7 @@ class Arrays:
     def end_turn(self, now: float) -> None:
         """At the end of a turn: write the next entries, and finish complete arrays."""
         dirty = self._array_counts.dirty
-        left = BATCH
+        writes_left = BATCH
         # The end of an entry makes room in each array of its sweep.
         due = {other: None for tally in dirty for other in self._array_counts.sharing_limit(tally)}
         dirty.update(due)
@@ -162,10 +162,10 @@ class Arrays:
                 del dirty[tally]
                 self._end_early(tally, array, now)
             elif (room := self._room_for_entries(array.spec.owner)) is not None:
-                left -= self._write_next(tally, array, min(left, room), now)
+                writes_left -= self._write_next(tally, array, min(writes_left, room), now)
 
-    def _write_next(self, tally: ArrayCount, array: Task, left: int, now: float) -> int:
-        """Write as many further entries as the array's limit allows, but at most `left`. Returns how many.
+    def _write_next(self, tally: ArrayCount, array: Task, count_max: int, now: float) -> int:
+        """Write as many further entries as the array's limit allows, but at most `count_max`. Returns how many.
 
         When all entries have been written and have ended, this starts the final count of their rows.
         """
@@ -174,26 +174,25 @@ class Arrays:
         if tally.numbers is None:  # The array came from another scheduler.
             self._read_entry_counts(tally, array, self._restore_progress)
             return 0
-        free = (array_spec.at_once or WINDOW) - sum(
-            len(other.open) for other in self._array_counts.sharing_limit(tally)
-        )
-        if free < BATCH and tally.open and not array_spec.at_once:
-            free = 0  # Wait until a whole batch can be written.
-        count = 0
-        while count < min(free, left):
+        unfinished = sum(len(other.open) for other in self._array_counts.sharing_limit(tally))
+        room = (array_spec.at_once or WINDOW) - unfinished
+        if room < BATCH and tally.open and not array_spec.at_once:
+            room = 0  # Wait until a whole batch can be written.
+        written = 0
+        while written < min(room, count_max):
             number = tally.next()
             if number is None or array.record.cancel_wanted:
                 break
             tally.take(number)
             self._write(tally, array, number, now)
-            count += 1
+            written += 1
         if array.record.cancel_wanted:
-            pass  # An item could not be read.
-        elif tally.next() is None and not tally.open:
+            return written  # An item could not be read. The array stays dirty, so that `end_turn` ends it early.
+        if tally.next() is None and not tally.open:
             self._read_entry_counts(tally, array, self._on_final_count)
-        elif tally.next() is None or count >= free:
+        elif tally.next() is None or written >= room:
             del self._array_counts.dirty[tally]  # The array is marked as dirty again when its next entry ends.
-        return count
+        return written
 
     def _write(self, tally: ArrayCount, array: Task, number: int, now: float) -> None:
         """Create the task for the entry `number`. If its item cannot be read, cancel the whole array."""

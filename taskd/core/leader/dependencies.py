@@ -14,6 +14,9 @@ from collections import deque
 from collections.abc import Iterable
 from functools import partial
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from taskd.core.context import EnsureLoaded, LeaderContext
 from taskd.core.effects import ReadStates
 from taskd.core.events import StatesRead
@@ -42,6 +45,15 @@ _ENDINGS: dict[int, str] = {
 }
 
 
+class _EndedUpstream(Struct, frozen=True):
+    """An upstream task that has ended, and whose dependents are still to be notified."""
+
+    id: bytes
+    state: int  # a final state, or PURGED
+    spec: TaskSpec | None  # if it is known
+    cursor: bytes = b""  # the last condition that was processed, if the dependents take several turns
+
+
 class Dependencies:
     """The dependencies of one term. For `ensure_loaded`, see Leader."""
 
@@ -56,8 +68,7 @@ class Dependencies:
         self._conditions = PackedSet(2 * ID_BYTES + 1)
         # Each element is (dependent id, upstream id), and stays until the upstream task has ended.
         self._open = PackedSet(2 * ID_BYTES)
-        # Ended upstream tasks: the id, the last condition that was processed, the state, and the spec if it is known.
-        self._ended: deque[tuple[bytes, bytes, int, TaskSpec | None]] = deque()
+        self._ended: deque[_EndedUpstream] = deque()
         # Upstream tasks whose state must be read, because they may have ended already.
         self._unread: dict[bytes, None] = {}
         # Upstream tasks without a row here; another scheduler may still have the row.
@@ -116,23 +127,22 @@ class Dependencies:
         if self._unknown and self._standbys.is_all_here(now):
             self._unread |= self._unknown
             self._unknown.clear()
-        left = AT_ONCE
-        while self._lifecycle.news or (self._ended and left > 0):
-            news = self._lifecycle.news
+        notifications_left = AT_ONCE
+        while self._lifecycle.news or (self._ended and notifications_left > 0):
+            changed = self._lifecycle.news
             self._lifecycle.news = []
-            for task in news:
+            for task in changed:
                 self._on_task_changed(task, now)
-            if self._ended and left > 0:
-                left -= self._notify_dependents(*self._ended.popleft(), left, now)
+            if self._ended and notifications_left > 0:
+                notifications_left -= self._notify_dependents(self._ended.popleft(), notifications_left, now)
         unread = [task_id for task_id in self._unread if task_id not in self._lifecycle.tasks]
         self._unread.clear()
         if unread:
-            self._context.after_commit(
-                lambda now: self._context.read(
-                    lambda call: ReadStates(call, unread), partial(self._on_states_read, unread)
-                )
-            )
+            self._context.after_commit(partial(self._read_states, unread))
         self._lifecycle.has_dependents = bool(self._conditions or self._postponed) or self.is_behind
+
+    def _read_states(self, ids: list[bytes], now: float) -> None:
+        self._context.read(lambda call: ReadStates(call, ids), partial(self._on_states_read, ids))
 
     def _on_task_changed(self, task: Task, now: float) -> None:
         """Register the conditions of an unfinished task.
@@ -175,7 +185,7 @@ class Dependencies:
         if is_array(upstream):
             read_arrays(self._context, [upstream], partial(self._on_sweep_read, upstream), now)
         else:
-            self._ended.append((upstream, b"", state, spec))
+            self._ended.append(_EndedUpstream(upstream, state, spec))
 
     def _on_sweep_read(self, upstream: bytes, rows: dict[bytes, TaskRow], now: float) -> None:
         """Wait for an unfinished retry in the sweep of an ended upstream array, or read how the sweep has ended."""
@@ -196,26 +206,25 @@ class Dependencies:
         if state is None:
             self._on_missing(upstream, now)
         else:
-            self._ended.append((upstream, b"", state, spec))
+            self._ended.append(_EndedUpstream(upstream, state, spec))
 
     def _on_missing(self, upstream: bytes, now: float) -> None:
         """Treat an upstream task without a row as purged, unless an absent scheduler may still have the row."""
         if self._standbys.is_all_here(now):
-            self._ended.append((upstream, b"", PURGED, None))
+            self._ended.append(_EndedUpstream(upstream, PURGED, None))
         else:
             self._unknown[upstream] = None
 
-    def _notify_dependents(
-        self, upstream: bytes, after: bytes, state: int, spec: TaskSpec | None, count: int, now: float
-    ) -> int:
+    def _notify_dependents(self, ended: _EndedUpstream, count: int, now: float) -> int:
         """Notify the next `count` dependents of an upstream task that has ended. Returns how many were found."""
-        keys = self._conditions.starting_with(upstream, count, after)
+        upstream = ended.id
+        keys = self._conditions.starting_with(upstream, count, ended.cursor)
         if len(keys) == count:
-            self._ended.appendleft((upstream, keys[-1], state, spec))
+            self._ended.appendleft(replace(ended, cursor=keys[-1]))
         dependents = [
             (condition, task_id) for condition, task_id in map(_unpack, keys) if task_id + upstream in self._open
         ]
-        has_succeeded = None if state == PURGED else state == SUCCEEDED
+        has_succeeded = None if ended.state == PURGED else ended.state == SUCCEEDED
 
         def notify(rows: dict[bytes, TaskRow], now: float) -> None:
             """Cancel each dependent whose condition has failed, and release each one that waits for nothing else."""
@@ -225,7 +234,7 @@ class Dependencies:
                 if task is None or task.state is not WAITING or not self._open.discard(dependent + upstream):
                     continue  # The dependent task has ended meanwhile, or another leader has released it.
                 if not condition.holds(has_succeeded):
-                    reason = f"{_name_for(task.spec.owner, upstream, spec)} {_ENDINGS[state]}"
+                    reason = f"{_name_for(task.spec.owner, upstream, ended.spec)} {_ENDINGS[ended.state]}"
                     self._lifecycle.finish(task, CANCELLED, now_utc, reason, "dependency")
                 elif not self._open.starting_with(dependent, 1):
                     self._lifecycle.release(task, now_utc)

@@ -163,13 +163,18 @@ def _explain_open_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
         return _explain_running(task, where)
     if text := _deadlock_text(scheduler, task):
         return WaitReason("Deadlock", text)
+    return _explain_assigned(scheduler, task, worker)
+
+
+def _explain_assigned(scheduler: Scheduler, task: Task, worker: KnownWorker) -> WaitReason:
+    """Why a connected worker has not started a task that it was given."""
     assert task.scheduling_class is not None
-    before = list(takewhile(lambda other: other is not task, worker.not_begun))
-    short = worker.short_of(task.scheduling_class, worker.begun + before)
-    if not short:
-        return WaitReason("Assigned", f"it was sent to {where}, which has room for it and has not started it yet")
-    wanted = "a free slot" if short == ["slots"] else f"free {' and '.join(short)}"
-    text = f"it waits at {where} for {wanted}"
+    tasks_ahead = list(takewhile(lambda other: other is not task, worker.not_begun))
+    lacking = worker.short_of(task.scheduling_class, worker.begun + tasks_ahead)
+    if not lacking:
+        return WaitReason("Assigned", f"it was sent to {worker.name}, which has room for it and has not started it yet")
+    wanted = "a free slot" if lacking == ["slots"] else f"free {' and '.join(lacking)}"
+    text = f"it waits at {worker.name} for {wanted}"
     if scheduler.leader is not None:
         text = "; ".join([text, *_kept_away_texts(_kept_away(scheduler.leader.rules, task, scheduler.registry))])
     return WaitReason("Assigned", text)
@@ -205,6 +210,25 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
     fits = tuple(_fit(worker, scheduling_class, no_files) for worker in workers)
     connected = [worker for worker in workers if worker.is_connected]
     queue = scheduler.task_cache.queue
+    position = _queue_position(scheduler, task, scheduling_class, connected) if task is not None else None
+    able = [worker for worker in connected if worker.could_run(scheduling_class)]
+    if (why := _explain_no_worker(scheduling_class, connected, able, fits, no_files)) is not None:
+        return replace(why, position=position, fits=fits)
+    if queue.is_kept_back(scheduling_class):
+        text = "another scheduler is offline and may know that it has run, and on_lost is fail"
+        return WaitReason("MayHaveRun", text, position, queue.kept_until_utc, fits)
+    why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
+    if why.reason == "Resources" and (withheld := _withheld_gpus(connected, scheduling_class)):
+        why = replace(why, text=f"{why.text}; {withheld}")
+    if task is not None and scheduler.leader is not None and why.reason in ("Resources", "Reservation", "Share"):
+        return _with_holders(why, task, scheduling_class, able, scheduler.leader)
+    return why
+
+
+def _queue_position(
+    scheduler: Scheduler, task: Task, scheduling_class: SchedulingClass, connected: list[KnownWorker]
+) -> int | None:
+    """How many ready tasks come before this task."""
     policy = scheduler.registry.policy
 
     def compare(other: SchedulingClass) -> int:
@@ -217,39 +241,33 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
         # With fair share, the tasks of other owners have no fixed place ahead of this task.
         return -1 if policy.is_fair and other.owner != scheduling_class.owner else 0
 
-    position = queue.position(task, compare) if task is not None else None
+    return scheduler.task_cache.queue.position(task, compare)
+
+
+def _explain_no_worker(
+    scheduling_class: SchedulingClass,
+    connected: list[KnownWorker],
+    able: list[KnownWorker],
+    fits: tuple[WorkerFit, ...],
+    no_files: str,
+) -> WaitReason | None:
+    """Why no worker would take such a task even when idle. None if a worker would."""
     if not connected:
-        return WaitReason("NoMatchingNode", _none_connected(fits), position, fits=fits)
-    if not any(scheduling_class.type in worker.types for worker in connected):
+        return WaitReason("NoMatchingNode", _none_connected(fits))
+    of_type = [worker for worker in connected if scheduling_class.type in worker.types]
+    if not of_type:
         hint = _suggest_type(scheduling_class.type, connected)
-        text = f"no connected worker has a handler for {scheduling_class.type!r}{hint}"
-        return WaitReason("NoHandler", text, position, fits=fits)
-    able = [worker for worker in connected if worker.could_run(scheduling_class)]
-    if not able and (withheld := _withheld_gpus(connected, scheduling_class)):
-        return WaitReason("Resources", f"it waits while {withheld}", position, fits=fits)
+        return WaitReason("NoHandler", f"no connected worker has a handler for {scheduling_class.type!r}{hint}")
     if not able:
-        of_type = [worker for worker in connected if scheduling_class.type in worker.types]
-        return WaitReason(
-            "NoMatchingNode", _no_able_worker_text(of_type, scheduling_class, no_files), position, fits=fits
-        )
-    if not any(worker.may_take for worker in able):
-        closed = [
-            f"{worker.name} is {worker.offer.closed}"
-            for worker in able
-            if worker.offer.closed and worker.drain_reason is None
-        ]
-        if closed:
-            return WaitReason("WorkerClosed", short_list(closed, NAMED_MAX), position, fits=fits)
-        return WaitReason("NoMatchingNode", "every worker that could run it is drained", position, fits=fits)
-    if queue.is_kept_back(scheduling_class):
-        text = "another scheduler is offline and may know that it has run, and on_lost is fail"
-        return WaitReason("MayHaveRun", text, position, queue.kept_until_utc, fits)
-    why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
-    if why.reason == "Resources" and (withheld := _withheld_gpus(connected, scheduling_class)):
-        why = replace(why, text=f"{why.text}; {withheld}")
-    if task is not None and scheduler.leader is not None and why.reason in ("Resources", "Reservation", "Share"):
-        return _with_holders(why, task, scheduling_class, able, scheduler.leader)
-    return why
+        if withheld := _withheld_gpus(connected, scheduling_class):
+            return WaitReason("Resources", f"it waits while {withheld}")
+        return WaitReason("NoMatchingNode", _no_able_worker_text(of_type, scheduling_class, no_files))
+    if any(worker.may_take for worker in able):
+        return None
+    if closed := [worker for worker in able if worker.offer.closed and worker.drain_reason is None]:
+        texts = [f"{worker.name} is {worker.offer.closed}" for worker in closed]
+        return WaitReason("WorkerClosed", short_list(texts, NAMED_MAX))
+    return WaitReason("NoMatchingNode", "every worker that could run it is drained")
 
 
 def _with_holders(
@@ -260,13 +278,10 @@ def _with_holders(
     Only users who have held it for a minute are named. The text also says whether their tasks may be preempted.
     """
     able = [worker for worker in able if worker.may_take]
-    shortages = Counter(
-        name for it in able for name, amount in wanted.needs if it.used.get(name, 0) + amount > it.offer.capacity[name]
-    )
-    name = max(shortages, key=lambda name: (shortages[name], name == "gpus"), default="slots")
-    held = Counter[str]()
+    resource = _scarcest_resource(wanted, able)
+    amount_by_owner = Counter[str]()
     held_s: dict[str, float] = {}
-    holding: list[Task] = []
+    holding_tasks: list[Task] = []
     now_utc = leader.rules.now_utc
     for worker in able:
         for task in worker.at_work:
@@ -275,23 +290,33 @@ def _with_holders(
             if owner == wanted.owner:
                 continue
             amounts = {**worker.amounts(task.scheduling_class), "slots": THOUSANDTHS_PER_UNIT}
-            if amount := amounts.get(name):
-                held[owner] += amount
-                holding.append(task)
+            if amount := amounts.get(resource):
+                amount_by_owner[owner] += amount
+                holding_tasks.append(task)
                 held_s[owner] = max(held_s.get(owner, 0.0), now_utc - task.record.attempts[-1].dispatched_utc)
-    holders = [
-        f"{owner} holds {_quantity(name, amount)} (for {_rough_time(held_s[owner])})"
-        for owner, amount in held.most_common()
+    holder_texts = [
+        f"{owner} holds {_quantity(resource, amount)} (for {_rough_time(held_s[owner])})"
+        for owner, amount in amount_by_owner.most_common()
         if held_s[owner] >= 60
     ]
-    if not holders:
+    if not holder_texts:
         return why
-    text = f"{why.text}; {short_list(holders, NAMED_MAX)}"
-    if not_yet := leader.preemption.why_not_yet(waiting, holding, now_utc):
+    text = f"{why.text}; {short_list(holder_texts, NAMED_MAX)}"
+    if not_yet := leader.preemption.why_not_yet(waiting, holding_tasks, now_utc):
         text += f"; {not_yet}"
     if why.reason == "Reservation" or why.position == 0:
         text += "; this task is next"
     return replace(why, text=text)
+
+
+def _scarcest_resource(wanted: SchedulingClass, workers: list[KnownWorker]) -> str:
+    """The resource that such a task lacks on most workers. GPUs win a tie. "slots" if no resource is short."""
+    shortages = Counter[str]()
+    for worker in workers:
+        for name, amount in wanted.needs:
+            if worker.used.get(name, 0) + amount > worker.offer.capacity[name]:
+                shortages[name] += 1
+    return max(shortages, key=lambda name: (shortages[name], name == "gpus"), default="slots")
 
 
 def _rough_time(seconds: float) -> str:
@@ -377,37 +402,44 @@ def _explain_rules(
 
     Returns None if neither is the case.
     """
-    against = _kept_away(rules, task, able)
-    texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in against.items()}
+    rule_by_worker = _kept_away(rules, task, able)
     reserved = rules.reservations.worker_for(task)
-    if reserved is not None:
-        texts[reserved.node_id] = "is being emptied for it"
-    fits = tuple(replace(fit, fits=False, why=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
+    fits = _fits_under_rules(fits, rule_by_worker, reserved)
     if reserved is not None and rules.reservations.by_worker[reserved].is_pinned:
         owners = sorted({other.spec.owner for other in reserved.at_work if other.stopped_because})
         text = f"it is next: tasks of {short_list(owners, NAMED_MAX) or 'others'} on {reserved.name} are giving way"
         return WaitReason("Preemption", text, position, fits=fits)
     awaited_worker = rules.awaited_by(task)
-    if awaited_worker is not None and awaited_worker not in against:
+    if awaited_worker is not None and awaited_worker not in rule_by_worker:
         text = f"it waits for {awaited_worker.name}, the only worker with the newest state of its directory"
         if awaited_worker not in able and awaited_worker.offer.withheld_because:
             text += f". Its GPUs are {awaited_worker.offer.withheld_because}"
             text += ". If that worker is stopped, the task starts from its last copy"
         return WaitReason(PlacementRule.STATE.value, text, position, fits=fits)
-    if full := [worker for worker, rule in against.items() if rule is PlacementRule.MEMORY]:
+    if full := [worker for worker, rule in rule_by_worker.items() if rule is PlacementRule.MEMORY]:
         return WaitReason("Memory", _memory_text(rules.memory, task, full), position, fits=fits)
-    if delivering := [worker for worker, rule in against.items() if rule is PlacementRule.DELIVERIES]:
+    if delivering := [worker for worker, rule in rule_by_worker.items() if rule is PlacementRule.DELIVERIES]:
         return WaitReason("Deliveries", _deliveries_text(task.spec.owner, delivering), position, fits=fits)
     if reserved is not None:
         return WaitReason("Reservation", f"{reserved.name} is being emptied for it", position, fits=fits)
-    if not against:
+    if not rule_by_worker:
         return None
-    rule = next(iter(against.values()))
+    rule = next(iter(rule_by_worker.values()))
     until_utc = avoids_since_utc(task) + avoids_for_s(task) if rule is PlacementRule.AVOIDANCE else None
     awaited = "the end of a pause" if rule is PlacementRule.OBSTACLE else "another worker"
     return WaitReason(
-        rule.value, f"it waits for {awaited}: {'; '.join(_kept_away_texts(against))}", position, until_utc, fits
+        rule.value, f"it waits for {awaited}: {'; '.join(_kept_away_texts(rule_by_worker))}", position, until_utc, fits
     )
+
+
+def _fits_under_rules(
+    fits: tuple[WorkerFit, ...], rule_by_worker: dict[KnownWorker, PlacementRule], reserved: KnownWorker | None
+) -> tuple[WorkerFit, ...]:
+    """Correct `fits` for the workers that a rule keeps the task from, and for the worker that is reserved for it."""
+    texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in rule_by_worker.items()}
+    if reserved is not None:
+        texts[reserved.node_id] = "is being emptied for it"
+    return tuple(replace(fit, fits=False, why=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
 
 
 def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
@@ -464,14 +496,19 @@ def _explain_cap(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRe
                 f"its queue {name} is paused, until somebody resumes it: taskd queue resume {shlex.quote(name)}",
             )
         return "QueueFull", f"its queue {name} runs at most {settings.at_once} at once, and that limit is reached"
+    return "Limit", _limit_text(name, scheduling_class, registry)
+
+
+def _limit_text(name: str, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> str:
+    """How many tasks hold the limit `name`, and which owner has most of them."""
     holders = registry.holders()[name]
-    ((most, count),) = holders.most_common(1)
+    ((main_owner, count),) = holders.most_common(1)
     total = holders.total()
     tasks = "1 task holds it" if total == 1 else f"{total} tasks hold it"
     whose = f"{count} of them are"
     if count == total:
         whose = "all of them are" if total > 1 else "it is"
-    return "Limit", f"it waits for the limit {name}:{dict(scheduling_class.limits)[name]}: {tasks}, {whose} {most}'s"
+    return f"it waits for the limit {name}:{dict(scheduling_class.limits)[name]}: {tasks}, {whose} {main_owner}'s"
 
 
 def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[KnownWorker]) -> str:
@@ -510,13 +547,13 @@ def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) 
 def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
     """Whether this worker could start such a task now, or ever, with the reason in words."""
     offer = worker.offer
-    lacks = _why_unable(worker, scheduling_class, no_files)
+    why_unable = _why_unable(worker, scheduling_class, no_files)
     if not worker.is_connected:
-        ever = None if offer == NOTHING_OFFERED else not lacks
-        why = "is not connected" + (f", and {lacks}" if ever is False else "")
-        return WorkerFit(worker.node_id, worker.name, fits=False, ever=ever, why=why, is_connected=False)
-    if lacks:
-        why = lacks
+        could_ever_fit = None if offer == NOTHING_OFFERED else not why_unable
+        why = "is not connected" + (f", and {why_unable}" if could_ever_fit is False else "")
+        return WorkerFit(worker.node_id, worker.name, fits=False, ever=could_ever_fit, why=why, is_connected=False)
+    if why_unable:
+        why = why_unable
     elif worker.drain_reason is not None:
         why = "is drained" + (f": {worker.drain_reason}" if worker.drain_reason else "")
     elif offer.closed:
@@ -533,7 +570,7 @@ def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_fil
         why = _scarce_resources(worker, scheduling_class)
     else:
         return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has room")
-    return WorkerFit(worker.node_id, worker.name, fits=False, ever=not lacks, why=why)
+    return WorkerFit(worker.node_id, worker.name, fits=False, ever=not why_unable, why=why)
 
 
 def _scarce_resources(worker: KnownWorker, scheduling_class: SchedulingClass) -> str:

@@ -59,18 +59,17 @@ class LateResults:
         for ended in [ended for ended in late if ended.key in genuine]:
             key = ended.key
             task = self._lifecycle.tasks.get(key.task_id)
-            is_known = self._outbox.version_vector.covers(key.commit_id) or is_all_here
-            if task is not None and ended.outcome == Outcome.OK:
+            is_commit_known = self._outbox.version_vector.covers(key.commit_id) or is_all_here
+            if task is None:
+                not_in_memory[ended] = is_commit_known
+            elif ended.outcome == Outcome.OK:
                 if task.key is not None:
                     self._cancel_open_attempt(task, task.key)
                 self._lifecycle.late_success(task, ended, sender, self._context.utc(now))
-            elif task is not None and is_known:
+                self._acknowledge(sender, key)
+            elif is_commit_known:
                 self._lifecycle.note_late(task, ended, sender)
-            else:
-                if task is None:
-                    not_in_memory[ended] = is_known
-                continue
-            self._acknowledge(sender, key)
+                self._acknowledge(sender, key)
         if not_in_memory:
             self._look_up(sender, not_in_memory, now)
 

@@ -439,6 +439,10 @@ class Leader:
                 self.outbox.after_durable(Reply(event.call, Conflict("somebody else has just retried this sweep")))
                 return
         self._accept(event, now, rows)
+        self._link_originals(event, rows, now)
+
+    def _link_originals(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
+        """Record in each original task which of the submitted tasks retries it."""
         for new in event.tasks:
             task = self.lifecycle.tasks.get(new.spec.retry_of)
             row = rows.get(new.spec.retry_of)
@@ -495,12 +499,12 @@ class Leader:
         """
         by_worker: dict[int, dict[msg.AttemptKey, Task]] = {}
         for task in cancelled:
-            meant = [task]
+            targets = [task]
             if task.spec.array is not None:
-                meant = [entry for worker in self.registry for entry in worker.entries_of(task.id)]
-            for each in meant:
-                if each.key is not None:
-                    by_worker.setdefault(each.record.attempts[-1].worker, {})[each.key] = each
+                targets = [entry for worker in self.registry for entry in worker.entries_of(task.id)]
+            for target in targets:
+                if target.key is not None:
+                    by_worker.setdefault(target.record.attempts[-1].worker, {})[target.key] = target
         for node_id, tasks in by_worker.items():
             if self._connected_worker(node_id) is not None:
                 self.outbox.send(node_id, msg.Cancel(self.term, tuple(tasks), is_repeated=True))
@@ -651,7 +655,7 @@ class Leader:
         self._acknowledged.clear()
         # Timers run before placement, because a task that has just expired must not start.
         now_utc = self.context.utc(now)
-        is_behind = self.lifecycle.tick(now_utc)
+        has_overdue_timers = self.lifecycle.tick(now_utc)
         if self.task_cache.array_counts.dirty:
             self.arrays.end_turn(now)
         if self.lifecycle.has_dependents or self.dependencies.is_behind:
@@ -663,7 +667,7 @@ class Leader:
         self.schedules.end_turn(now)
         self.rules.reservations.review()  # A holder may have been cancelled, or a worker lost.
         queue = self.lifecycle.queue
-        may_hand_out = not (self.is_stopping or self._awaited or is_behind)
+        may_hand_out = not (self.is_stopping or self._awaited or has_overdue_timers)
         self.is_handing_out = may_hand_out
         while True:
             if may_hand_out and (self.registry.grown or queue.fresh):
@@ -708,19 +712,23 @@ class Leader:
             else:
                 self._purge(now)
         for node_id in (*self._grace.pop_due(now), *self._long_task_grace.pop_due(now)):
-            worker = self.registry.get(node_id)
-            if worker is None:
-                continue  # The worker was forgotten.
-            if node_id in self._registering:  # The worker is back, and only waits for our disk.
-                self._grace.set(node_id, now + REVIEW_S)
-                continue
-            spares_long_tasks = self._long_task_grace.get(node_id) is not None
-            lost = list(worker.assigned.values())
-            if spares_long_tasks:
-                lost = [task for task in lost if not self._is_worth_waiting(task, now)]
-            if lost or not spares_long_tasks:
-                self._log("warning", "worker declared lost", worker=worker.name, open=len(lost))
-            self._declare_lost(worker, lost, "its worker is gone", "worker_lost", now)
+            self._on_grace_expired(node_id, now)
+
+    def _on_grace_expired(self, node_id: int, now: float) -> None:
+        """Declare the attempts of an absent worker lost. Long tasks are spared while their own grace period lasts."""
+        worker = self.registry.get(node_id)
+        if worker is None:
+            return  # The worker was forgotten.
+        if node_id in self._registering:  # The worker is back, and only waits for our disk.
+            self._grace.set(node_id, now + REVIEW_S)
+            return
+        spares_long_tasks = self._long_task_grace.get(node_id) is not None
+        lost = list(worker.assigned.values())
+        if spares_long_tasks:
+            lost = [task for task in lost if not self._is_worth_waiting(task, now)]
+        if lost or not spares_long_tasks:
+            self._log("warning", "worker declared lost", worker=worker.name, open=len(lost))
+        self._declare_lost(worker, lost, "its worker is gone", "worker_lost", now)
 
     def _recall_overdue(self, now: float) -> None:
         """Recall the tasks that have waited at a worker for too long, and set the timer for the next check."""

@@ -178,28 +178,32 @@ class MemoryNeeds:
         becomes `preempted`. The task then runs again without using a retry.
         """
         report = decode_report(ended.report)
-        peak = report.memory_peak_bytes
-        self._learn(task, peak)
+        peak_bytes = report.memory_peak_bytes
+        self._learn(task, peak_bytes)
         sweep = self._sweep_of(task)
         if sweep is not None:
             sweep.measured.pop(task.id, None)
             if ended.outcome == Outcome.OK:
-                sweep.on_success(peak)
+                sweep.on_success(peak_bytes)
         if ended.outcome != Outcome.OOM or report.error is None or report.error.type != MEMORY_FULL:
             return ended
-        next_need = _with_margin(peak, worker.memory_bytes)
-        if sweep is not None and not sweep.covers(peak):
-            sweep.killed = max(sweep.killed, next_need)
+
+        # The kernel has killed the command because the machine was full.
+        next_need_bytes = _with_margin(peak_bytes, worker.memory_bytes)
+        if sweep is not None and not sweep.covers(peak_bytes):
+            sweep.killed = max(sweep.killed, next_need_bytes)
             sweep.killed_utc = now_utc
-        has_company = worker.at_work or worker.deliveries
-        was_alone = not has_company and worker.last_end_utc <= max(ended.started_utc, ended.ended_utc - COMPANY_S)
-        consequence = self._why_it_fails(task, worker, was_alone=was_alone)
-        if not consequence:
+        has_other_tasks = worker.at_work or worker.deliveries
+        was_alone = not has_other_tasks and worker.last_end_utc <= max(ended.started_utc, ended.ended_utc - COMPANY_S)
+        if why_it_fails := self._why_it_fails(task, worker, was_alone=was_alone):
+            consequence = why_it_fails
+        else:
             ended = replace(ended, outcome=Outcome.PREEMPTED)
             consequence = "It starts again with more memory"
             if was_alone:  # No machine of this size is enough.
-                next_need = _with_margin(int(worker.memory_bytes / SAME_SIZE), self._largest_bytes(task))
-            task.record.memory_bytes = WHOLE_MACHINE if task.record.memory_bytes else max(1, next_need)
+                next_need_bytes = _with_margin(int(worker.memory_bytes / SAME_SIZE), self._largest_bytes(task))
+            was_killed_before = task.record.memory_bytes != 0
+            task.record.memory_bytes = WHOLE_MACHINE if was_killed_before else max(1, next_need_bytes)
         text = f"{report.error.message}; {worker.name} has {format_size(worker.memory_bytes)} for tasks. {consequence}"
         return replace(ended, report=encode(replace(report, error=error_info(MEMORY_FULL, text))))
 

@@ -196,27 +196,29 @@ class Preemption:
         """
         allowed = [candidate for candidate in stoppable if self._is_fair(task, [candidate])]
         staying = [other for other in worker.at_work if not other.stopped_because]
-        if not allowed and len(staying) == len(worker.at_work):
+        is_stopping_any = len(staying) < len(worker.at_work)
+        if not allowed and not is_stopping_any:
             return None
-        lack = self._lack(task, worker, staying)
-        frees = {candidate: self._amounts(candidate, worker) for candidate in allowed}
+        shortfall = self._lack(task, worker, staying)
+        held_by = {candidate: self._amounts(candidate, worker) for candidate in allowed}
 
         def order(candidate: Task) -> tuple[float, float]:
-            """A sort key, greatest for the best victim: how much of the lack it frees, then how recently it started."""
-            usefulness = sum(min(1.0, frees[candidate][name] / amount) for name, amount in lack.items())
+            """A sort key, greatest for the best victim: how much of the shortfall it frees, then its start time."""
+            usefulness = sum(min(1.0, held_by[candidate][name] / amount) for name, amount in shortfall.items())
             return usefulness, candidate.changed_s  # The youngest attempt has the least work to lose.
 
         victims: list[Task] = []
         freed = Counter[str]()
         for candidate in sorted(allowed, key=order, reverse=True):
-            if frees[candidate] & (lack - freed) and self._is_fair(task, [*victims, candidate]):
+            frees_something_needed = bool(held_by[candidate] & (shortfall - freed))
+            if frees_something_needed and self._is_fair(task, [*victims, candidate]):
                 victims.append(candidate)
-                freed += frees[candidate]
+                freed += held_by[candidate]
         for victim in victims[::-1]:  # A later choice can make an earlier one needless.
-            if lack <= freed - frees[victim]:
+            if shortfall <= freed - held_by[victim]:
                 victims.remove(victim)
-                freed -= frees[victim]
-        return victims if lack <= freed else None
+                freed -= held_by[victim]
+        return victims if shortfall <= freed else None
 
     def _lack(self, task: Task, worker: KnownWorker, others: list[Task]) -> Counter[str]:
         """What the task would lack next to these others. Empty if it would start."""

@@ -7,13 +7,14 @@ A *parent* is a running task that has submitted other tasks, its *children*.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
 from taskd.core.leader.breaker_state import PAUSE_S_MAX
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.worker_registry import KnownWorker
+from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
@@ -72,6 +73,16 @@ def find_deadlocks(leader: Leader) -> list[Deadlock]:
     parents = _waiting_parents(leader)
     if not parents:
         return []
+    children = _waiting_children(leader, parents)
+    by_owner: dict[str, Deadlock] = {}
+    for child in sorted(children.values(), key=lambda task: task.changed_s):
+        if child.spec.owner not in by_owner and (deadlock := _deadlock_of(leader, child, parents)):
+            by_owner[child.spec.owner] = deadlock
+    return list(by_owner.values())
+
+
+def _waiting_children(leader: Leader, parents: dict[bytes, Task]) -> dict[SchedulingClass, Task]:
+    """For each scheduling class, one child of these parents that waits in the queue or at a worker."""
     children: dict[SchedulingClass, Task] = {}
     for class_queue in leader.task_cache.queue.class_queues():
         child = class_queue.first() if class_queue.scheduling_class.has_parent else None
@@ -83,11 +94,7 @@ def find_deadlocks(leader: Leader) -> list[Deadlock]:
         for task in worker.not_begun:
             if _is_child(task, parents) and task.scheduling_class is not None:
                 children.setdefault(task.scheduling_class, task)
-    by_owner: dict[str, Deadlock] = {}
-    for child in sorted(children.values(), key=lambda task: task.changed_s):
-        if child.spec.owner not in by_owner and (deadlock := _deadlock_of(leader, child, parents)):
-            by_owner[child.spec.owner] = deadlock
-    return list(by_owner.values())
+    return children
 
 
 def deadlock_of(leader: Leader, task: Task) -> Deadlock | None:
@@ -212,28 +219,37 @@ def _returned_repeatedly(leader: Leader) -> Iterator[StalledTask]:
 
 def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
     """Yield tasks that have been queued for long, although a worker has room and no rule or limit stops them."""
-    queue = leader.task_cache.queue
     # Placement will ask these workers in a moment in any case.
     pending = leader.registry.grown.keys() | leader.rules.kept_free.keys()
     free = [worker for worker in workers if worker.slots_taken < worker.offer.slots and worker.node_id not in pending]
     if not free:
         return
-    heads = [(class_queue, task) for class_queue in queue.class_queues() if (task := class_queue.first()) is not None]
-    heads.sort(key=lambda head: (head[0].parked_by is not None, head[1].changed_s))
-    for class_queue, task in heads[:CLASS_QUEUES_MAX]:
-        if now_utc - task.changed_s < STALLED_S or class_queue in queue.fresh:
-            continue
-        if (
-            queue.is_kept_back(class_queue.scheduling_class)
-            or leader.policy.stopped_by(class_queue.scheduling_class) is not None
-        ):
-            continue
-        if class_queue.parked_by is not None and leader.registry.grown:
-            continue  # An attempt has just ended, or a worker has just arrived.
+    for class_queue, task in _overdue_heads(leader, now_utc):
         for worker in [worker for worker in free if worker.could_start(class_queue.scheduling_class)]:
             if leader.rules.rule_against(task, worker) is None:
                 free.remove(worker)
                 yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, "not_sent")
+
+
+class _QueueHead(NamedTuple):
+    class_queue: ClassQueue
+    task: Task
+
+
+def _overdue_heads(leader: Leader, now_utc: float) -> Iterator[_QueueHead]:
+    """Yield the first task of each class queue, if it has waited for STALLED_S and no limit stops it."""
+    queue = leader.task_cache.queue
+    heads = [_QueueHead(each, task) for each in queue.class_queues() if (task := each.first()) is not None]
+    heads.sort(key=lambda head: (head.class_queue.parked_by is not None, head.task.changed_s))
+    for head in heads[:CLASS_QUEUES_MAX]:
+        scheduling_class = head.class_queue.scheduling_class
+        if now_utc - head.task.changed_s < STALLED_S or head.class_queue in queue.fresh:
+            continue
+        if queue.is_kept_back(scheduling_class) or leader.policy.stopped_by(scheduling_class) is not None:
+            continue
+        if head.class_queue.parked_by is not None and leader.registry.grown:
+            continue  # An attempt has just ended, or a worker has just arrived.
+        yield head
 
 
 def _not_started(workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:

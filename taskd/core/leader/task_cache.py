@@ -186,9 +186,8 @@ class TaskCache:
             pages = self.queue.next_pages(PAGE_TASKS)
             if pages:  # Otherwise the next tasks of those class queues were still in memory.
                 self._pages_coming += 1
-                self._read(
-                    [due_of(timed_id)[1] for _, page in pages for timed_id in page], partial(self._on_pages_read, pages)
-                )
+                task_ids = [task_id for _, page in pages for _, task_id in map(due_of, page)]
+                self._read(task_ids, partial(self._on_pages_read, pages))
         if self.timers.has_far and (due := self.timers.take_far(self._context.utc(now))):
             self._read(sorted({task_id for _, task_id in due}), partial(self._on_due_tasks_read, due))
 

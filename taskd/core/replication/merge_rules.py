@@ -33,18 +33,20 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     Raises:
         msgspec.DecodeError: One of the rows is damaged.
     """
-    one = decode_record(mine.record)
-    other = decode_record(theirs.record)
-    attempts = _join_attempts(one.attempts, other.attempts)
+    my_record = decode_record(mine.record)
+    their_record = decode_record(theirs.record)
+    attempts = _join_attempts(my_record.attempts, their_record.attempts)
     accepted = min(
-        (commit_id for commit_id in (one.accepted, other.accepted) if commit_id is not None),
+        (commit_id for commit_id in (my_record.accepted, their_record.accepted) if commit_id is not None),
         key=CommitId.rank,
         default=None,
     )
-    cancel_wanted = one.cancel_wanted or other.cancel_wanted
-    final = [(row, record) for row, record in ((mine, one), (theirs, other)) if TaskState(row.state).is_final]
-    if final:
-        row, winner = max(final, key=lambda version: _decision_rank(*version))
+    cancel_wanted = my_record.cancel_wanted or their_record.cancel_wanted
+    finished_versions = [
+        (row, record) for row, record in ((mine, my_record), (theirs, their_record)) if TaskState(row.state).is_final
+    ]
+    if finished_versions:
+        row, winner = max(finished_versions, key=lambda version: _decision_rank(*version))
         attempts = _closed_but(attempts, None)
         if winner.attempts:  # The attempt whose outcome is the task's result must be last in the list.
             token = _token(winner.attempts[-1])
@@ -57,13 +59,13 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         current = max(still_open, key=lambda attempt: (attempt.term.rank(), attempt.lsn), default=None)
         attempts = _closed_but(attempts, current)
         attempts.sort(key=lambda attempt: (attempt is current, _token(attempt)))
-        due_utc = max(one.due_utc, other.due_utc) if current is None else 0.0
+        due_utc = max(my_record.due_utc, their_record.due_utc) if current is None else 0.0
         record = Record(attempts, cancel_wanted, due_utc, "", accepted, decided=None)
         state = int(_open_state(record, current, max(mine.state, theirs.state)))
         finished_s = 0.0
-    record.cancelled_by = max(one.cancelled_by, other.cancelled_by)
-    record.runs_alone = one.runs_alone or other.runs_alone
-    record.memory_bytes = max(one.memory_bytes, other.memory_bytes)
+    record.cancelled_by = max(my_record.cancelled_by, their_record.cancelled_by)
+    record.runs_alone = my_record.runs_alone or their_record.runs_alone
+    record.memory_bytes = max(my_record.memory_bytes, their_record.memory_bytes)
     changed_s = max(mine.changed_s, theirs.changed_s)
     retried_as = max(mine.retried_as, theirs.retried_as)
     base = _row_with_valid_spec(mine, theirs)

@@ -128,7 +128,8 @@ class Entries:
         self._send_paths = spec.array.send
         self._archives = spec.array.archives
         self._inherited = spec.array.inherited
-        self._cached_block: tuple[int, list[msgspec.Raw]] = (-1, [])  # the block that was unpacked last, with its index
+        self._cached_block: list[msgspec.Raw] = []  # the block that was unpacked last
+        self._cached_block_index: int | None = None
 
     def spec(self, number: int) -> TaskSpec:
         """The entry with this number. Raises ValueError if its item cannot be read."""
@@ -161,13 +162,13 @@ class Entries:
 
     def _spec_with_item(self, number: int) -> TaskSpec:
         """Build the spec of an entry by filling its item and its number into the array's spec."""
-        common = self._template
-        name = common.name
-        argv = common.argv
-        shell = common.shell
-        params = common.params
+        template = self._template
+        name = template.name
+        argv = template.argv
+        shell = template.shell
+        params = template.params
         item = str(number)
-        if self._item_blocks and common.type == "command":
+        if self._item_blocks and template.type == "command":
             item = _read_text(self._item(number))
         elif self._item_blocks:  # The item of a handler is an object with further params.
             params = _encode_json(_read_object(params) | _read_object(self._item(number)))
@@ -183,13 +184,13 @@ class Entries:
             else:
                 argv = tuple([fill_item(argument, number, None) for argument in argv])
                 shell = fill_item(shell, number, None)
-            if common.files is not None:
-                fetch = tuple([fill_item(pattern, number, as_pattern(item)) for pattern in common.files.fetch])
-                common = replace(common, files=replace(common.files, fetch=fetch))
-        entry = Entry(self._array, number, item, common.job_number)
-        spec = replace(common, name=name, argv=argv, shell=shell, params=params, entry=entry)
-        if common.job_number:  # The Slurm job numbers of the entries follow that of their array.
-            return replace(spec, job_number=later_number(common.job_number, 1 + self._entries_before(number)))
+            if template.files is not None:
+                fetch = tuple([fill_item(pattern, number, as_pattern(item)) for pattern in template.files.fetch])
+                template = replace(template, files=replace(template.files, fetch=fetch))
+        entry = Entry(self._array, number, item, template.job_number)
+        spec = replace(template, name=name, argv=argv, shell=shell, params=params, entry=entry)
+        if template.job_number:  # The Slurm job numbers of the entries follow that of their array.
+            return replace(spec, job_number=later_number(template.job_number, 1 + self._entries_before(number)))
         return spec
 
     def parameters(self, number: int) -> dict[str, str]:
@@ -239,9 +240,10 @@ class Entries:
     def _item(self, number: int) -> msgspec.Raw:
         """The JSON item of an entry. Items are stored in compressed blocks, and the last block used is cached."""
         index, index_in_block = divmod(number - 1, BLOCK_ITEMS)
-        if self._cached_block[0] != index:
-            self._cached_block = (index, unpacked(self._item_blocks[index]))
-        return self._cached_block[1][index_in_block]
+        if self._cached_block_index != index:
+            self._cached_block = unpacked(self._item_blocks[index])
+            self._cached_block_index = index
+        return self._cached_block[index_in_block]
 
 
 def unpacked(block: bytes) -> list[msgspec.Raw]:

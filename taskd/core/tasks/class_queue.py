@@ -132,24 +132,26 @@ class ClassQueue:
     def pop(self) -> Task:
         """Remove and return the task that goes first. The queue must have a ready task."""
         while True:
-            task = self._waiting.pop(heappop(self._heap)[1], None)
+            _, timed_id = heappop(self._heap)
+            task = self._waiting.pop(timed_id, None)
             if task is not None:  # Otherwise the task was removed in the meantime.
                 return task
 
     def push(self, task: Task) -> None:
         """Add a task: to the head, or to the spilled tasks if its turn comes after a task outside the head."""
         rank = rank_of(task)
+        _, timed_id = rank
         if self._limit is not None and rank > self._limit:
-            self._spilled[rank[1]] = task
+            self._spilled[timed_id] = task
             return
         heappush(self._heap, rank)
-        self._waiting[rank[1]] = task
+        self._waiting[timed_id] = task
         if len(self._waiting) > self._window:
             self._spill()
 
     def remove(self, task: Task) -> None:
         """Remove a task that is in memory."""
-        timed_id = rank_of(task)[1]
+        _, timed_id = rank_of(task)
         if self._spilled.pop(timed_id, None) is not None:
             return
         del self._waiting[timed_id]
@@ -229,9 +231,10 @@ class ClassQueue:
         needed = []
         for task in tasks:
             rank = rank_of(task)
-            if self._coming.pop(rank[1], None) is not None:
+            _, timed_id = rank
+            if self._coming.pop(timed_id, None) is not None:
                 heappush(self._heap, rank)
-                self._waiting[rank[1]] = task
+                self._waiting[timed_id] = task
                 needed.append(task)
         for timed_id in page:
             self._coming.pop(timed_id, None)
@@ -257,7 +260,8 @@ class ClassQueue:
         for rank in ranks:
             if bound is not None and rank > bound:
                 break
-            self._waiting[rank[1]] = self._spilled.pop(rank[1])
+            _, timed_id = rank
+            self._waiting[timed_id] = self._spilled.pop(timed_id)
             heappush(self._heap, rank)
         if self._spilled:
             spilled = self._first_spilled()

@@ -177,8 +177,12 @@ def take_first(sets: dict[int, PackedSet], count_max: int, bound: tuple[int, byt
     for key in nsmallest(count_max, sets):  # No set is empty, and a user can make a million of them.
         packed = sets[key]
         count = count_max - len(taken)
-        if bound is not None and key >= bound[0]:
-            count = min(count, packed.count_below(bound[1])) if key == bound[0] else 0
+        if bound is not None:
+            bound_key, bound_element = bound
+            if key == bound_key:
+                count = min(count, packed.count_below(bound_element))
+            elif key > bound_key:
+                count = 0
         taken.update(dict.fromkeys(packed.take(count), key))
         if not len(packed):
             del sets[key]

@@ -118,10 +118,14 @@ class BegunAttempt(Struct, eq=False):
             return replace(ended, outcome=self.ends_as)
         if self.stalled_in is None or ended.outcome == Outcome.LOST:
             return ended
+        return self._end_after_stall(ended, self.stalled_in)
+
+    def _end_after_stall(self, ended: AttemptEnded, stalled_in: AttemptProgress) -> AttemptEnded:
+        """The end of an attempt that was stopped for lack of progress: returned if in setup, or else preempted."""
         # The task's code may have started just before our signal. A runner reports that no later than the end.
         has_just_started = ended.started_utc > 0 and not self.started_utc
         if has_just_started or not self.is_in_setup:
             return replace(ended, outcome=Outcome.PREEMPTED)
-        text = f"no progress for {self.stalled_in.idle_s} s while the worker {self.stalled_in.text}"
+        text = f"no progress for {stalled_in.idle_s} s while the worker {stalled_in.text}"
         report = encode(Report(error=ErrorInfo("NoProgress", text)))
         return replace(ended, outcome=Outcome.RETURNED, started_utc=0.0, report=report)

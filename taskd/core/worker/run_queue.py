@@ -153,11 +153,11 @@ class RunQueue:
                 waiting.popleft()  # The attempt was cancelled or given back.
                 continue
             is_concurrent = spec.type in self._parts_by_type and not needs_own_process(spec)
-            parts = self._parts_by_type[spec.type] if is_concurrent else self._parts_of_short_call(spec.type)
-            if not self._may_start(spec) or not self._has_slot(parts, is_concurrent, running + len(fitting)):
+            slot_parts = self._parts_by_type[spec.type] if is_concurrent else self._parts_of_short_call(spec.type)
+            if not self._may_start(spec) or not self._has_slot(slot_parts, is_concurrent, running + len(fitting)):
                 break
             waiting.popleft()
-            amounts = self._amounts(spec, is_short=parts > 0)
+            amounts = self._amounts(spec, is_short=slot_parts > 0)
             if amounts and any(
                 self._used[name] + amount > self.offer.capacity.get(name, 0) for name, amount in amounts.items()
             ):
@@ -166,8 +166,8 @@ class RunQueue:
             del specs[key]
             for name, amount in amounts.items():
                 self._used[name] += amount
-            allocation = Allocation(amounts, parts, is_exclusive=spec.exclusive, is_concurrent=is_concurrent)
-            if parts:
+            allocation = Allocation(amounts, slot_parts, is_exclusive=spec.exclusive, is_concurrent=is_concurrent)
+            if slot_parts:
                 self._count_shared(allocation, 1)
             self._exclusive_count += spec.exclusive
             fitting.append((key, spec, allocation))

@@ -155,6 +155,10 @@ class Worker:
         self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._proof))
         self._effects.append(Follow(sender, term))
         self._notify_schedulers()
+        self._register(sender, term)
+
+    def _register(self, leader: int, term: msg.Term) -> None:
+        """Send a new leader our offer, the attempts that we hold, and those whose end is not acknowledged."""
         held = (*self._running, *self._run_queue)
         unacknowledged = tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
         # Two leaders that do not know of each other can together send us more than ATTEMPTS_MAX attempts.
@@ -164,7 +168,7 @@ class Worker:
         adoptable = tuple(key for key in held if key in self._running and self._running[key].is_adoptable)
         self._effects.append(
             Send(
-                sender,
+                leader,
                 msg.Register(self._effective_offer, held, unacknowledged, term, self._proof, self._newest, adoptable),
             )
         )
@@ -344,15 +348,17 @@ class Worker:
             if running is None:
                 continue
             was_in_setup = running.is_in_setup
-            is_new = not running.started_utc and started.started_utc > 0
+            has_just_started = not running.started_utc and started.started_utc > 0
             if started.progress is not None:
                 self._record_progress(started.key, running, started.progress, now)
-            elif is_new and running.progress is not None:
+            elif has_just_started and running.progress is not None:
                 running.advance(msg.NO_PROGRESS, now)  # The phases before the start are over.
-            if is_new:
+            if has_just_started:
                 running.started_utc = started.started_utc
                 self._unreported[started.key] = None
-            if started.copies not in (None, running.copies) or started.memory_bytes not in (0, running.memory_bytes):
+            has_new_copies = started.copies is not None and started.copies != running.copies
+            has_new_size = started.memory_bytes not in (0, running.memory_bytes)  # 0: not measured
+            if has_new_copies or has_new_size:
                 running.copies = started.copies or running.copies
                 running.memory_bytes = started.memory_bytes or running.memory_bytes
                 if self._registered:
@@ -364,7 +370,7 @@ class Worker:
                 self._limits.clear(("timeout", started.key))
             elif was_in_setup:
                 self._limits.set(("timeout", started.key), now + running.spec.timeout_s)
-            elif is_new:
+            elif has_just_started:
                 # Runners report a start with a short delay. The delay counts as run time, but a step of the clock does
                 # not.
                 ran_s = min(max(0.0, self.utc(now) - started.started_utc), now - running.begun_at)
@@ -555,25 +561,33 @@ class Worker:
             running = self._running.get(key)
             if running is None:
                 continue
-            if kind == "timeout":
-                running.ends_as = Outcome.TIMEOUT
-                self._terminate(key, now, running.spec.grace_s)
-            elif kind == "stop":
-                self._preempt(key, now, INTERRUPTED_S)
-            elif self._hurried_because and running.spec.type == "command" and not self._survives_restart(running):
-                self._effects.append(EndDelivery(key, self._hurried_because))
-            else:
-                self._effects.append(Kill(key))
+            self._on_attempt_deadline(kind, key, running, now)
         for timer in self._timers.pop_due(now):
             if timer == "inventory" and self.leader is not None:
-                keys = (*self._running, *self._run_queue, *self._unacknowledged)
-                if len(keys) <= msg.ATTEMPTS_MAX:  # The leader would count attempts that are omitted as lost.
-                    self._effects.append(Send(self.leader, msg.Inventory(self._runs_seen, keys)))
+                self._send_inventory(self.leader)
                 self._timers.set("inventory", now + INVENTORY_S)
                 self._send_again()
             elif timer == "idle" and self._running:
                 self._timers.set("idle", now + IDLE_CHECK_S)
                 self._end_stalled_attempts()
+
+    def _on_attempt_deadline(self, kind: str, key: msg.AttemptKey, running: BegunAttempt, now: float) -> None:
+        """Stop an attempt at its timeout, or because this worker stops. After its grace period, end it by force."""
+        if kind == "timeout":
+            running.ends_as = Outcome.TIMEOUT
+            self._terminate(key, now, running.spec.grace_s)
+        elif kind == "stop":
+            self._preempt(key, now, INTERRUPTED_S)
+        elif self._hurried_because and running.spec.type == "command" and not self._survives_restart(running):
+            self._effects.append(EndDelivery(key, self._hurried_because))
+        else:
+            self._effects.append(Kill(key))
+
+    def _send_inventory(self, leader: int) -> None:
+        """List all our attempts to the leader, so that it notices attempts that only one side knows."""
+        keys = (*self._running, *self._run_queue, *self._unacknowledged)
+        if len(keys) <= msg.ATTEMPTS_MAX:  # The leader would count attempts that are omitted as lost.
+            self._effects.append(Send(leader, msg.Inventory(self._runs_seen, keys)))
 
     def _end_stalled_attempts(self) -> None:
         """Update the idle times, and kill the attempts whose setup has made no progress for IDLE_S_MAX.
