@@ -30,8 +30,14 @@ def _serve_as_init(daemon_pid: int, awaited: set[signal.Signals]) -> NoReturn:
         is_from_terminal = event.si_code > 0  # The kernel sends Ctrl-C to the daemon too.
         if event.si_signo in PASSED_ON and not is_from_terminal:
             os.kill(daemon_pid, event.si_signo)
-        # waitpid returns (pid, status), with the pid 0 if no further child has ended.
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            if ended[0] == daemon_pid:
-                status = os.waitstatus_to_exitcode(ended[1])
-                os._exit(exit_code_of_status(status))
+        _reap_children(daemon_pid)
+
+
+def _reap_children(daemon_pid: int) -> None:
+    """Reap all children that have ended. If the daemon is among them, exit with its status."""
+    while True:
+        pid, wait_status = os.waitpid(-1, os.WNOHANG)
+        if pid == 0:  # No further child has ended.
+            return
+        if pid == daemon_pid:
+            os._exit(exit_code_of_status(os.waitstatus_to_exitcode(wait_status)))

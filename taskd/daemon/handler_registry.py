@@ -26,18 +26,18 @@ def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDef
     If workers declare the handler differently, the most generous defaults apply. The check is None if no worker
     declares the handler, or if its schemas are too many or too large.
     """
-    found = _declarations(type, registry)
-    if not found:
+    declarations = _declarations(type, registry)
+    if not declarations:
         return HandlerDefaults(), None
-    times_s = [handler.timeout_s for handler in found]
-    backoff = next((handler.backoff for handler in found if handler.backoff is not None), None)
+    timeouts_s = [handler.timeout_s for handler in declarations]
+    backoff = next((handler.backoff for handler in declarations if handler.backoff is not None), None)
     defaults = HandlerDefaults(
-        retries=max(handler.retries for handler in found),
-        timeout_s=max(times_s) if all(times_s) else 0.0,  # 0 means no timeout.
-        queue=next((handler.queue for handler in found if handler.queue), "default"),
+        retries=max(handler.retries for handler in declarations),
+        timeout_s=max(timeouts_s) if all(timeouts_s) else 0.0,  # 0 means no timeout.
+        queue=next((handler.queue for handler in declarations if handler.queue), "default"),
         backoff=None if backoff is None else Backoff(*astuple(backoff)),
     )
-    schemas = {handler.schema for handler in found}
+    schemas = {handler.schema for handler in declarations}
     if len(schemas) > SCHEMAS_MAX or sum(map(len, schemas)) > SCHEMA_BYTES_MAX:
         return defaults, None  # The worker checks the params.
     checkers = [_checker(schema) for schema in schemas]
@@ -45,9 +45,9 @@ def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDef
     def check(params: bytes) -> None:
         """Raise InvalidRequest unless the schema of at least one worker accepts the params."""
         for checker in checkers:
-            if (wrong := checker.check(params)) is None:
+            if (mismatch := checker.check(params)) is None:
                 return
-        raise InvalidRequest(f"the params do not fit the handler {type!r}: {wrong}", field="params")
+        raise InvalidRequest(f"the params do not fit the handler {type!r}: {mismatch}", field="params")
 
     return defaults, check
 

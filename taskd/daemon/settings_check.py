@@ -54,7 +54,8 @@ class SettingsCheck:
     @property
     def needs_restart(self) -> list[str]:
         """The keys that the last reload could not change."""
-        return self._relevant(changes(self._started_with, self._applied)[1])
+        _, restart_keys = changes(self._started_with, self._applied)
+        return self._relevant(restart_keys)
 
     def problems(self) -> list[Problem]:
         return [*self._listed, *self._disk.problems()]
@@ -90,7 +91,8 @@ class SettingsCheck:
     def _differences(self, config: Config) -> list[Problem]:
         """The problems to list if `config` has changes that wait for a restart, or for a reload."""
         found = []
-        if keys := self._relevant(changes(self._started_with, config)[1]):
+        _, restart_keys = changes(self._started_with, config)
+        if keys := self._relevant(restart_keys):
             text = f"changed settings need a restart: {', '.join(keys)}"
             advice = "restart taskd there. For the system service: sudo systemctl restart 'taskd@*'"
             found.append(Problem("configuration", text, advice, subject="restart"))

@@ -98,7 +98,7 @@ class Connection(asyncio.Protocol):
         self._timer_at = 0.0
         self._is_paused = False
         self._drain_waiters: list[asyncio.Future[None]] = []
-        self._close_reason: tuple[str, bool] | None = None
+        self._is_closed = False
 
     @property
     def peer(self) -> NodeInfo | None:
@@ -141,12 +141,12 @@ class Connection(asyncio.Protocol):
     async def secure(self) -> None:
         """Exchange the banner, do the TLS handshake, and start the session. Never raises: errors go to the mesh."""
         assert self._transport is not None
-        if self._close_reason is not None:
+        if self._is_closed:
             return
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 context, name = await self._exchange_banner(self._transport)
-                if self._close_reason is not None:
+                if self._is_closed:
                     return
                 self._is_encrypted = True
                 transport = await self._loop.start_tls(
@@ -247,16 +247,7 @@ class Connection(asyncio.Protocol):
         try:
             messages = session.receive(data, self.heard_at) if data else []
         except (ProtocolError, Refused) as error:
-            self._send_session_frames()  # Our hello, if still unsent, lets the peer detect the same mismatch.
-            # We dialled ourselves. That is not a refusal: a taskd.toml that all machines share also names this machine.
-            if session.is_itself:
-                self._flush()
-                self.close(error.message)
-                return
-            # The peer has shown a key of this cluster, so it may learn the reason.
-            self._queue(encode(Goodbye(f"refused: {error.message}"[:GOODBYE_CHARS_MAX])))
-            self._flush()
-            self.close(error.message, is_refusal=True)
+            self._refuse(error.message, is_itself=session.is_itself)
             return
         if session.rest_s > 0:
             self._pause_reading(session.rest_s)
@@ -266,12 +257,22 @@ class Connection(asyncio.Protocol):
             if not self.greeted.done():
                 self.greeted.set_result(None)
             self._mesh.connection_open(self)
-        if messages and self._close_reason is None:
+        if messages and not self._is_closed:
             self._mesh.connection_received(self, messages)
             if monotonic() - self.heard_at > STEP_S:  # uvloop would read up to 8 MB in this turn.
                 self._pause_reading(0.0)
         if session.goodbye is not None:
             self.close(session.goodbye)
+
+    def _refuse(self, reason: str, *, is_itself: bool) -> None:
+        """Close the connection to a peer that the session has rejected."""
+        self._send_session_frames()  # Our hello, if still unsent, lets the peer detect the same mismatch.
+        # Dialling ourselves is not a refusal: a taskd.toml that all machines share also names this machine.
+        is_refusal = not is_itself
+        if is_refusal:  # The peer has shown a key of this cluster, so it may learn the reason.
+            self._queue(encode(Goodbye(f"refused: {reason}"[:GOODBYE_CHARS_MAX])))
+        self._flush()
+        self.close(reason, is_refusal)
 
     def _pause_reading(self, rest_s: float) -> None:
         """Stop reading for a while, so that a flood from one peer does not slow down the others."""
@@ -281,7 +282,7 @@ class Connection(asyncio.Protocol):
             self._loop.call_later(rest_s, self._resume_reading)
 
     def _resume_reading(self) -> None:
-        if self._close_reason is None and self._transport is not None:
+        if not self._is_closed and self._transport is not None:
             self._transport.resume_reading()
 
     def _send_session_frames(self) -> None:
@@ -294,7 +295,7 @@ class Connection(asyncio.Protocol):
     def _set_timer(self) -> None:
         """Make sure that the timer fires no later than the session's next deadline."""
         assert self.session is not None
-        if self._close_reason is not None:
+        if self._is_closed:
             return
         due_at = self.session.next_deadline()
         if self._timer is not None:
@@ -322,7 +323,7 @@ class Connection(asyncio.Protocol):
     def send(self, message: Message) -> None:
         """Send a message, together with everything else of this turn. A message that is too large for a frame ends the
         connection, because the peer must not get later messages without it."""
-        if self._close_reason is not None:
+        if self._is_closed:
             return
         try:
             frame = encode(message)
@@ -348,7 +349,7 @@ class Connection(asyncio.Protocol):
     def _flush(self) -> None:
         """Send all queued frames in one write. Close the connection if the peer has fallen too far behind."""
         self._flush_is_due = False
-        if not self._frames or self._transport is None or self._close_reason is not None:
+        if not self._frames or self._transport is None or self._is_closed:
             return
         frames = self._frames
         self._frames = []
@@ -372,7 +373,7 @@ class Connection(asyncio.Protocol):
 
     async def drained(self) -> None:
         """Wait until little data is unsent, or the connection is gone."""
-        if self._is_paused and self._close_reason is None:
+        if self._is_paused and not self._is_closed:
             waiter = self._loop.create_future()
             self._drain_waiters.append(waiter)
             await waiter
@@ -385,21 +386,21 @@ class Connection(asyncio.Protocol):
         `taken_by` names a node that already uses the peer's id, and `is_copy` means that one is a copy of the other's
         disk.
         """
-        if self.session is not None and self.session.state is State.OPEN and self._close_reason is None:
+        if self.session is not None and self.session.state is State.OPEN and not self._is_closed:
             self._queue(encode(Goodbye(reason, taken_by, is_copy)))
             self._flush()
         self.close(reason)
 
     def close(self, reason: str, is_refusal: bool = False, *, blames_key: bool = False) -> None:
         """Close at once. The mesh is notified once, with the first reason."""
-        if self._close_reason is not None:
+        if self._is_closed:
             return
         # Report the key mismatch, however the scheduler ended the handshake.
         if self.is_dialled and self.mismatch == "other_key":
             reason = "has another cluster key"
             is_refusal = True
             blames_key = True
-        self._close_reason = (reason, is_refusal)
+        self._is_closed = True
         self.blames_key = blames_key
         if self._timer is not None:
             self._timer.cancel()

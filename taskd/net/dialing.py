@@ -87,7 +87,7 @@ class Dialer:
     async def _dial_for_ever(self, target: int | str) -> None:
         """Keep one target connected: dial, wait until the connection ends, and redial with exponential backoff.
 
-        Returns when the address book has no address left for the target.
+        The target is a node id, or an address from the settings. Returns when a node has no known address left.
         """
         wait_s = 0.0
         disconnected_at = monotonic()

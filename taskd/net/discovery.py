@@ -237,8 +237,8 @@ class Discovery:
         records = _RecordCounter()
         fingerprints = self._fingerprints()
         zeroconf.add_listener(records, None)
-        looked_at = asked_at = asyncio.get_running_loop().time()
-        ask_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311  # not a secret
+        rescanned_at = queried_at = asyncio.get_running_loop().time()
+        query_interval_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311  # not a secret
         while True:
             await asyncio.sleep(GUARD_S)
             if records.count > HEARD_PER_S_MAX * GUARD_S or len(zeroconf.cache.names()) > HEARD_KEPT_MAX:
@@ -247,12 +247,12 @@ class Discovery:
             if self._fingerprints() != fingerprints:
                 return
             now = asyncio.get_running_loop().time()
-            if now - asked_at >= (ask_s if self._has_leader() else ASK_ALONE_S):
-                asked_at = now
-                ask_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311
+            if now - queried_at >= (query_interval_s if self._has_leader() else ASK_ALONE_S):
+                queried_at = now
+                query_interval_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311
                 await self._start_queries(zeroconf)
-            if now - looked_at >= RESCAN_S:
-                looked_at = now
+            if now - rescanned_at >= RESCAN_S:
+                rescanned_at = now
                 if _addresses_in_use(self._interfaces) != in_use:
                     self._log("info", "the machine's addresses or interfaces have changed")
                     return
@@ -315,21 +315,26 @@ class Discovery:
             self._mesh.add_stranger(address, cluster if has_our_key else "")
             self._log_other_cluster(address)
             return
+        self._report_member(name, info, info.port)
+
+    def _report_member(self, name: str, info: AsyncServiceInfo, port: int) -> None:
+        """Report an announced node of our cluster to the mesh, if it has a valid id and an address that we may dial."""
         try:
             node_id = int(info.properties.get(b"id") or b"")
         except ValueError:
             return
         addresses = info.parsed_scoped_addresses(IPVersion.All)[:ADDRESSES_PER_NAME_MAX]
         ignored = [address for address in addresses if not may_dial(address, self._networks)]
-        dialable = [address_text(address, info.port) for address in addresses if address not in ignored]
+        dialable = [address_text(address, port) for address in addresses if address not in ignored]
         if node_id != self._node.node_id:
             for address in ignored:
-                self._log_ignored(address_text(address, info.port), has_other_address=bool(dialable))
+                self._log_ignored(address_text(address, port), has_other_address=bool(dialable))
         if not 0 < node_id < 1 << 63 or not dialable:
             return
         if node_id == self._node.node_id:
-            is_ours = _instance_name(name) == self._node.store_id.hex()
-            if not is_ours or info.properties.get(b"boot") != str(self._node.boot).encode():
+            has_our_store = _instance_name(name) == self._node.store_id.hex()
+            is_this_process = has_our_store and info.properties.get(b"boot") == str(self._node.boot).encode()
+            if not is_this_process:
                 self._mesh.add_twin(dialable)
             return
         previous_id = self._ids_by_name.get(name)

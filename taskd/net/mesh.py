@@ -71,6 +71,13 @@ class PeerView(Struct, frozen=True):
         return self.node.name
 
 
+class _LivenessProbe(Struct, frozen=True):
+    """A ping that asks whether the peer of a connection is still alive."""
+
+    connection: Connection
+    ping_number: int
+
+
 class Mesh:
     """The peers of one node. Events are delivered at once and in order, on the event loop.
 
@@ -125,8 +132,7 @@ class Mesh:
         self._open: dict[int, Connection] = {}
         self.peer_hosts: Counter[str] = Counter()  # number of open connections, by host
         self._known_boots: dict[int, int] = {}
-        # Peers that were asked whether they are alive, and the number of the ping.
-        self._probes: dict[int, tuple[Connection, int]] = {}
+        self._probes: dict[int, _LivenessProbe] = {}  # by node id
         self._tasks: set[asyncio.Task[None]] = set()
         self._twins: set[tuple[str, ...]] = set()  # the addresses of each node that announces our node id
         self._is_expected_back = is_expected_back
@@ -464,9 +470,11 @@ class Mesh:
         After a restart the old process is dead, although its data may still arrive. So the old connection gets a ping,
         and the new process retries in a moment. An answer to the ping proves that the new process is a copy.
         """
-        asked, number = self._probes.get(node.node_id, (None, 0))
+        probe = self._probes.get(node.node_id)
         assert old.session is not None
-        if asked is old and old.session.answered >= number:
+        if probe is None or probe.connection is not old:
+            self._probes[node.node_id] = _LivenessProbe(old, old.probe())
+        elif old.session.answered >= probe.ping_number:
             reason = f"a copy of the disk of node {node.node_id} is already running at {old.host}: stop one of the two"
             connection.goodbye(reason, old.peer.name if old.peer is not None else "", is_copy=True)
             self._refused_nodes.note("same_id", connection.host, f"runs from a copy of the disk of {node.name}", now)
@@ -481,8 +489,6 @@ class Mesh:
                 other=connection.address,
             )
             return
-        if asked is not old:
-            self._probes[node.node_id] = (old, old.probe())
         connection.goodbye("an earlier process of this node is connected: checking whether it is still alive")
 
     def connection_received(self, connection: Connection, messages: list[msg.Message]) -> None:
@@ -516,16 +522,7 @@ class Mesh:
         self._half_open.pop(connection, None)
         session = connection.session
         if is_refusal:
-            self.refusals.note(
-                connection.source, connection.address, reason, monotonic(), blames_key=connection.blames_key
-            )
-            if session is not None and session.refusal is not None:
-                self._on_other_version(connection, session, session.refusal)
-            elif connection.mismatch is not None:
-                self._refused_nodes.note(connection.mismatch, connection.host, reason, monotonic())
-            if connection.is_dialled:
-                cause = _dial_cause(connection)
-                self.dial_errors.note(connection.address, cause, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
+            self._record_refusal(connection, reason)
         node = connection.peer
         if node is not None and self._open.get(node.node_id) is connection:
             del self._open[node.node_id]
@@ -541,6 +538,18 @@ class Mesh:
         is_believed = session is not None and "scheduler" in session.certified_roles
         if session is not None and session.taken_by and is_believed and not self._is_stopping:
             self._on_event(Collided(session.taken_by, connection.address, session.is_copy))
+
+    def _record_refusal(self, connection: Connection, reason: str) -> None:
+        """Log why a connection was refused, and keep the reason for the list of problems."""
+        session = connection.session
+        self.refusals.note(connection.source, connection.address, reason, monotonic(), blames_key=connection.blames_key)
+        if session is not None and session.refusal is not None:
+            self._on_other_version(connection, session, session.refusal)
+        elif connection.mismatch is not None:
+            self._refused_nodes.note(connection.mismatch, connection.host, reason, monotonic())
+        if connection.is_dialled:
+            cause = _dial_cause(connection)
+            self.dial_errors.note(connection.address, cause, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
 
     def _on_other_version(self, connection: Connection, session: PeerSession, refusal: VersionRefusal) -> None:
         """Record that a node of our cluster was refused for its protocol version, and tell the core if it leads."""

@@ -83,6 +83,14 @@ class Budget:
             raise ProtocolError(f"more than {msg.MESSAGES_PER_S_MAX[kind]} {kind.__name__} in a second")
 
 
+class _TimedPing(Struct, frozen=True):
+    """A ping whose answer will measure the round trip and the clock offset."""
+
+    number: int
+    sent_at: float
+    sent_utc: float
+
+
 class PeerSession:
     """Our end of one connection. `certified_id` and `certified_roles` come from the peer's certificate.
 
@@ -133,8 +141,7 @@ class PeerSession:
         self._ping_due_at = now + heartbeat_s
         self._ping_number = 0
         self._pinged_at = now
-        # Our last ping: its number, monotonic time and UTC time.
-        self._ping_sent: tuple[int, float, float] | None = None
+        self._timed_ping: _TimedPing | None = None
         self._round_trips: list[tuple[float, float]] = []  # each round trip in seconds, with the peer's clock offset
         self._outgoing: list[bytes] = [encode(msg.Hello(self.protocol, cluster, node))]
 
@@ -275,14 +282,14 @@ class PeerSession:
         """Record the answer to a ping. If that ping was timed, update the estimates of round trip and clock offset."""
         if message.number <= self._ping_number:
             self.answered = max(self.answered, message.number)
-        if self._ping_sent is None or message.number != self._ping_sent[0]:
+        ping = self._timed_ping
+        if ping is None or message.number != ping.number:
             return
-        _, sent_at, sent_utc = self._ping_sent
-        self._ping_sent = None
-        round_trip_s = now - sent_at
+        self._timed_ping = None
+        round_trip_s = now - ping.sent_at
         # The peer read its clock at some time during the round trip. Half-way is the best guess (RFC 5905, without its
         # filters).
-        self._round_trips.append((round_trip_s, message.sent_utc - (sent_utc + round_trip_s / 2)))
+        self._round_trips.append((round_trip_s, message.sent_utc - (ping.sent_utc + round_trip_s / 2)))
         del self._round_trips[:-ROUND_TRIPS_KEPT]
         self.round_trip_s, self.clock_offset_s = min(self._round_trips)
 
@@ -291,8 +298,8 @@ class PeerSession:
         self._ping_number += 1
         self._pinged_at = now
         sent_utc = self._utc()
-        if self._ping_sent is None or now - self._ping_sent[1] > self._timeout_s:
-            self._ping_sent = (self._ping_number, now, sent_utc)
+        if self._timed_ping is None or now - self._timed_ping.sent_at > self._timeout_s:
+            self._timed_ping = _TimedPing(self._ping_number, now, sent_utc)
         self._outgoing.append(encode(msg.Ping(self._ping_number, sent_utc)))
         # The pings of all connections are due at the same few moments. A hundred pings in one turn of the event loop
         # take far less CPU time than a hundred separate wake-ups.

@@ -84,20 +84,20 @@ async def newest_of(
     """
     latest_utc = now_utc + CLOCK_AHEAD_S_MAX
     before = last_id_of(now_utc + ID_AHEAD_S_MAX)
-    found: list[bytes] = []
+    candidates: list[bytes] = []
     limit = LAST_OF_LIST
-    while not found:
+    while not candidates:
         page = await store.list(Query(owners=(owner,), limit=limit, only_arrays=only_arrays, before=before))
         if not page:
             return None
-        own = [row for row in page if not _is_made_by_taskd(row.id, row.type)]
-        found = [row.id for row in own if row.submitted_s <= latest_utc]
+        by_user = [row for row in page if not _is_made_by_taskd(row.id, row.type)]
+        candidates = [row.id for row in by_user if row.submitted_s <= latest_utc]
         before = page[-1].id
         limit = FUTURE_ROWS
-    window = int.from_bytes(found[0][:6]) // window_ms
+    window = int.from_bytes(candidates[0][:6]) // window_ms
     for begin_ms in (window * window_ms, max(window - 1, 0) * window_ms):
-        found += await submitted_last(owner, begin_ms.to_bytes(6), (begin_ms + 1).to_bytes(6))
-    rows = [row for row in await store.rows(found) if row.submitted_s <= latest_utc]
+        candidates += await submitted_last(owner, begin_ms.to_bytes(6), (begin_ms + 1).to_bytes(6))
+    rows = [row for row in await store.rows(candidates) if row.submitted_s <= latest_utc]
     if only_arrays:
         rows = [row for row in rows if is_array(row.id)]
     return max(rows, key=lambda row: (row.submitted_s, not is_array(row.id), row.id)).id

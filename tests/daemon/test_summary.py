@@ -10,7 +10,7 @@ from taskd.core import events as ev
 from taskd.core.leader.explain import explain
 from taskd.core.tasks.spec import ArraySpec, to_thousandths
 from taskd.daemon.status.live_feed import LiveFeed
-from taskd.daemon.status.summary import digest, why_tasks_wait
+from taskd.daemon.status.summary import TaskRates, digest, why_tasks_wait
 from taskd.protocol.messages import GpuUsage, Usage, id_text
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveWait
@@ -35,7 +35,9 @@ def view(world: World) -> ClusterView:
 
 
 def seen(world: World) -> Live:
-    return digest(world.scheduler, view(world), world.utc, (3.0, 1.0), waits(world), LiveCurves(15, [], [], [], []))
+    return digest(
+        world.scheduler, view(world), world.utc, TaskRates(3.0, 1.0), waits(world), LiveCurves(15, [], [], [], [])
+    )
 
 
 def test_a_task_that_ran_between_two_digests_is_reported() -> None:

@@ -142,8 +142,10 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
     Results continue without duplicates, and events continue with those of the new leader. Any other stream is requested
     again only if nothing has been passed on yet.
     """
-    resumes = find_route(relayed.request.method, relayed.request.path)[0].resumes
-    results = _Results() if resumes == "results" and response.content_type == LINES else None
+    route, _ = find_route(relayed.request.method, relayed.request.path)
+    is_event_stream = route.resumes == "events"
+    results = _Results() if route.resumes == "results" and response.content_type == LINES else None
+    can_resume = is_event_stream or results is not None
     source = response.stream
     has_started = False
     assert source is not None
@@ -152,17 +154,20 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
         while True:
             try:
                 async for part in source:
-                    if passed := part if results is None else results.passed(part):
+                    unsent = part if results is None else results.passed(part)
+                    if unsent:
                         has_started = True
-                        yield passed
-                is_over = not results.end_early if results is not None else resumes != "events"
-                if is_over or (
-                    resumes == "events" and not await relayed.has_leader_changed()
-                ):  # With the same leader, an event stream ends only because its reader was too slow.
+                        yield unsent
+                if is_event_stream:
+                    # With the same leader, an event stream ends only because its reader was too slow.
+                    if not await relayed.has_leader_changed():
+                        return
+                elif results is None or not results.end_early:
                     return
             except (PeerLost, BrokenOff):
-                if has_started and results is None and resumes != "events":
+                if has_started and not can_resume:
                     raise
+
             await close_stream(source)
             response = await relayed.answer()
             if response.stream is None:
@@ -173,7 +178,7 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
             source = response.stream
             if results is not None:
                 results.restart()
-            if resumes == "events" and (change := _leader_change_event(relayed)):
+            if is_event_stream and (change := _leader_change_event(relayed)):
                 yield change
     finally:
         await close_stream(source)

@@ -11,6 +11,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,7 +21,7 @@ from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import Outcome
 from taskd.daemon.shell import Shell
-from taskd.daemon.status.summary import digest, why_tasks_wait
+from taskd.daemon.status.summary import TaskRates, digest, why_tasks_wait
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveWait
 from taskd.schema.problems import ProblemView, visible_problems
@@ -31,6 +32,14 @@ SAME_S = 5.0  # A digest that has not changed is sent again after this time: rea
 STEP_S = 15
 STEPS = 60  # The curves cover the last 15 minutes.
 WAITS_PAUSE_FACTOR = 100  # Finding out why tasks wait may use at most a hundredth of a core.
+
+
+class _EndCounts(NamedTuple):
+    """How many tasks had ended at one moment, and how many of those had failed."""
+
+    counted_at: float
+    ended: int
+    failed: int
 
 
 class LiveFeed:
@@ -51,8 +60,8 @@ class LiveFeed:
         self._next_step_at = 0.0
         self._waits_due_at = 0.0
         self._sent_content: tuple[Live, int] | None = None
-        self._ended = (0.0, 0, 0)  # when this was counted; how many tasks had ended and failed
-        self._rates = (0.0, 0.0)
+        self._last_counts = _EndCounts(counted_at=0.0, ended=0, failed=0)
+        self._rates = TaskRates(0.0, 0.0)
         self._waits: list[LiveWait] = []
         self._curves = LiveCurves(STEP_S, [], [], [], [])
 
@@ -108,7 +117,8 @@ class LiveFeed:
         live = digest(scheduler, cluster, self._shell.utc(), self._rates, self._waits, self._curves)
         if now >= self._next_step_at:
             self._next_step_at = now + STEP_S - PERIOD_S / 2
-            self._extend_curves(live.slots[0], sum(wait.count for wait in live.waits))
+            running, _ = live.slots
+            self._extend_curves(running, sum(wait.count for wait in live.waits))
         # Count finished tasks too: a short task may change no figure, but pages reload their lists only on a digest.
         content = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
         if self._latest is None or content != self._sent_content or now > self._sent_at + SAME_S:
@@ -123,15 +133,15 @@ class LiveFeed:
         curves = self._curves
         curves.running.append(running)
         curves.waiting.append(waiting)
-        curves.ended.append(self._rates[0])
-        curves.failed.append(self._rates[1])
+        curves.ended.append(self._rates.ended_per_s)
+        curves.failed.append(self._rates.failed_per_s)
         for curve in (curves.running, curves.waiting, curves.ended, curves.failed):
             del curve[:-STEPS]
 
     def _update_rates(self, scheduler: Scheduler, now: float) -> None:
         """Update the rates: how many tasks end and fail per second."""
-        counted_at, ended_before, failed_before = self._ended
-        if now < counted_at + RATES_S:
+        before = self._last_counts
+        if now < before.counted_at + RATES_S:
             return
         ended = 0
         failed = 0
@@ -139,9 +149,9 @@ class LiveFeed:
             ended += count
             if is_failure(outcome) or outcome is Outcome.LOST:
                 failed += count
-        self._ended = (now, ended, failed)
-        took_s = now - counted_at
-        self._rates = (round((ended - ended_before) / took_s, 1), round((failed - failed_before) / took_s, 1))
+        self._last_counts = _EndCounts(now, ended, failed)
+        took_s = now - before.counted_at
+        self._rates = TaskRates(round((ended - before.ended) / took_s, 1), round((failed - before.failed) / took_s, 1))
 
     def _wake_readers(self) -> None:
         made = self._made

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from taskd.core.leader.explain import explain_ready
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
+from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT
 from taskd.daemon.status.machine_view import gpus_outside, node_owners, used_amounts, used_totals
 from taskd.formats.natural_order import natural_key
@@ -30,17 +32,23 @@ NOT_READY = {
 }
 
 
+class TaskRates(NamedTuple):
+    """How many tasks end in a second, and how many of those fail."""
+
+    ended_per_s: float
+    failed_per_s: float
+
+
 def digest(
     scheduler: Scheduler,
     cluster: ClusterView,
     utc: float,
-    rates: tuple[float, float],
+    rates: TaskRates,
     waits: list[LiveWait],
     curves: LiveCurves,
 ) -> Live:
-    """Summarize the cluster's tasks, nodes and users for the live view. `rates`: tasks ended and failed a second."""
+    """Summarize the cluster's tasks, nodes and users for the live view."""
     registry = scheduler.registry
-    taken = Counter[str]()
     connected = {worker.name for worker in registry if worker.is_connected}
 
     def is_shown(worker: KnownWorker) -> bool:
@@ -52,15 +60,8 @@ def digest(
         return utc - worker.seen_utc < AWAY_S
 
     workers = list(filter(is_shown, registry))
-    for worker in workers:
-        capacity = worker.offer.capacity if worker.is_connected else {}
-        # A worker may have more tasks than fit, because it prefetches the next ones.
-        taken.update({name: min(amount, capacity.get(name, 0)) for name, amount in worker.used.items()})
     nodes = sorted(map(_node, workers), key=lambda node: (natural_key(node.name), node.node_id))
     registry.count_totals()
-    capacities = Counter(registry.policy.totals)
-    capacities["gpus"] += sum(worker.offer.withheld_gpus for worker in workers if worker.is_connected)
-    totals = {name: total for name, total in capacities.items() if total and name != "slots"}
     running = sum(node.running for node in nodes if node.state not in ("lost", "stopped"))
     free = sum(max(node.slots - node.running, 0) for node in nodes if node.state == "up")
     return Live(
@@ -71,12 +72,10 @@ def digest(
         leader=cluster.leader_name or "",
         disks=_disks(scheduler, cluster),
         tasks=cluster.tasks,
-        ended=rates[0],
-        failed=rates[1],
+        ended=rates.ended_per_s,
+        failed=rates.failed_per_s,
         slots=(running, running + free),
-        reserved={
-            name: (taken[name] / THOUSANDTHS_PER_UNIT, total / THOUSANDTHS_PER_UNIT) for name, total in totals.items()
-        },
+        reserved=_reserved_and_total(scheduler, workers),
         used=used_totals(workers),
         nodes=nodes,
         schedulers=_schedulers(cluster),
@@ -84,6 +83,22 @@ def digest(
         waits=waits,
         curves=curves,
     )
+
+
+def _reserved_and_total(scheduler: Scheduler, workers: list[KnownWorker]) -> dict[str, tuple[float, float]]:
+    """For each resource except slots: how much tasks have reserved, and how much the cluster has."""
+    reserved = Counter[str]()
+    for worker in workers:
+        capacity = worker.offer.capacity if worker.is_connected else {}
+        # A worker may have more tasks than fit, because it prefetches the next ones.
+        reserved.update({name: min(amount, capacity.get(name, 0)) for name, amount in worker.used.items()})
+    totals = Counter(scheduler.registry.policy.totals)
+    totals["gpus"] += sum(worker.offer.withheld_gpus for worker in workers if worker.is_connected)
+    return {
+        name: (reserved[name] / THOUSANDTHS_PER_UNIT, total / THOUSANDTHS_PER_UNIT)
+        for name, total in totals.items()
+        if total and name != "slots"
+    }
 
 
 def _node(worker: KnownWorker) -> LiveNode:
@@ -169,36 +184,34 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
         more = to_come.pop((scheduling_class.type, scheduling_class.queue, scheduling_class.owner), 0)
         waiting[scheduling_class] += more
         unready["to_come"] -= more
-    found = []
-    for scheduling_class in scheduling_classes:
-        why = explain_ready(scheduler, scheduling_class)
-        never = bool(why.fits) and all(fit.ever is False for fit in why.fits)
-        text = UNFIT if hides_types and why.reason in ("NoHandler", "NoMatchingNode") else why.text
-        type = "" if hides_types else scheduling_class.type
-        first = b"" if hides_types else scheduler.task_cache.queue.first(scheduling_class)
-        id = id_text(first) if first else ""
-        found.append(
-            LiveWait(
-                type,
-                scheduling_class.queue,
-                waiting[scheduling_class],
-                why.reason,
-                text,
-                never=never,
-                left_s=None,
-                first=id,
-            )
-        )
-    found += [
-        LiveWait("", "", count, *NOT_READY[state], never=False, left_s=None)
-        for state, count in unready.items()
-        if count
-    ]
-    if rest := sum(waiting.values()) - sum(waiting[scheduling_class] for scheduling_class in scheduling_classes):
-        found.append(
-            LiveWait("", "", rest, "Others", "for reasons that `taskd explain` shows", never=False, left_s=None)
-        )
-    return sorted(_merged(found), key=lambda wait: (not wait.never, -wait.count))
+    waits = [_wait_of_class(scheduler, each, waiting[each], hides_types=hides_types) for each in scheduling_classes]
+    waits += [_general_wait(count, *NOT_READY[state]) for state, count in unready.items() if count]
+    if unexamined := sum(waiting.values()) - sum(waiting[each] for each in scheduling_classes):
+        waits.append(_general_wait(unexamined, "Others", "for reasons that `taskd explain` shows"))
+    return sorted(_merged(waits), key=lambda wait: (not wait.never, -wait.count))
+
+
+def _wait_of_class(
+    scheduler: Scheduler, scheduling_class: SchedulingClass, count: int, *, hides_types: bool
+) -> LiveWait:
+    """Why the `count` ready tasks of a scheduling class wait. With `hides_types`, no type or task is revealed."""
+    why = explain_ready(scheduler, scheduling_class)
+    first_id = None if hides_types else scheduler.task_cache.queue.first(scheduling_class)
+    return LiveWait(
+        type="" if hides_types else scheduling_class.type,
+        queue=scheduling_class.queue,
+        count=count,
+        reason=why.reason,
+        text=UNFIT if hides_types and why.reason in ("NoHandler", "NoMatchingNode") else why.text,
+        never=bool(why.fits) and all(fit.ever is False for fit in why.fits),
+        left_s=None,
+        first=id_text(first_id) if first_id else "",
+    )
+
+
+def _general_wait(count: int, reason: str, text: str) -> LiveWait:
+    """A group of waiting tasks of any type and queue."""
+    return LiveWait(type="", queue="", count=count, reason=reason, text=text, never=False, left_s=None)
 
 
 def _merged(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:

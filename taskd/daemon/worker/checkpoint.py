@@ -62,6 +62,10 @@ class ResumePlanner:
             return await self._in_directory(state, *found)
         if not state.copies:
             return _from_beginning(state, ", because there is no copy of its directory" if state.directories else "")
+        return await self._from_newest_available_copy(state)
+
+    async def _from_newest_available_copy(self, state: Checkpoint) -> Planned:
+        """Resume from the newest copy that a scheduler still has. Raises NotFound if all copies are gone."""
         why = _missing_from_copy(state)
         errors = []
         for copy in state.copies:

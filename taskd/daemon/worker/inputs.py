@@ -149,7 +149,8 @@ class Inputs:
             if spec.files is not None:
                 progress.what = "its files"
                 descriptors += await self.task_archives.open(spec.files.needed, key, spec, progress.add)
-                for descriptor, (_, offset) in zip(descriptors[len(spec.files.send) :], spec.files.own, strict=False):
+                after_shared_archives = descriptors[len(spec.files.send) :]
+                for descriptor, (_, offset) in zip(after_shared_archives, spec.files.own, strict=False):
                     # This task's own archive begins at `offset`. If the file is too short, the shim refuses it.
                     os.lseek(descriptor, min(offset, os.fstat(descriptor).st_size), os.SEEK_SET)
                 if spec.files.after_files:
@@ -158,8 +159,8 @@ class Inputs:
                 if spec.files.resume:
                     progress.what = "the files of its earlier attempts"
                     planner = ResumePlanner(self._archives, self._supervisor, progress.add)
-                    plan, copy = await planner.plan(key.task_id, spec, await asyncio.shield(self._api))
-                    descriptors += copy
+                    plan, copy_descriptors = await planner.plan(key.task_id, spec, await asyncio.shield(self._api))
+                    descriptors += copy_descriptors
                     self.task_archives.on_copy_opened(key, plan.packs)
                     spec = replace(spec, files=replace(spec.files, plan=plan))
             if download is not None:

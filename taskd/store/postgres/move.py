@@ -104,7 +104,15 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
     if target_has_more:
         # The shared database holds a copy of another cluster, or a backup was restored since the copy: start afresh.
         target_lsns = {}
-    if target_lsns:
+    await _copy_tasks(source, target, target_lsns)
+    await _copy_state(ours, target, is_running=is_running)
+    return True
+
+
+async def _copy_tasks(source: apsw.Connection, target: Any, target_lsns: dict[Term, int]) -> None:
+    """Copy the tasks that have changed since the commits `target_lsns`. Without such commits, replace all tasks."""
+    is_incremental = bool(target_lsns)
+    if is_incremental:
         # Delete the tasks that have ended since the last copy. They are copied again, unless they were purged. The next
         # leader purges the tasks that had ended earlier.
         ended = {row["id"] for row in await target.fetch("SELECT id FROM taskd.tasks WHERE is_open")}
@@ -116,16 +124,14 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
     after = b""
     while True:
         rows, after = queries.lacking(source, version_vector, after)
-        if target_lsns:
+        if is_incremental:
             await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", [row.id for row in rows])
         values = map(astuple, rows)
         await target.copy_records_to_table("tasks", schema_name="taskd", columns=list(TASK_COLUMNS), records=values)
         if not after:
             break
-    if not target_lsns:
+    if not is_incremental:
         await target.execute("ANALYZE taskd.tasks")
-    await _copy_state(ours, target, is_running=is_running)
-    return True
 
 
 async def _copy_state(ours: Loaded, target: Any, *, is_running: bool) -> None:

@@ -118,9 +118,9 @@ def keep_alive(connection: Any) -> None:
 
 def _each_server(url: str) -> list[str]:
     """One URL for each server that `url` names, either before the path or in the parameter `host`."""
-    parts = re.fullmatch("(\\w+://(?:[^/?]*@)?)([^/?]*)(.*)", url)
-    if parts and parts[2]:
-        return [f"{parts[1]}{host}{parts[3]}" for host in parts[2].split(",")]
+    parts = re.fullmatch(r"(?P<scheme_and_user>\w+://(?:[^/?]*@)?)(?P<hosts>[^/?]*)(?P<rest>.*)", url)
+    if parts and parts["hosts"]:
+        return [parts["scheme_and_user"] + host + parts["rest"] for host in parts["hosts"].split(",")]
     base, _, query = url.partition("?")
     parameters = dict(parse_qsl(query))
     hosts = parameters.get("host", "").split(",")
