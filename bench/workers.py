@@ -112,13 +112,13 @@ class Worker:
         for key in given:
             self._waiting.remove(key)
         self._outcomes.add([msg.AttemptEnded(key, int(Outcome.PREEMPTED), 0.0, time.time()) for key in given])
-        self._outcomes.hurry(self._loop.time())
+        self._outcomes.make_due(self._loop.time())
         self._tell()
 
     def _tell(self) -> None:
         """When a worker would: what has ended, or later, with more of it."""
         now = self._loop.time()
-        due = self._outcomes.due(len(self._waiting), self._slots)
+        due = self._outcomes.due_at(len(self._waiting), self._slots)
         if due is not None and due > now:
             if self._timer is None:
                 self._timer = self._loop.call_at(due, self._tell_late)

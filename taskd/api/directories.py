@@ -45,7 +45,7 @@ class AttemptPlace(NamedTuple):
     directory: DirectoryId
 
     @property
-    def left(self) -> LeftFiles | None:
+    def left_files(self) -> LeftFiles | None:
         """A summary of the files that the command left in its directory without returning them."""
         return decode_report(self.attempt.report).left
 
@@ -131,7 +131,7 @@ def places_of(row: TaskRow) -> list[AttemptPlace]:
 def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
     """Why a worker does not have this directory, as far as that is known."""
     worker = service.cluster.node_name(place.attempt.worker)
-    left = place.left
+    left = place.left_files
     if left is not None and left.is_lost:
         return DirectoryGone(f"{worker} had no room to keep the directory of the task")
     if place.attempt.origin is not None and place.attempt.outcome not in (None, Outcome.OK):

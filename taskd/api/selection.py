@@ -409,7 +409,7 @@ async def _selected_by_ids(
         await asyncio.sleep(0)
     for batch in batches:
         sweeps = Sweeps(service)
-        rows = [await sweeps.whole(row) for row in await rows_of(batch, service)]
+        rows = [await sweeps.with_sweep_state(row) for row in await rows_of(batch, service)]
         yield [row for row in rows if row.state in states and _matches_filters(row, selection)]
 
 

@@ -197,7 +197,7 @@ class NodeService(Protocol):
         """Hashes of a text that only schedulers can compute: with the current cluster key, and with the previous
         one."""
 
-    def has_ended(self, access: Access, /) -> Awaitable[bool]:
+    def is_access_revoked(self, access: Access, /) -> Awaitable[bool]:
         """Ask the node through which a schedule was added whether it now rejects that user or token.
 
         False if the node does not answer.
@@ -315,7 +315,7 @@ class ClusterService(Protocol):
 class TaskService(Protocol):
     """The tasks. Called only on the leader. Methods that read are also called if `own_reads` allows it."""
 
-    async def need_files(self, tasks: list[NewTask], /) -> bool:
+    async def protect_files(self, tasks: list[NewTask], /) -> bool:
         """Keep the files of these tasks from now on, and return whether each has a second copy. Raises FilesMissing."""
 
     async def submit(
@@ -370,7 +370,7 @@ class TaskService(Protocol):
         Each task id maps to the id of its array, or to b"" if it has none.
         """
 
-    def reported(self, id: bytes, user: str = "") -> ProgressView | None:
+    def reported_progress(self, id: bytes, user: str = "") -> ProgressView | None:
         """The progress that a running task has reported, if the task belongs to `user` (empty: to any user)."""
 
     async def count(self, array: TaskRow) -> dict[str, int]:

@@ -24,7 +24,7 @@ class _SweepWatch:
     def __init__(self, watch: Watch, ids: list[bytes], service: Service) -> None:
         self._watch = watch
         self._service = service
-        self._wanted = {task_id: [task_id] for task_id in ids}  # watched id -> the caller's ids that wait for it
+        self._awaited_ids = {task_id: [task_id] for task_id in ids}  # watched id -> the caller's ids that wait for it
 
     async def next(self, timeout_s: float) -> list[Change]:
         """The tasks and sweeps that have ended since the last call; empty when the time is up.
@@ -38,7 +38,7 @@ class _SweepWatch:
             postponed: dict[bytes, bytes] = {}  # for each awaited array: the unfinished array to watch instead
             sweeps = Sweeps(self._service)
             for change in changes:
-                wanted = self._wanted.pop(change.id, [])
+                wanted = self._awaited_ids.pop(change.id, [])
                 if is_array(change.id):
                     ended += await self._ended_sweeps(wanted, sweeps, postponed)
                 elif wanted:
@@ -46,9 +46,9 @@ class _SweepWatch:
             if not postponed:
                 break
             for array_id, unfinished in postponed.items():
-                self._wanted.setdefault(unfinished, []).append(array_id)
+                self._awaited_ids.setdefault(unfinished, []).append(array_id)
             self._watch.close()
-            self._watch = await watch_entries(list(self._wanted), self._service)
+            self._watch = await watch_entries(list(self._awaited_ids), self._service)
         return ended
 
     async def _ended_sweeps(self, arrays: list[bytes], sweeps: Sweeps, postponed: dict[bytes, bytes]) -> list[Change]:
@@ -62,7 +62,9 @@ class _SweepWatch:
             if sweep.unfinished:
                 postponed[array_id] = sweep.unfinished[0].id
             else:
-                ended += [change_of(await sweeps.whole(part.row)) for part in sweep.parts if part.id == array_id]
+                ended += [
+                    change_of(await sweeps.with_sweep_state(part.row)) for part in sweep.parts if part.id == array_id
+                ]
         return ended
 
     @property

@@ -37,22 +37,22 @@ class Sweeps:
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._known: dict[bytes, Sweep] = {}  # by the id of each array
+        self._cache: dict[bytes, Sweep] = {}  # by the id of each array
         self._counts: dict[SweepPart, Counter[str]] = {}
 
     async def of(self, array_id: bytes) -> Sweep:
         """The sweep that an array belongs to. Loads all its arrays, by following the links between retries."""
-        if array_id not in self._known:
+        if array_id not in self._cache:
             rows = await self._read_linked_arrays(array_id)
             sweep = Sweep(array_id, rows)
             if await self._is_being_purged(sweep):
                 raise _incomplete(sweep.id)
-            self._known[array_id] = sweep
-            self._known |= {part.id: sweep for part in sweep.parts[sweep.parts.index(sweep.root) :]}
+            self._cache[array_id] = sweep
+            self._cache |= {part.id: sweep for part in sweep.parts[sweep.parts.index(sweep.root) :]}
             if len(sweep.parts) > 1 and sweep.range_count > MANY_RANGES:
                 # Fill this cached property in a thread, so that it does not block the event loop later.
                 await asyncio.to_thread(lambda: sweep.current)
-        return self._known[array_id]
+        return self._cache[array_id]
 
     async def _read_linked_arrays(self, array_id: bytes) -> dict[bytes, TaskRow]:
         """The rows of an array and of all arrays that retries link it to, by id. Raises NotFound."""
@@ -98,7 +98,7 @@ class Sweeps:
             count.update(self._counts[part])
         return {"total": count.total()} | {word: count[word] for word in COUNTED}
 
-    async def whole(self, row: TaskRow) -> TaskRow:
+    async def with_sweep_state(self, row: TaskRow) -> TaskRow:
         """The row of an array, with the state, the end and the reason of its sweep. Other rows stay as they are.
 
         For a retried sweep that has ended, the reason is usually a summary such as "98 succeeded, 2 failed".
@@ -137,9 +137,9 @@ class Sweeps:
             query = replace(query, array=arrays.pop())
             if arrays:
                 next_array_before = entry_id(query.array, 0)
-        elif len(self._known) > query.limit:
+        elif len(self._cache) > query.limit:
             # Keep the cache small during a long scan. Sweeps without retries are cheap to load again.
-            self._known = {array: sweep for array, sweep in self._known.items() if len(sweep.parts) > 1}
+            self._cache = {array: sweep for array, sweep in self._cache.items() if len(sweep.parts) > 1}
         rows, before = await self._scan_by_shown_state(query)
         return rows, before or next_array_before
 

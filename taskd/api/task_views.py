@@ -120,7 +120,7 @@ def _common_fields(row: TaskRow, spec: TaskSpec, record: Record, service: Servic
         "count": service.tasks.progress(row.id) if spec.array is not None else None,
         "array": id_text(spec.entry.array) if spec.entry is not None else None,
         "index": spec.entry.number if spec.entry is not None else None,
-        "progress": service.tasks.reported(row.id),
+        "progress": service.tasks.reported_progress(row.id),
         "job_number": spec.job_number or None,
         "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
         "cancelled_by": record.cancelled_by or None,
@@ -413,7 +413,7 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
     if attempt is None or not attempt.started_utc:
         return result
     seconds = round(max(0.0, service.node.now_utc() - attempt.started_utc) + earlier_run_s(spec, record.attempts))
-    progress = service.tasks.reported(row.id)
+    progress = service.tasks.reported_progress(row.id)
     note = progress.text if progress is not None and progress.phase else ""
     if service.cluster.is_away(attempt.worker):
         note = "its machine is not connected"

@@ -29,7 +29,7 @@ class TimeSlicer:
 
     def __init__(self) -> None:
         # Memory for submitted lists until they are durable.
-        self.lists = FairShare(LISTS_BYTES_MAX, USER_LISTS_BYTES_MAX)
+        self.list_memory = FairShare(LISTS_BYTES_MAX, USER_LISTS_BYTES_MAX)
         self._turn = asyncio.Lock()  # Fair: the longest waiter is next.
         self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}  # by key: the expiry time and the work
         self._sharers: Counter[asyncio.Task[object]] = Counter()  # the requests that wait for each shared result

@@ -86,7 +86,7 @@ class _OwnTasks:
         self.enter = service.enter
         self.ask_directories = service.ask_directories
         self.send_signal = service.send_signal
-        self.need_files = service.need_files
+        self.protect_files = service.protect_files
         self.end_executor = service.end_executor
         # Methods that are only called for a command. The row of a hidden task has no type.
         self.stored_series = service.stored_series
@@ -111,14 +111,14 @@ class _OwnTasks:
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         return [visible(row, self._user) for row in await self._service.rows(ids)]
 
-    def reported(self, id: bytes, user: str = "") -> ProgressView | None:
+    def reported_progress(self, id: bytes, user: str = "") -> ProgressView | None:
         """The progress of one of the user's own tasks; None for other tasks. The argument `user` is ignored."""
-        return self._service.reported(id, self._user)
+        return self._service.reported_progress(id, self._user)
 
     def held_up(self) -> dict[bytes, bytes]:
         """The user's own tasks among those that are held up by their files or their setup."""
         found = self._service.held_up()
-        return {task: array for task, array in found.items() if self.reported(task) is not None}
+        return {task: array for task, array in found.items() if self.reported_progress(task) is not None}
 
     async def explain(self, id: bytes) -> Explanation | None:
         """Why a task is waiting. Raises Forbidden for another user's task."""

@@ -88,7 +88,7 @@ class LeaderContext:
             if not self.is_over:
                 then(event, now)
 
-        self.common.reads.ask(make, answered)
+        self.common.reads.request(make, answered)
 
     def read_rows(
         self,

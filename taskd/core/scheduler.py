@@ -82,7 +82,7 @@ class Scheduler:
     @property
     def is_in_sync(self) -> bool:
         """Whether this scheduler is the leader, or a standby that has all of the leader's commits."""
-        return self.leads or (self._standby.stage is Stage.IN_SYNC and self.election.followed is not None)
+        return self.leads or (self._standby.stage is Stage.IN_SYNC and self.election.followed_term is not None)
 
     @property
     def task_cache(self) -> TaskCache:
@@ -113,7 +113,7 @@ class Scheduler:
     @property
     def lacks_copies(self) -> bool:
         """Whether tasks are refused because `min_replicas` requires a copy and no standby would keep it."""
-        return self.settings.min_replicas > 0 and self.leader is not None and not self.leader.standbys.is_promising
+        return self.settings.min_replicas > 0 and self.leader is not None and not self.leader.standbys.expects_copy
 
     def counts(self) -> dict[tuple[str, str], int]:
         """How many tasks are unfinished, by state and queue. Tasks of arrays without a row are `to_come`."""
@@ -134,7 +134,9 @@ class Scheduler:
         the commit, and could lead and decide differently."""
         if self.outbox.is_shared:
             return False
-        return not all(self._scheduler_has_commit(node_id, commit_id) for node_id in self.nodes.lacking(commit_id))
+        return not all(
+            self._scheduler_has_commit(node_id, commit_id) for node_id in self.nodes.schedulers_without(commit_id)
+        )
 
     def _scheduler_has_commit(self, node_id: int, commit_id: msg.CommitId) -> bool:
         """Whether the scheduler `node_id` is known to have a commit, judging by replication instead of its stored row.
@@ -144,7 +146,7 @@ class Scheduler:
         if node_id == self.node.node_id:
             return True
         if self.leader is not None:
-            return self.leader.standbys.has(node_id, commit_id)
+            return self.leader.standbys.has_acknowledged(node_id, commit_id)
         followed = self._standby.term
         return followed is not None and followed.node_id == node_id and self._standby.leader_has(commit_id)
 
@@ -160,7 +162,7 @@ class Scheduler:
 
         A scheduler with an empty database looks for longer before it may lead, because another one may have the tasks.
         """
-        self.election.greatest = event.term
+        self.election.greatest_term = event.term
         self.outbox.load(event.version_vector, event.purged, has_unreplicated=event.has_unreplicated)
         self.metadata.load(event.metadata)
         may_lack_tasks = event.is_empty and not self._is_founder
@@ -176,7 +178,7 @@ class Scheduler:
 
     def on_keys_changed(self, event: ev.KeysChanged, now: float) -> None:
         """Use the new secrets. A leader sends the new signature of its term to all nodes."""
-        self.signer.change(event.secrets, event.replaced)
+        self.signer.set_secrets(event.secrets, event.replaced)
         if self.leads:
             self.leadership.broadcast_leading(now)
 
@@ -223,14 +225,14 @@ class Scheduler:
 
     def on_run_left_out(self, event: ev.RunLeftOut, now: float) -> None:
         """Record that a run of a schedule was skipped, or could not be submitted."""
-        self.leadership.ask_leader(
+        self.leadership.call_leader(
             lambda leader, now: leader.schedules.leave_out(event.run, event.kind, event.reason, now), now
         )
 
     def on_worker(self, sender: int, message: msg.Message, now: float) -> None:
         """Pass a message from a registered worker to the leader."""
         handler = ON_WORKER[type(message)]
-        self.leadership.ask_leader(lambda leader, now: handler(leader, sender, message, now), now)
+        self.leadership.call_leader(lambda leader, now: handler(leader, sender, message, now), now)
 
     # -- Replication ---------------------------------------------------------------------------------------------------
 
@@ -241,13 +243,13 @@ class Scheduler:
         if self._disconnect_if_invalid(sender, message):
             return
         if claim is not None and message.term == claim.term:
-            claim.merger.page(sender, message, now)
+            claim.merger.on_page(sender, message, now)
         elif leader is not None and message.term == leader.term:
-            leader.merger.page(sender, message, now)
+            leader.merger.on_page(sender, message, now)
         else:
-            self._standby.page(sender, message, now)
+            self._standby.on_page(sender, message, now)
             if self._standby.stage is Stage.IN_SYNC:
-                self.election.found_data(now)
+                self.election.end_search(now)
 
     def _disconnect_if_invalid(self, sender: int, message: msg.Page | msg.Replicate) -> bool:
         """Return whether the message has invalid rows. If so, disconnect the sender, which then has to start again."""
@@ -266,20 +268,20 @@ class Scheduler:
 
     def on_replicated(self, sender: int, message: msg.Replicated, now: float) -> None:
         if self.leader is not None:
-            self.leader.standbys.replicated(sender, message, now)
+            self.leader.standbys.on_replicated(sender, message, now)
 
     def on_wanted(self, sender: int, message: msg.Wanted, now: float) -> None:
         """As a standby, send the leader the rows that it lacks."""
-        self._standby.wanted(sender, message)
+        self._standby.on_wanted(sender, message)
 
     def on_replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
         if not self._disconnect_if_invalid(sender, message):
-            self._standby.replicate(sender, message, now)
+            self._standby.on_replicate(sender, message, now)
 
     # -- The disk ------------------------------------------------------------------------------------------------------
 
     def on_read(self, event: ev.ReadDone, now: float) -> None:
-        self._common.reads.answered(event, now)
+        self._common.reads.on_answer(event, now)
 
     def on_read_failed(self, event: ev.ReadFailed, now: float) -> None:
         """Exit, because a scheduler cannot decide anything without reading its database."""
@@ -291,13 +293,13 @@ class Scheduler:
     def on_committed(self, event: ev.Committed, now: float) -> None:
         """Release the effects that waited for this commit."""
         if self.leader is not None:
-            self.leader.standbys.committed()
-        self.outbox.at_once(*self.outbox.committed(event.seq))
+            self.leader.standbys.on_committed()
+        self.outbox.at_once(*self.outbox.on_committed(event.seq))
 
     def on_commit_failed(self, event: ev.CommitFailed, now: float) -> None:
         """Drop the waiting effects, send errors to their clients, and exit. The next process reads what was written."""
         error = Stopping("the scheduler could not write to its disk; whether the call took effect is not known")
-        for effect in self.outbox.drop():
+        for effect in self.outbox.on_commit_failed():
             if isinstance(effect, Reply):
                 self.outbox.at_once(Reply(effect.call, error))
         self.outbox.at_once(Exit(1, f"commit failed: {event.reason}"))
@@ -305,16 +307,16 @@ class Scheduler:
     def on_fenced(self, event: ev.Fenced, now: float) -> None:
         """Another scheduler has taken the lead of a shared database, so our last commit was not written."""
         assert event.commit.commit_id is not None
-        self.leadership.obey(event.term, now)
-        self.leadership.give_up(event.commit.commit_id.term, now)
-        self.outbox.fenced(event.commit.seq)
+        self.leadership.obey_term(event.term, now)
+        self.leadership.abandon_term(event.commit.commit_id.term, now)
+        self.outbox.on_fenced(event.commit.seq)
 
     def on_leader_seen(self, event: ev.LeaderSeen, now: float) -> None:
         """A shared database shows which scheduler leads, even if we have no connection to that scheduler."""
         self.outbox.is_store_copied = event.is_copied
         self.election.on_heartbeat(event.term, now)
         if event.term is not None:
-            self.leadership.obey(event.term, now)
+            self.leadership.obey_term(event.term, now)
 
     # -- Turns ---------------------------------------------------------------------------------------------------------
 
@@ -324,7 +326,7 @@ class Scheduler:
         If a commit is among these effects, a leader streams it to the standbys too.
         """
         leadership = self.leadership
-        leadership.consider(now)
+        leadership.advance_election(now)
         leader = leadership.leader
         if leader is not None and not leadership.quiesce:
             leader.end_turn(now)

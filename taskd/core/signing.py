@@ -34,44 +34,44 @@ class Signer:
     """
 
     def __init__(self, *secrets: bytes) -> None:
-        self.change(secrets)
+        self.set_secrets(secrets)
 
-    def change(self, secrets: tuple[bytes, ...], replaced: tuple[bytes, ...] = ()) -> None:
+    def set_secrets(self, secrets: tuple[bytes, ...], replaced: tuple[bytes, ...] = ()) -> None:
         """Use new secrets, of up to 64 bytes each: the cluster key was replaced, or the previous key has expired."""
         self._secrets = secrets
-        self._all = (*secrets, *replaced)
+        self._accepted_secrets = (*secrets, *replaced)
         self._term: Term | None = None  # the term of the attempt that was signed last
         self._term_key = b""  # the cached key that signs the attempts of that term
 
-    def of(self, term: Term) -> bytes:
+    def sign_term(self, term: Term) -> bytes:
         """The signature which proves that a scheduler leads, or led, in this term."""
         return _sign_term(term, self._secrets[0])
 
-    def holds(self, term: Term, proof: bytes) -> bool:
+    def verify_term(self, term: Term, proof: bytes) -> bool:
         """Whether `proof` is a valid signature of `term`."""
         return any(hmac.compare_digest(_sign_term(term, secret), proof) for secret in self._secrets)
 
-    def of_attempt(self, task_id: bytes, number: int, term: Term, lsn: int) -> bytes:
+    def sign_attempt(self, task_id: bytes, number: int, term: Term, lsn: int) -> bytes:
         """The signature which proves that a leader has assigned this attempt."""
         if term is not self._term:
             self._term = term
             self._term_key = _term_key(term, self._secrets[0])
         return blake2s(_pack(self._term_key, task_id, number, lsn)).digest()[:SIGNATURE_BYTES]
 
-    def holds_attempt(self, key: AttemptKey) -> bool:
+    def verify_attempt(self, key: AttemptKey) -> bool:
         """Whether the attempt has a valid signature."""
-        for secret in self._all:
+        for secret in self._accepted_secrets:
             block = _pack(_term_key(key.term, secret), key.task_id, key.number, key.lsn)
             expected = blake2s(block).digest()[:SIGNATURE_BYTES]
             if hmac.compare_digest(expected, key.signature):
                 return True
         return False
 
-    def genuine(self, keys: Iterable[AttemptKey]) -> Iterator[AttemptKey]:
+    def verified_keys(self, keys: Iterable[AttemptKey]) -> Iterator[AttemptKey]:
         """Yield the keys that have a valid signature. After FORGED_MAX invalid keys, all remaining keys are skipped."""
         forged = 0
         for key in keys:
-            if self.holds_attempt(key):
+            if self.verify_attempt(key):
                 yield key
             else:
                 forged += 1
@@ -83,7 +83,7 @@ class Signer:
         key."""
         return [
             blake2b(text.encode(), digest_size=SIGNATURE_BYTES, key=secret, person=b"taskd ids").digest()
-            for secret in self._all[:ID_KEYS]
+            for secret in self._accepted_secrets[:ID_KEYS]
         ]
 
     def key_ids(self) -> list[str]:

@@ -55,9 +55,9 @@ class Addresses:
             {host: max(0.0, now_utc - seen_utc) for host, seen_utc in kept.hosts.items()}, now
         )
         for node_id, address in kept.schedulers.items():
-            self._mesh.address_book.met(node_id, "", address, now)
+            self._mesh.address_book.on_reached(node_id, "", address, now)
 
-    async def keep(self) -> None:
+    async def keep_saving(self) -> None:
         """Save the addresses from time to time, until cancelled, and then once more."""
         try:
             while True:
@@ -74,10 +74,10 @@ class Addresses:
         mesh = self._mesh
         if mesh.port:  # A worker accepts no connections.
             for host in mesh.peer_hosts:
-                mesh.handshake_limiter.saw(host, now)
+                mesh.handshake_limiter.mark_known(host, now)
         for peer in mesh.peers():
-            mesh.address_book.seen(peer.node.node_id, now)
-        hosts = {host: float(round(now_utc - ago_s)) for host, ago_s in mesh.handshake_limiter.known(now).items()}
+            mesh.address_book.on_disconnected(peer.node.node_id, now)
+        hosts = {host: float(round(now_utc - ago_s)) for host, ago_s in mesh.handshake_limiter.known_hosts(now).items()}
         return msgspec.json.encode(_Kept(hosts, mesh.address_book.where_met(now)))
 
     def _save(self, text: bytes) -> None:

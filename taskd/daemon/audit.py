@@ -52,8 +52,8 @@ class AuditLog:
         self._bytes_max = bytes_max
         self._fd = -1
         self._size_bytes = 0
-        self._troubles = RefusalLog(log)
-        self._forgeries = RefusalLog(self._note_forged)
+        self._error_log = RefusalLog(log)
+        self._forgery_log = RefusalLog(self._note_forged)
         if bytes_max:
             self._open()
 
@@ -87,9 +87,9 @@ class AuditLog:
         if self._bytes_max:
             self._write(record)
 
-    def forged(self, effect: Forged) -> None:
+    def record_forgery(self, effect: Forged) -> None:
         """Record that a worker has reported attempts that it never got. At most one line a minute for each worker."""
-        self._forgeries.say(
+        self._forgery_log.log_throttled(
             str(effect.node_id),
             time.monotonic(),
             "warning",
@@ -101,7 +101,7 @@ class AuditLog:
         )
 
     def _note_forged(self, level: str, event: str, **fields: object) -> None:
-        """Write a forgery that has passed the rate limit of `forged` to the log and to the audit file."""
+        """Write a forgery that has passed the rate limit of `record_forgery` to the log and to the audit file."""
         log(level, event, **fields)
         at = datetime.now(UTC).isoformat(timespec="milliseconds")
         did = f"{event}: {fields['fence']}"
@@ -132,7 +132,7 @@ class AuditLog:
             self._size_bytes += os.write(self._fd, line)
         except OSError as error:
             text = "the audit file cannot be written"
-            self._troubles.say("", time.monotonic(), "error", text, path=self._path, reason=error.strerror)
+            self._error_log.log_throttled("", time.monotonic(), "error", text, path=self._path, reason=error.strerror)
 
     def close(self) -> None:
         """Close the file. The next line opens it again, because it may have been renamed."""

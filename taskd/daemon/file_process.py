@@ -97,7 +97,7 @@ class FileProcessMonitor:
         self._crashes = Flaps()
         self._fault = ""  # the last one that a file process has reported
         self._fault_at = -math.inf
-        self._reported: tuple[Problem, ...] = ()  # by the file process that runs now
+        self._reported_problems: tuple[Problem, ...] = ()  # by the file process that runs now
         self._comparison: Comparison | None = None  # the last report of the file process
         self._compared_at = monotonic()  # when no comparison was outstanding for the last time
         self._claims: asyncio.Queue[AttemptClaim] = asyncio.Queue(1)
@@ -124,7 +124,7 @@ class FileProcessMonitor:
             found.append(Problem("files_process", "the process that moves files keeps exiting", SEE_LOG))
         elif monotonic() < self._fault_at + FAULT_S:
             found.append(Problem("files_process", f"files cannot be stored or moved: {self._fault}", check_disk))
-        return [*found, *self._reported]
+        return [*found, *self._reported_problems]
 
     def copies_problems(self) -> dict[int | None, str]:
         """Why some archives may not be on all connected schedulers, by the node id of the other scheduler, if known."""
@@ -183,7 +183,7 @@ class FileProcessMonitor:
 
     async def keep_socket(self) -> None:
         """Create files.sock again whenever it was removed, until cancelled."""
-        await self._socket_file.keep(self._use_listener)
+        await self._socket_file.keep_listening(self._use_listener)
 
     def reload(self) -> None:
         """End the file process. The next file process starts with the current keys and settings."""
@@ -328,7 +328,7 @@ class FileProcessMonitor:
     def _on_pong(self, pong: Pong) -> None:
         self._is_ping_unanswered = False
         self._has_hung = False
-        self._reported = pong.problems
+        self._reported_problems = pong.problems
         if pong.fault:
             self._fault = pong.fault
             self._fault_at = monotonic()
@@ -340,7 +340,7 @@ class FileProcessMonitor:
         self._kill_and_clean_up()
         if not self._is_replaced:
             log("error", "the process that moves files has ended", status=process.returncode)
-            self._crashes.note(self.node.node_id, monotonic())
+            self._crashes.record_disconnect(self.node.node_id, monotonic())
 
     def _kill_and_clean_up(self) -> None:
         """Close the control connection, make sure that the process is dead, and forget its reports."""
@@ -355,5 +355,5 @@ class FileProcessMonitor:
         with contextlib.suppress(subprocess.TimeoutExpired):  # Its exit can hang while it closes its files.
             self._process.wait(EXIT_WAIT_S)
         self._comparison = None
-        self._reported = ()
+        self._reported_problems = ()
         self._process = None

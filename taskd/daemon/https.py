@@ -56,7 +56,7 @@ class Https:
         self._user_limits = user_limits
         complaints = RefusalLog(log)
         self._authenticator = TokenAuthenticator(
-            tokens_path(config), lambda what: complaints.say(what, time.monotonic(), "warning", what)
+            tokens_path(config), lambda what: complaints.log_throttled(what, time.monotonic(), "warning", what)
         )
         self._key_directory = key_path(config).parent
         place = self._api.certificate or str(self._key_directory)
@@ -64,7 +64,7 @@ class Https:
         self.reload_disk = NamedPath(place, "the old certificate stays in use")
         self._server: ApiServer | None = None
         self._listeners: list[TlsListener] = []
-        self._served: _Certificate | None = None
+        self._served_certificate: _Certificate | None = None
         self._is_closed = False
         self._logged_reason = ""
         self._certificate_error = ""
@@ -85,7 +85,7 @@ class Https:
             self._log_once("warning", "HTTPS is off until the port is free", error)
             return False
         self._server = ApiServer(self._service, self._authenticator, self._api.body_bytes_max, self._user_limits)
-        self._served = certificate
+        self._served_certificate = certificate
         self._listeners = [TlsListener(made, certificate.context, self._server.http) for made in sockets]
         self._server.listeners += self._listeners
         addresses = ",".join(each.address for each in self._listeners)
@@ -95,14 +95,14 @@ class Https:
     async def reload(self) -> None:
         """Serve the current content of the certificate's files. Open connections stay. Raises ConfigError, also for a
         new certificate that is not valid now; DiskHangs, OSError."""
-        if self._served is None:
+        if self._served_certificate is None:
             return  # `keep_trying` reads the files anyway.
         certificate = await self.reload_disk.run(self._load_certificate)
-        if certificate.fingerprint != self._served.fingerprint:
+        if certificate.fingerprint != self._served_certificate.fingerprint:
             if reason := certificate.why_invalid(datetime.now(UTC)):
                 raise ConfigError(f"{certificate.path} {reason}")
             log("info", "certificate reloaded", fingerprint=certificate.fingerprint)
-        self._served = certificate
+        self._served_certificate = certificate
         for each in self._listeners:
             each.context = certificate.context
 
@@ -143,12 +143,15 @@ class Https:
     def _validity_problems(self) -> list[Problem]:
         """Report the served certificate if it is not valid now, or expires within RENEW_BEFORE."""
         now = datetime.now(UTC)
-        if self._served is None or self._served.valid_from <= now < self._served.expiry - RENEW_BEFORE:
+        if (
+            self._served_certificate is None
+            or self._served_certificate.valid_from <= now < self._served_certificate.expiry - RENEW_BEFORE
+        ):
             return []
-        reason = self._served.why_invalid(now) or f"expires on {self._served.expiry:{_TIME}}"
+        reason = self._served_certificate.why_invalid(now) or f"expires on {self._served_certificate.expiry:{_TIME}}"
         remedy = "renew" if self._api.certificate else "delete"  # taskd makes its own certificate again.
-        advice = f"{remedy} {self._served.path}, then on that machine: taskd reload"
-        if now < self._served.valid_from:
+        advice = f"{remedy} {self._served_certificate.path}, then on that machine: taskd reload"
+        if now < self._served_certificate.valid_from:
             advice = f"check the clock of that machine, or {advice}"
         return [Problem("https", f"the certificate for HTTPS {reason}", advice, subject="expiry")]
 

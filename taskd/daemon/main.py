@@ -229,7 +229,7 @@ class Daemon:
         self._https = await serve_api(parts)
         linux.lock_code()  # When memory is full, the kernel evicts code before it kills a task (decision 0119).
         reporter = self._report_started(parts)
-        parts.service.problems.watch(self._problems_of_reload, self._settings_check.problems)
+        parts.service.problems.add_checks(self._problems_of_reload, self._settings_check.problems)
         parts.background.start(self._settings_check.run())
         self._key_disk.on_recovered = self._reload_wanted.set
         self._settings_disk.on_recovered = self._reload_wanted.set

@@ -26,7 +26,7 @@ GONE = 410
 
 
 class AccessCheck:
-    """Both sides of the check: the leader asks (`has_ended`), and the user's node answers (`answer`)."""
+    """Both sides of the check: the leader asks (`is_access_revoked`), and the user's node answers (`answer`)."""
 
     def __init__(self, shell: Shell, calls: Calls, tokens: Path, may_connect: Callable[[str], bool]) -> None:
         """`may_connect` returns whether a user of this machine may use the socket."""
@@ -36,7 +36,7 @@ class AccessCheck:
         self._may_connect = may_connect
         self._lookups = asyncio.Semaphore(2)  # A user database or a disk that hangs must not use up threads.
 
-    async def has_ended(self, access: Access) -> bool:
+    async def is_access_revoked(self, access: Access) -> bool:
         """Ask the node where a schedule was created whether its user or token has lost access. False without answer."""
         request = ApiRequest("GET", ACCESS_PATH, {}, Caller(access.user, False, token=access.token))
         is_own = access.node_id == self._shell.node.info.node_id
@@ -64,6 +64,6 @@ class AccessCheck:
             if not caller.token:
                 return self._may_connect(caller.user)
             now_utc = self._shell.utc()
-            return any(token.id == caller.token and not token.is_over(now_utc) for token in self._tokens.load())
+            return any(token.id == caller.token and not token.has_expired(now_utc) for token in self._tokens.load())
         except (ConfigError, OSError):
             return True  # A file that cannot be read has revoked nothing.

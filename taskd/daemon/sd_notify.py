@@ -90,7 +90,7 @@ class SystemdReporter:
     async def _ping_watchdog(self, every_s: float) -> None:
         """Ping the watchdog whenever the health check passes, so that systemd restarts a daemon that stays stuck."""
         while True:
-            trouble = await self._health_check.why_not()
+            trouble = await self._health_check.why_unhealthy()
             if not trouble:
                 self._notifier.watchdog()
             if trouble != self._trouble:
@@ -165,7 +165,7 @@ class HealthCheck:
         self._silence_s = silence_s
         self._silence_s_max = SILENCE_FACTOR * peer_timeout_s
 
-    async def why_not(self) -> str:
+    async def why_unhealthy(self) -> str:
         """What is stuck, in words; empty if everything works."""
         silence_s = self._silence_s()
         if silence_s > self._silence_s_max:

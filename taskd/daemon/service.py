@@ -91,10 +91,10 @@ class DaemonService:
         self._views = ClusterViews(shell, cluster, peers, state_dir, supervisor)
         cluster_problems = ClusterProblems(shell, self._views, peers, files.process.copies_problems)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
-        self.problems.watch(self._views.problems)
+        self.problems.add_checks(self._views.problems)
         self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)
         self._relay = Relay(shell, calls, lambda request: dispatch(request, self.api, is_relayed=True))
-        self._work = work
+        self._runners = work
         self.reload: Callable[[], Awaitable[Reloaded]] = _refuse_reload  # replaced once the daemon has started
         self._access = access
         self._backups = backups
@@ -106,7 +106,7 @@ class DaemonService:
             shell, calls, files, self._views, time_slicer, executor_ends=executor_ends, curves=curves, work=work
         )
         self.api = Service(self, self._views, tasks, time_slicer, reads_own)
-        self.problems.watch(self.api.failures.problems)
+        self.problems.add_checks(self.api.failures.problems)
         self.feed = LiveFeed(shell, self.status, reads_own=reads_own)
 
     @property
@@ -163,9 +163,9 @@ class DaemonService:
         """Keyed hashes of a text, one for each accepted cluster key. Only schedulers can compute them."""
         return self._scheduler.signer.digests(text)
 
-    async def has_ended(self, access: Access, /) -> bool:
+    async def is_access_revoked(self, access: Access, /) -> bool:
         """Whether the user or token behind a schedule has lost access to the cluster."""
-        return await self._access.has_ended(access)
+        return await self._access.is_access_revoked(access)
 
     def status(self) -> ClusterView:
         visibility = "own" if self.api.reads_own else "all"
@@ -206,12 +206,12 @@ class DaemonService:
         return self._backups.parts()
 
     async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
-        if self._work is None:
+        if self._runners is None:
             raise Conflict(
                 "this daemon runs no tasks, so there is nothing to pause. Type `taskd pause` on the machine of a "
                 "worker, or `taskd node drain NAME` here"
             )
-        return await self._work.availability.set_pause(self._shell, self._work.offer, user, wanted)
+        return await self._runners.availability.set_pause(self._shell, self._runners.offer, user, wanted)
 
     async def put_archive(self, caller: Caller, name: str, upload: StreamedBody, /) -> ApiResponse:
         return await self._files.transfers.put(caller, name, upload)
@@ -245,14 +245,14 @@ class DaemonService:
     async def watch_disk(self) -> None:
         """Check every second whether the disk has enough space for new tasks, until cancelled."""
         while True:
-            self.look_at_disk()
+            self.check_free_space()
             await asyncio.sleep(DISK_CHECK_S)
 
-    def look_at_disk(self) -> None:
+    def check_free_space(self) -> None:
         """Check the free space, and notify the node when the disk becomes full or has space again."""
         was_full = bool(self._views.disk_full)
         with suppress(StoreError):  # Commits will fail too, and report the reason.
-            self._views.look_at_disk(self._store.free_bytes(), self._free_disk_min_bytes)
+            self._views.check_free_space(self._store.free_bytes(), self._free_disk_min_bytes)
         if bool(self._views.disk_full) != was_full:
             self._shell.post_event(ev.SpaceChanged(not was_full))
 

@@ -46,10 +46,10 @@ class SettingsCheck:
         self._roles = roles
         self._started_with = started_with
         self._applied = started_with  # the settings of the last reload
-        self._read = read
+        self._read_config = read
         self._disk = settings_disk()
-        self._found: list[Problem] = []  # at the last check
-        self._listed: list[Problem] = []
+        self._last_found: list[Problem] = []  # at the last check
+        self._listed_problems: list[Problem] = []
 
     @property
     def needs_restart(self) -> list[str]:
@@ -58,35 +58,35 @@ class SettingsCheck:
         return self._relevant(restart_keys)
 
     def problems(self) -> list[Problem]:
-        return [*self._listed, *self._disk.problems()]
+        return [*self._listed_problems, *self._disk.problems()]
 
     def errors(self) -> list[Problem]:
         """The problem of settings that cannot be read, if there is one."""
-        return [problem for problem in self._listed if problem.subject == INVALID]
+        return [problem for problem in self._listed_problems if problem.subject == INVALID]
 
     def reloaded(self, config: Config) -> None:
         """Record that a reload has applied these settings, and list those that still need a restart."""
         self._applied = config
-        self._listed = self._found = self._differences(config)
+        self._listed_problems = self._last_found = self._differences(config)
 
     def reload_failed(self, error: Exception) -> None:
         """List at once that a reload could not read the settings."""
-        self._listed = self._found = [invalid_file_problem(INVALID, error)]
+        self._listed_problems = self._last_found = [invalid_file_problem(INVALID, error)]
 
     async def run(self) -> None:
         """Read the settings again and again, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
             try:
-                found = self._differences(await self._disk.run(self._read))
+                found = self._differences(await self._disk.run(self._read_config))
             except DiskHangs:
                 continue
             except (TaskdError, OSError) as error:
                 found = [invalid_file_problem(INVALID, error)]
             # A difference is listed when it is found twice, because a reload or a restart usually follows a change.
-            earlier = {problem.subject for problem in self._found}
-            self._listed = [problem for problem in found if problem.subject in earlier]
-            self._found = found
+            earlier = {problem.subject for problem in self._last_found}
+            self._listed_problems = [problem for problem in found if problem.subject in earlier]
+            self._last_found = found
 
     def _differences(self, config: Config) -> list[Problem]:
         """The problems to list if `config` has changes that wait for a restart, or for a reload."""

@@ -141,12 +141,12 @@ class Shell:
             fx.AnnounceNode: lambda effect: subscriptions.announce_node(effect, self.utc()),
             fx.Superseded: lambda effect: subscriptions.announce_superseded(effect, self.utc()),
             fx.Log: lambda effect: log(effect.level, effect.event, **effect.fields),
-            fx.Follow: self._follow,
+            fx.Follow: self._set_leader,
             fx.Exit: lambda effect: self._exit(effect.status, effect.reason),
         }
         if self._store_reader is not None:
             handlers[fx.Commit] = self._commit
-            handlers.update(dict.fromkeys(fx.Read.__subclasses__(), self._store_reader.want))
+            handlers.update(dict.fromkeys(fx.Read.__subclasses__(), self._store_reader.enqueue))
         runner = self.runner
         if runner is not None and self.journal is not None:
             handlers[fx.Start] = lambda effect: runner.start(effect.attempts)
@@ -339,7 +339,7 @@ class Shell:
         if effect.ended and self._unsynced_since is None:
             self._unsynced_since = monotonic()
 
-    def _follow(self, effect: fx.Follow) -> None:
+    def _set_leader(self, effect: fx.Follow) -> None:
         """Record the new leader, or that there is none, and wake the requests that wait for a change of leaders."""
         has_stopped_leading = self.leader == self.node.info.node_id != effect.leader
         if effect.leader is None and self.leader is not None:

@@ -310,7 +310,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
     _connect_scheduler(resources, shell, is_founder=is_founder)
     if shell.node.scheduler is not None:
         state_loss = StateLossCheck(resources.state.of("scheduler"), shell.node.scheduler.outbox)
-        service.problems.watch(state_loss.problems)
+        service.problems.add_checks(state_loss.problems)
         background.start(state_loss.run())
         stack.callback(state_loss.write_marker)  # The daemon may stop directly after its first commit.
     if resources.work is not None:
@@ -320,7 +320,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
     def on_run_due(effect: fx.StartRun) -> None:
         background.start(start_scheduled(effect.run))
 
-    shell.connect({fx.Forged: audit.forged, fx.StartRun: on_run_due})
+    shell.connect({fx.Forged: audit.record_forgery, fx.StartRun: on_run_due})
     background.start(shell.run())
     return Parts(resources=resources, background=background, mesh=mesh, shell=shell, audit=audit, service=service)
 
@@ -384,13 +384,13 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
         backups=backups,
         work=work,
     )
-    service.problems.watch(
+    service.problems.add_checks(
         shell.problems, shell.mesh.problems, resources.files.process.problems, resources.users.problems
     )
     if work is not None:
-        service.problems.watch(work.problems)
+        service.problems.add_checks(work.problems)
     if isinstance(store, SQLiteStore):
-        service.problems.watch(store.problems)
+        service.problems.add_checks(store.problems)
 
     async def answer_executor_end(request: ApiRequest) -> ApiResponse:
         return executor_ends.answer(request)
@@ -438,7 +438,7 @@ def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) 
     shell.post_event(ev.DiallingChanged(is_dialling=True))
     if loaded.is_empty and not (is_founder or store.is_shared):
         log("info", "looking for other schedulers", seconds=round(resources.config.scheduler.empty_wait_s))
-    scheduler.signer.change(*shell.mesh.ring.signing_secrets)
+    scheduler.signer.set_secrets(*shell.mesh.ring.signing_secrets)
 
 
 def scheduler_settings(config: Config) -> SchedulerSettings:
@@ -465,7 +465,7 @@ async def join_cluster(parts: Parts) -> None:
     resources.stack.push_async_callback(mesh.stop, "stopping")
     for moved in parts.service.moved_ports():
         log("info", "the usual port is in use, so another one was chosen", usual=moved.usual, port=moved.port)
-    parts.background.start(addresses.keep())
+    parts.background.start(addresses.keep_saving())
     if shell.node.scheduler is None:
         sources = ["mDNS", *network.join] if network.mdns else list(network.join)
         parts.background.start(report_search(shell, mesh, sources))
@@ -518,23 +518,23 @@ def start_background_work(parts: Parts) -> None:
         start(work.availability.watch(shell, work.offer))
         # Handlers are loaded in the background: a module may hang, and the service manager would give up on the daemon.
         start(work.pool.load(work.report_offer))
-    start(parts.service.problems.run(parts.mesh.report))
+    start(parts.service.problems.run(parts.mesh.report_problems))
     if store is None:
         start(files.deletion.keep_pruning_cache())
     else:
         problems = parts.service.problems
         start(files.process.keep_checking_claims(store))
         start(parts.service.archive_retention.run(lambda: problems.own_problem(LOST_STATE) is not None))
-        start(store.watch())
+        start(store.watch_for_hangs())
         start(parts.service.feed.run())
         start(parts.service.watch_disk())
         if isinstance(store, SQLiteStore):
             removal = RemovalCheck(store, shell)
-            problems.watch(removal.problems)
+            problems.add_checks(removal.problems)
             start(removal.run())
         if store.is_shared:
             leader_watch = LeaderWatch(store, shell.post_event, shell.node)
-            problems.watch(leader_watch.problems)
+            problems.add_checks(leader_watch.problems)
             start(leader_watch.run())
 
 
@@ -559,20 +559,20 @@ async def serve_api(parts: Parts) -> Https | None:
     )
     stack.push_async_callback(local.close)
     assert local.file is not None
-    parts.service.problems.watch(local.file.problems)
-    keeping = parts.background.start(local.file.keep(local.use_unix_listener))
+    parts.service.problems.add_checks(local.file.problems)
+    keeping = parts.background.start(local.file.keep_listening(local.use_unix_listener))
     stack.callback(keeping.cancel)  # This runs before `local.close` removes the file.
     if local.file.path.name != SOCKET_NAME and not config.node.socket:
         usual = UsualSocket(local.file.path)
         usual.update()
-        parts.service.problems.watch(usual.problems)
+        parts.service.problems.add_checks(usual.problems)
         stack.callback(usual.leave)
-        stack.callback(parts.background.start(usual.keep()).cancel)
+        stack.callback(parts.background.start(usual.keep_updating()).cancel)
     if not api.listen:
         return None
     https = Https(parts.service.api, config, user_limits)
     stack.push_async_callback(https.close)
-    parts.service.problems.watch(https.problems)
+    parts.service.problems.add_checks(https.problems)
     if not await https.open():
         parts.background.start(https.keep_trying())
     return https

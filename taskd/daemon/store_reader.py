@@ -26,11 +26,11 @@ class StoreReader:
         self._store = store
         self._node = node
         self._post_event = post_event
-        self._wanted: asyncio.Queue[fx.Read] = asyncio.Queue()  # The node never asks for more than reads.AT_ONCE_MAX.
+        self._queue: asyncio.Queue[fx.Read] = asyncio.Queue()  # The node never asks for more than reads.AT_ONCE_MAX.
 
-    def want(self, read: fx.Read) -> None:
+    def enqueue(self, read: fx.Read) -> None:
         """Queue a read."""
-        self._wanted.put_nowait(read)
+        self._queue.put_nowait(read)
 
     async def run(self) -> None:
         """Do the reads, until cancelled."""
@@ -41,16 +41,16 @@ class StoreReader:
     async def _serve_reads(self) -> None:
         """Run queued reads one by one, and post their results. A read is retried while the store is unavailable."""
         while True:
-            read = await self._wanted.get()
+            read = await self._queue.get()
             try:
                 event = await self._read(read)
-                if self._store.is_shared and (stored_term := (await self._store.look(None)).term) != term_of(
-                    self._node
-                ):
+                if self._store.is_shared and (
+                    stored_term := (await self._store.exchange_heartbeat(None)).term
+                ) != term_of(self._node):
                     self._post_event(ev.LeaderSeen(stored_term))  # Another leader's rows must not count as ours.
             except (StoreUnavailable, Overloaded):
                 await asyncio.sleep(AGAIN_S)
-                self.want(read)
+                self.enqueue(read)
                 continue
             except StoreError as error:
                 event = ev.ReadFailed(read.call, error.message)
@@ -97,7 +97,7 @@ class LeaderWatch:
         before: LeaderHeartbeat | None = None
         while True:
             try:
-                heartbeat = await self._store.look(term_of(self._node))
+                heartbeat = await self._store.exchange_heartbeat(term_of(self._node))
             except (StoreUnavailable, StoreError):
                 if self._failing_since is None:
                     self._failing_since = monotonic()

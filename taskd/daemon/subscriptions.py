@@ -39,9 +39,9 @@ class TaskWatch:
     ) -> None:
         self._before_reporting = before_reporting
         # One tuple for all tasks that only this watch waits for, because there may be 100,000 such tasks.
-        self.alone: tuple[TaskWatch, ...] = (self,)
+        self.as_sole_watcher: tuple[TaskWatch, ...] = (self,)
         self._subscriptions = subscriptions
-        self._open: set[bytes] = set()
+        self._unfinished_ids: set[bytes] = set()
         self._ended: list[Change] = []
         self._report_bytes = 0  # of the tasks in `_ended`
         self._waiter: asyncio.Future[None] | None = None
@@ -49,18 +49,18 @@ class TaskWatch:
     @property
     def open(self) -> int:
         """The number of tasks that have not ended."""
-        return len(self._open)
+        return len(self._unfinished_ids)
 
     def add_open(self, task_ids: list[bytes]) -> None:
         """Wait for these tasks."""
         for task_id in task_ids:
-            if task_id not in self._open:
-                self._open.add(task_id)
+            if task_id not in self._unfinished_ids:
+                self._unfinished_ids.add(task_id)
                 self._subscriptions.subscribe(task_id, self)
 
     def add_ended(self, change: Change) -> None:
         """Report a task that had already ended, unless `on_ended` has reported it meanwhile."""
-        if change.id in self._open:
+        if change.id in self._unfinished_ids:
             self.drop([change.id])
             self._buffer(change)
 
@@ -73,13 +73,13 @@ class TaskWatch:
 
     def drop(self, task_ids: list[bytes]) -> None:
         """Do not wait for these tasks."""
-        self._open.difference_update(task_ids)
+        self._unfinished_ids.difference_update(task_ids)
         for task_id in task_ids:
             self._subscriptions.unsubscribe(task_id, self)
 
     def on_ended(self, change: Change) -> None:
         """Called by Subscriptions when one of the tasks has ended."""
-        self._open.discard(change.id)
+        self._unfinished_ids.discard(change.id)
         self._buffer(change)
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
@@ -87,7 +87,7 @@ class TaskWatch:
     async def next(self, timeout_s: float) -> list[Change]:
         """The tasks that ended since the last call, at least one; empty when the time is up or all have been
         returned."""
-        if not self._ended and self._open and timeout_s > 0:
+        if not self._ended and self._unfinished_ids and timeout_s > 0:
             self._waiter = asyncio.get_running_loop().create_future()
             try:
                 await _wait(self._waiter, timeout_s)
@@ -102,8 +102,8 @@ class TaskWatch:
 
     def close(self) -> None:
         """Stop waiting."""
-        left = self._open
-        self._open = set()
+        left = self._unfinished_ids
+        self._unfinished_ids = set()
         self._subscriptions.release(left, self)
 
 
@@ -169,18 +169,18 @@ class Subscriptions:
     def __init__(self) -> None:
         self._watches: dict[bytes, tuple[TaskWatch, ...]] = {}
         self._streams: set[_EventStream] = set()
-        self._reading = asyncio.Lock()  # One stream at a time makes events, and has a turn of the loop for itself.
+        self._stream_lock = asyncio.Lock()  # One stream at a time makes events, and has a turn of the loop for itself.
         self._leader_waiters: list[asyncio.Future[None]] = []
 
     def subscribe(self, task_id: bytes, watch: TaskWatch) -> None:
         """Notify a watch when this task ends."""
         others = self._watches.get(task_id)
-        self._watches[task_id] = watch.alone if others is None else (*others, watch)
+        self._watches[task_id] = watch.as_sole_watcher if others is None else (*others, watch)
 
     def unsubscribe(self, task_id: bytes, watch: TaskWatch) -> None:
         """Undo subscribe."""
         watches = self._watches.pop(task_id, ())
-        if watches is watch.alone:  # No other watch waits for this task.
+        if watches is watch.as_sole_watcher:  # No other watch waits for this task.
             return
         others = tuple(other for other in watches if other is not watch)
         if others:
@@ -194,7 +194,7 @@ class Subscriptions:
         if task_ids:
             asyncio.get_running_loop().call_soon(self.release, task_ids, watch)
         else:
-            watch.alone = ()  # Breaks the reference cycle, so the watch is freed at once.
+            watch.as_sole_watcher = ()  # Breaks the reference cycle, so the watch is freed at once.
 
     def announce(self, changes: list[Change]) -> None:
         """Pass changes on to watches and streams."""
@@ -246,7 +246,7 @@ class Subscriptions:
                 await stream.wake.wait()
                 stream.wake.clear()
                 while stream.has_unread:
-                    async with self._reading:
+                    async with self._stream_lock:
                         await asyncio.sleep(0)
                         events = stream.read()
                     if events:

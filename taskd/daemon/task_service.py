@@ -89,8 +89,8 @@ class DaemonTasks:
         self._time_slicer = time_slicer
         self._executor_ends = executor_ends
         self._curves = curves
-        self._work = work
-        self._writing = FairShare(WRITTEN_TASKS, PART_TASKS)
+        self._runners = work
+        self._write_quota = FairShare(WRITTEN_TASKS, PART_TASKS)
         self._list_ids = itertools.count(1)
         # However many usage reports are being made, a search waits for one slice at most.
         self._usage_turn = asyncio.Lock()
@@ -105,7 +105,7 @@ class DaemonTasks:
         assert self._shell.store is not None
         return self._shell.store
 
-    async def need_files(self, tasks: list[ev.NewTask], /) -> bool:
+    async def protect_files(self, tasks: list[ev.NewTask], /) -> bool:
         """Protect the files of these tasks from deletion, and return whether all are on a second scheduler."""
         return await self._files.deletion.keep_for(tasks)
 
@@ -114,7 +114,7 @@ class DaemonTasks:
     ) -> Receipt:
         """Accept all unknown tasks durably, up to WHOLE_TASKS at once. A longer list is written in parts, with tasks of
         other users in between. All reasons to reject the list are checked before the first part."""
-        has_copies = await self.need_files(tasks)
+        has_copies = await self.protect_files(tasks)
         if not has_copies and self._scheduler.settings.min_replicas and not self._scheduler.lacks_copies:
             raise Unavailable(
                 "new tasks are refused: no standby takes a copy of their files, and min_replicas requires one"
@@ -127,7 +127,7 @@ class DaemonTasks:
         if len(tasks) <= FEW or run is not None:
             return await self._accept(tasks, may_use_reserve, run=run)
         if len(tasks) <= WHOLE_TASKS:
-            async with self._writing.hold(tasks[0].spec.owner, len(tasks)):
+            async with self._write_quota.hold(tasks[0].spec.owner, len(tasks)):
                 return await self._accept(tasks, may_use_reserve)
         return await self._submit_in_parts(tasks, may_use_reserve)
 
@@ -146,7 +146,7 @@ class DaemonTasks:
         try:
             for number, part in enumerate(parts):
                 rest = rest.without(demands[number])
-                async with self._writing.hold(owner, len(part)):
+                async with self._write_quota.hold(owner, len(part)):
                     receipt = await self._accept(
                         part, may_use_reserve, rest=rest if rest.tasks else None, list_id=list_id, is_first=not number
                     )
@@ -246,8 +246,8 @@ class DaemonTasks:
         return bool((await self._shell.ask(lambda call: ev.EnterRequested(call, key, stream))).value)
 
     async def ask_directories(self, worker: int, query: DirectoryQuery, /) -> bytes:
-        if worker == self._node.info.node_id and self._work is not None:
-            return await self._work.directories.answer(query)
+        if worker == self._node.info.node_id and self._runners is not None:
+            return await self._runners.directories.answer(query)
         return await directories.ask(self._calls, worker, query)
 
     async def stored_series(self, worker: int, query: SeriesQuery, /) -> bytes:
@@ -269,7 +269,7 @@ class DaemonTasks:
         progress = self._scheduler.progress(array)
         return None if progress is None else asdict(progress)
 
-    def reported(self, id: bytes, user: str = "") -> ProgressView | None:
+    def reported_progress(self, id: bytes, user: str = "") -> ProgressView | None:
         """The progress of a running task, with any problem in storing its files, and what it has resumed from.
 
         None if there is nothing to show, or if the task does not belong to `user`. An empty `user` may see all tasks.
@@ -386,7 +386,7 @@ class DaemonTasks:
             unfinished = [row for row in await self._store.rows([id]) if row.state < TaskState.SUCCEEDED]
             if not unfinished or not self._shell.leads:
                 return None
-            task = self._scheduler.task_cache.looked_up(unfinished[0])
+            task = self._scheduler.task_cache.decode_uncached(unfinished[0])
         return _explanation(id_text(id), task.state, explain(self._scheduler, task))
 
     def explain_spec(self, spec: TaskSpec) -> Explanation:
@@ -400,8 +400,8 @@ class DaemonTasks:
         """Yield an attempt's output as (offset, bytes), from this node or from the worker that has it."""
         is_here = worker == self._node.info.node_id
         try:
-            if is_here and self._work is not None:
-                source = self._work.read_output(id, attempt, stream, offset, follow)
+            if is_here and self._runners is not None:
+                source = self._runners.read_output(id, attempt, stream, offset, follow)
             else:
                 source = read_answer(await self._calls.ask(worker, output_request(id, attempt, stream, offset, follow)))
             try:

@@ -24,8 +24,8 @@ class UsualSocket:
     """The links next to `own`, the socket at which this daemon already listens."""
 
     def __init__(self, own: Path) -> None:
-        self._own = own
-        self._usual = own.with_name(paths.SOCKET_NAME)
+        self._own_path = own
+        self._usual_path = own.with_name(paths.SOCKET_NAME)
         self._is_leaving = False
         self._error = ""
 
@@ -33,10 +33,10 @@ class UsualSocket:
         """The problem to report while the links cannot be set."""
         if not self._error:
             return []
-        text = f"the socket {self._usual} is lost: {self._error}"
-        return [Problem("socket", text, "move that file away, or repair its directory", subject=str(self._usual))]
+        text = f"the socket {self._usual_path} is lost: {self._error}"
+        return [Problem("socket", text, "move that file away, or repair its directory", subject=str(self._usual_path))]
 
-    async def keep(self) -> None:
+    async def keep_updating(self) -> None:
         """Update the links until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
@@ -53,8 +53,8 @@ class UsualSocket:
         try:
             target = self._first_that_answers()
             files_target = paths.files_socket(target) if target is not None else None
-            _set_link(Path(paths.files_socket(str(self._usual))), files_target)
-            _set_link(self._usual, target)
+            _set_link(Path(paths.files_socket(str(self._usual_path))), files_target)
+            _set_link(self._usual_path, target)
         except OSError as error:
             self._error = str(error)
         else:
@@ -63,8 +63,8 @@ class UsualSocket:
     def _first_that_answers(self) -> str | None:
         """The path of the scheduler's socket if it answers, or else of the worker's. None if neither does."""
         for role in ("scheduler", "worker"):
-            path = self._own.with_name(paths.ROLE_SOCKET_NAMES[role])
-            if path == self._own:
+            path = self._own_path.with_name(paths.ROLE_SOCKET_NAMES[role])
+            if path == self._own_path:
                 if not self._is_leaving:
                     return str(path)
             elif paths.answers(str(path)):

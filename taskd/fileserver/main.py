@@ -160,7 +160,9 @@ class FilesConnection(HttpConnection):
         else:
             self._tls = tls
             self.source = source_of(plain_host(peer.getpeername()[0]))
-            self.node_id, roles, key_role = self._file_process.ring.of(tls.context).identify(tls.getpeercert(True))
+            self.node_id, roles, key_role = self._file_process.ring.credentials_of(tls.context).identify(
+                tls.getpeercert(True)
+            )
             self.is_scheduler = "scheduler" in roles
             self.has_worker_key = key_role == "worker"
             # Disconnect a peer that stops reading.
@@ -185,7 +187,7 @@ class FilesConnection(HttpConnection):
         """False if the grace period of the peer's cluster key has ended since it has connected."""
         try:
             if self._tls is not None:
-                self._file_process.ring.of(self._tls.context)
+                self._file_process.ring.credentials_of(self._tls.context)
         except Refused:
             return False
         return True

@@ -71,7 +71,7 @@ class OtherSchedulers:
     async def connect(self, port: FilesPort) -> asyncio.Transport:
         """Open a raw TLS connection to another scheduler's file port, for a stream. Raises Unavailable."""
         try:
-            credentials = self._ring.to_dial((port.fingerprint,))
+            credentials = self._ring.credentials_to_dial((port.fingerprint,))
             async with asyncio.timeout(CONNECT_S):
                 transport, _ = await asyncio.get_running_loop().create_connection(
                     asyncio.Protocol,
@@ -113,7 +113,7 @@ class OtherSchedulers:
         session = self._sessions[port.node_id]
         url = URL.build(scheme="https", host=port.host, port=port.port, path=f"/v1/files/{name}")
         try:
-            credentials = self._ring.to_dial((port.fingerprint,))
+            credentials = self._ring.credentials_to_dial((port.fingerprint,))
             async with session.request(
                 method, url, ssl=credentials.client, server_hostname=server_name(credentials), **options
             ) as response:

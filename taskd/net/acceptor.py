@@ -46,17 +46,17 @@ class Acceptor:
         listener.setblocking(False)
         self._listener = listener
         self._admit = admit
-        self._take = take
-        self._trouble = trouble
+        self._on_accepted = take
+        self._on_error = trouble
         self._loop = asyncio.get_running_loop()
         self._bucket = TokenBucket(ACCEPTS_PER_S, ACCEPTS_BURST, monotonic())
-        self._resume: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
         self._loop.add_reader(listener.fileno(), self._on_readable)
 
     def close(self) -> None:
         """Stop listening."""
-        if self._resume is not None:
-            self._resume.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         if self._listener.fileno() >= 0:
             self._loop.remove_reader(self._listener.fileno())
             self._listener.close()
@@ -73,21 +73,21 @@ class Acceptor:
                 return
             except OSError as error:  # Usually an error of a connection that is already gone.
                 if error.errno in _TROUBLES:
-                    self._trouble(error)
+                    self._on_error(error)
                     self._pause(TROUBLE_PAUSE_S)
                     return
                 continue
             if self._admit(plain_host(address[0]), str(address[1])):
-                self._take(accepted)
+                self._on_accepted(accepted)
             else:
                 reset(accepted)
 
     def _pause(self, pause_s: float) -> None:
         self._loop.remove_reader(self._listener.fileno())
-        self._resume = self._loop.call_later(pause_s, self._resume_accepting)
+        self._resume_timer = self._loop.call_later(pause_s, self._resume_accepting)
 
     def _resume_accepting(self) -> None:
-        self._resume = None
+        self._resume_timer = None
         self._loop.add_reader(self._listener.fileno(), self._on_readable)
 
 

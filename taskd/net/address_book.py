@@ -30,7 +30,7 @@ class _AnnouncedAddresses(Struct):
 class _Hint(Struct):
     """What is known about one node id."""
 
-    named: dict[str, _AnnouncedAddresses] = {}  # by the name of each announcement, oldest first
+    announcements: dict[str, _AnnouncedAddresses] = {}  # by the name of each announcement, oldest first
     met_at: float | None = None
     met_name: str = ""  # the name under which this node announces itself
     met_where: str = ""
@@ -56,22 +56,22 @@ class AddressBook:
             self._unmet[node_id] = hint
             if len(self._unmet) > UNMET_MAX:
                 dropped, _ = self._unmet.popitem(last=False)
-        hint.named.pop(name, None)
-        hint.named[name] = _AnnouncedAddresses(tuple(addresses[:ADDRESSES_MAX]), until)
-        if len(hint.named) > NAMES_MAX:
+        hint.announcements.pop(name, None)
+        hint.announcements[name] = _AnnouncedAddresses(tuple(addresses[:ADDRESSES_MAX]), until)
+        if len(hint.announcements) > NAMES_MAX:
             # Drop the oldest announcement, but never the one under the node's verified name.
-            del hint.named[next(other for other in hint.named if other != hint.met_name)]
+            del hint.announcements[next(other for other in hint.announcements if other != hint.met_name)]
         return dropped
 
     def remove(self, node_id: int, name: str) -> None:
         """Remove an announcement. Like announcements, removals are not authenticated."""
         hint = self._met.get(node_id) or self._unmet.get(node_id)
         if hint is not None:
-            hint.named.pop(name, None)
-            if not hint.named:
+            hint.announcements.pop(name, None)
+            if not hint.announcements:
                 self._unmet.pop(node_id, None)
 
-    def met(self, node_id: int, name: str, address: str, now: float) -> None:
+    def on_reached(self, node_id: int, name: str, address: str, now: float) -> None:
         """Record that we reached the node at this address. `name` is the name under which it announces itself."""
         hint = self._met.pop(node_id, None) or self._unmet.pop(node_id, None) or _Hint()
         self._met[node_id] = hint
@@ -81,12 +81,12 @@ class AddressBook:
         if len(self._met) > MET_MAX:
             self._met.popitem(last=False)
 
-    def refused(self, node_id: int, address: str, now: float) -> None:
+    def on_version_refused(self, node_id: int, address: str, now: float) -> None:
         """The node was reached at this address, but has another version. It is dialled like a node that was met."""
         hint = self._met.get(node_id)
-        self.met(node_id, hint.met_name if hint is not None else "", address, now)
+        self.on_reached(node_id, hint.met_name if hint is not None else "", address, now)
 
-    def seen(self, node_id: int, now: float) -> None:
+    def on_disconnected(self, node_id: int, now: float) -> None:
         """Record the time at which a connected node has disconnected."""
         hint = self._met.get(node_id)
         if hint is not None:
@@ -106,12 +106,14 @@ class AddressBook:
         hint = self._met.get(node_id) or self._unmet.get(node_id)
         if hint is None:
             return ()
-        hint.named = {name: announced for name, announced in hint.named.items() if announced.until >= now}
-        if not hint.named and hint.since_met_s(now) > MET_S:
+        hint.announcements = {
+            name: announced for name, announced in hint.announcements.items() if announced.until >= now
+        }
+        if not hint.announcements and hint.since_met_s(now) > MET_S:
             return ()
         found = [hint.met_where] if hint.met_where else []
-        if hint.met_name in hint.named:
-            found += hint.named[hint.met_name].addresses
-        for announced in reversed(hint.named.values()):
+        if hint.met_name in hint.announcements:
+            found += hint.announcements[hint.met_name].addresses
+        for announced in reversed(hint.announcements.values()):
             found += announced.addresses
         return tuple(dict.fromkeys(found))

@@ -57,8 +57,8 @@ class MeshContext(Protocol):
     def connection_received(self, connection: Connection, messages: list[Message]) -> None: ...
     def connection_lost(self, connection: Connection, reason: str, is_refusal: bool) -> None: ...
     def new_connection(self) -> Connection: ...
-    def begun(self, connection: Connection) -> None: ...
-    def open_to(self, target: int | str) -> Connection | None: ...
+    def track_half_open(self, connection: Connection) -> None: ...
+    def connection_to(self, target: int | str) -> Connection | None: ...
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str, until: float) -> None: ...
 
 
@@ -86,7 +86,7 @@ class Connection(asyncio.Protocol):
         self._mesh = mesh
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._early = bytearray()  # bytes that arrived before the session could read them
+        self._early_data = bytearray()  # bytes that arrived before the session could read them
         self._banner: asyncio.Future[tuple[str, ...]] = self._loop.create_future()
         self._is_encrypted = False
         self._has_other_key = False
@@ -162,7 +162,7 @@ class Connection(asyncio.Protocol):
                 raise Refused(_BROKE_OFF)
             self._transport = transport
             transport.set_write_buffer_limits(high=BUFFERED_BYTES_HIGH)
-            credentials = self._mesh.ring.of(tls.context)
+            credentials = self._mesh.ring.credentials_of(tls.context)
             node_id, roles, self.key_role = credentials.identify(tls.getpeercert(True))
             self.fingerprint = credentials.fingerprint
         except TimeoutError:
@@ -187,8 +187,8 @@ class Connection(asyncio.Protocol):
                 timeout_s=mesh.peer_timeout_s,
                 standing=mesh.standing,
             )
-            early = bytes(self._early)
-            self._early = bytearray()
+            early = bytes(self._early_data)
+            self._early_data = bytearray()
             self._receive(early)
 
     async def _exchange_banner(self, transport: asyncio.Transport) -> tuple[ssl.SSLContext, str | None]:
@@ -198,7 +198,7 @@ class Connection(asyncio.Protocol):
         if self.is_dialled:
             offered = await self._banner
             try:
-                credentials = ring.to_dial(offered)
+                credentials = ring.credentials_to_dial(offered)
             except Refused:
                 # The handshake will fail, but it shows the scheduler that a node with another key wants to join.
                 self._has_other_key = True
@@ -215,10 +215,10 @@ class Connection(asyncio.Protocol):
         if self.session is not None:
             self._receive(data)
             return
-        self._early += data
+        self._early_data += data
         if not self._is_encrypted:
             self._receive_plain()
-        elif len(self._early) > BUFFERED_BYTES_HIGH:
+        elif len(self._early_data) > BUFFERED_BYTES_HIGH:
             self.close("sent too much before its hello", is_refusal=True)
 
     def _receive_plain(self) -> None:
@@ -226,13 +226,13 @@ class Connection(asyncio.Protocol):
         as if the peer had sent them."""
         if not self.is_dialled or self._banner.done():
             self.close("does not wait for its turn, as a real node would", is_refusal=True)
-        elif not (self._early.startswith(BANNER) or BANNER.startswith(self._early)):
+        elif not (self._early_data.startswith(BANNER) or BANNER.startswith(self._early_data)):
             self.close("is not a taskd scheduler", is_refusal=True)
-        elif self._early.endswith(b"\n"):
-            offered = self._early[len(BANNER) : -1].decode(errors="replace").split(",")
-            self._early.clear()
+        elif self._early_data.endswith(b"\n"):
+            offered = self._early_data[len(BANNER) : -1].decode(errors="replace").split(",")
+            self._early_data.clear()
             self._banner.set_result(tuple(offered))
-        elif b"\n" in self._early or len(self._early) > BANNER_BYTES_MAX:
+        elif b"\n" in self._early_data or len(self._early_data) > BANNER_BYTES_MAX:
             self.close("does not wait for its turn, as a real node would", is_refusal=True)
 
     def _receive(self, data: bytes) -> None:
@@ -249,8 +249,8 @@ class Connection(asyncio.Protocol):
         except (ProtocolError, Refused) as error:
             self._refuse(error.message, is_itself=session.is_itself)
             return
-        if session.rest_s > 0:
-            self._pause_reading(session.rest_s)
+        if session.read_pause_s > 0:
+            self._pause_reading(session.read_pause_s)
         self._send_session_frames()
         if not was_open and session.peer is not None:
             self.heard_at = monotonic()
@@ -333,7 +333,7 @@ class Connection(asyncio.Protocol):
             self._queue(frame)
 
     def probe(self) -> int:
-        """Send a ping, and return its number. The session's `answered` reaches this number when the peer replies."""
+        """Send a ping, and return its number, which `session.last_answered_ping` reaches when the peer replies."""
         assert self.session is not None
         number = self.session.probe(monotonic())
         self._send_session_frames()

@@ -32,7 +32,7 @@ class DialErrors:
     def __init__(self) -> None:
         self._by_address: dict[str, _DialError] = {}
 
-    def note(self, address: str, cause: DialCause, problem: str, until: float) -> None:
+    def record(self, address: str, cause: DialCause, problem: str, until: float) -> None:
         """Remember why an address could not be reached, until the time `until`. Only the newest few are kept.
 
         `problem` is the rest of a sentence that begins with the address, such as "does not answer".

@@ -41,12 +41,12 @@ class Dialer:
         self._redial_max_s = redial_max_s
         self._random = random
         self._resolver = Resolver()
-        self._unmet = TokenBucket(UNMET_PER_S, UNMET_BURST, monotonic())
-        self._itself: set[int | str] = set()  # addresses from the settings that lead to ourselves
+        self._unmet_dial_budget = TokenBucket(UNMET_PER_S, UNMET_BURST, monotonic())
+        self._own_addresses: set[int | str] = set()  # addresses from the settings that lead to ourselves
         self._other_versions: set[str] = set()  # addresses that have just led to a scheduler of another version
         self._tasks: dict[int | str, asyncio.Task[None]] = {}
-        self._wake: dict[int | str, asyncio.Event] = {}
-        self._tried: dict[int | str, asyncio.Event] = {}  # set when the first attempt has ended, in any way
+        self._wake_events: dict[int | str, asyncio.Event] = {}
+        self._tried_events: dict[int | str, asyncio.Event] = {}  # set when the first attempt has ended, in any way
 
     async def stop(self) -> None:
         """Stop connecting."""
@@ -58,17 +58,17 @@ class Dialer:
     def start(self, target: int | str) -> None:
         """Keep dialling this target from now on. If it is waiting for its next attempt, dial at once."""
         if target in self._tasks:
-            if self._mesh.open_to(target) is None:
-                self._wake[target].set()
+            if self._mesh.connection_to(target) is None:
+                self._wake_events[target].set()
             return
-        self._wake[target] = asyncio.Event()
-        self._tried[target] = asyncio.Event()
+        self._wake_events[target] = asyncio.Event()
+        self._tried_events[target] = asyncio.Event()
         task = self._tasks[target] = asyncio.get_running_loop().create_task(self._dial_for_ever(target))
         task.add_done_callback(lambda task: self._forget(target, task))
 
     async def wait_until_tried(self) -> None:
         """Wait until each present target has answered or failed once."""
-        for tried in tuple(self._tried.values()):
+        for tried in tuple(self._tried_events.values()):
             await tried.wait()
 
     def drop(self, target: int) -> None:
@@ -81,8 +81,8 @@ class Dialer:
     def _forget(self, target: int | str, task: asyncio.Task[None]) -> None:
         """Drop the state of a target whose dialling task has ended, unless a newer task has taken its place."""
         if self._tasks.get(target) is task:
-            del self._tasks[target], self._wake[target]
-            self._tried.pop(target).set()
+            del self._tasks[target], self._wake_events[target]
+            self._tried_events.pop(target).set()
 
     async def _dial_for_ever(self, target: int | str) -> None:
         """Keep one target connected: dial, wait until the connection ends, and redial with exponential backoff.
@@ -91,8 +91,8 @@ class Dialer:
         """
         wait_s = 0.0
         disconnected_at = monotonic()
-        wake = self._wake[target]
-        tried = self._tried[target]
+        wake = self._wake_events[target]
+        tried = self._tried_events[target]
         while True:
             if wait_s:
                 with contextlib.suppress(TimeoutError):
@@ -103,7 +103,7 @@ class Dialer:
             addresses = (target,) if isinstance(target, str) else self._address_book.addresses(target, now)
             if not addresses:
                 return
-            connection = self._mesh.open_to(target)
+            connection = self._mesh.connection_to(target)
             if connection is None and self._take_turn(target, now):
                 connection = await self.dial_any(addresses, target if isinstance(target, int) else None)
             tried.set()
@@ -112,9 +112,9 @@ class Dialer:
                 wait_s = REDIAL_MIN_S
                 disconnected_at = monotonic()
                 if isinstance(target, int):
-                    self._address_book.seen(target, disconnected_at)
-            elif target in self._itself:
-                self._itself.discard(target)
+                    self._address_book.on_disconnected(target, disconnected_at)
+            elif target in self._own_addresses:
+                self._own_addresses.discard(target)
                 wait_s = ITSELF_REDIAL_S
             else:
                 if self._has_met_other_version(addresses):
@@ -125,7 +125,7 @@ class Dialer:
         """Whether to dial now. Nodes that were only announced share a rate limit, because anybody can announce."""
         if isinstance(target, str) or self._address_book.is_met(target):
             return True
-        return self._unmet.take(now)
+        return self._unmet_dial_budget.take(now)
 
     def _has_met_other_version(self, addresses: Sequence[str]) -> bool:
         """Whether the last attempt led to a scheduler of another version, which a scheduler then has to redial often.
@@ -179,7 +179,7 @@ class Dialer:
             cause, problem = DialCause.NO_ADDRESS, f"cannot be resolved ({error})"
         except (ValueError, OverflowError):
             cause, problem = DialCause.NO_ADDRESS, "is not HOST:PORT"
-        self._mesh.dial_errors.note(address, cause, problem, monotonic() + REMEMBERED_S)
+        self._mesh.dial_errors.record(address, cause, problem, monotonic() + REMEMBERED_S)
         return None
 
     async def _dial(self, address: str, wanted: int | None) -> Connection | None:
@@ -192,7 +192,7 @@ class Dialer:
         if connection is None:
             return None
         connection.address = address
-        self._mesh.begun(connection)
+        self._mesh.track_half_open(connection)
         try:
             await connection.secure()
             await asyncio.wait({connection.ended, connection.greeted}, return_when=asyncio.FIRST_COMPLETED)
@@ -201,7 +201,7 @@ class Dialer:
                 connection.close("another address was quicker")
             raise
         if wanted is None and connection.session is not None and connection.session.is_itself:
-            self._itself.add(address)
+            self._own_addresses.add(address)
         if connection.session is not None and connection.session.refusal is not None:
             self._other_versions.add(address)
         if connection.ended.done() or connection.peer is None:

@@ -34,58 +34,58 @@ class HandshakeLimiter:
     def __init__(self, now: float) -> None:
         self._all_strangers = TokenBucket(STRANGERS_PER_S, STRANGERS_BURST, now)
         # Budgets of unknown addresses, least recently used first.
-        self._sources: OrderedDict[str, TokenBucket] = OrderedDict()
-        self._hosts: OrderedDict[str, TokenBucket] = OrderedDict()  # budgets of known addresses
-        self._known: OrderedDict[str, float] = OrderedDict()  # address: when a node was last seen there
-        self._greeted: OrderedDict[str, TokenBucket] = OrderedDict()
+        self._stranger_budgets: OrderedDict[str, TokenBucket] = OrderedDict()
+        self._known_budgets: OrderedDict[str, TokenBucket] = OrderedDict()  # budgets of known addresses
+        self._last_seen_at: OrderedDict[str, float] = OrderedDict()  # address: when a node was last seen there
+        self._refund_budgets: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def admit(self, host: str, now: float) -> str:
         """Take a handshake from the budget of an address. Returns the reason for a refusal, or an empty text."""
         is_known = self.is_known(host, now)
         if is_known:
-            bucket = _bucket(self._hosts, host, KNOWN_PER_S, KNOWN_BURST, now)
+            bucket = _bucket(self._known_budgets, host, KNOWN_PER_S, KNOWN_BURST, now)
         else:
-            bucket = _bucket(self._sources, source_of(host), SOURCE_PER_S, SOURCE_BURST, now)
-        if not bucket.has(now):
+            bucket = _bucket(self._stranger_budgets, source_of(host), SOURCE_PER_S, SOURCE_BURST, now)
+        if not bucket.has_token(now):
             return "starts too many handshakes"
         if not is_known and not self._all_strangers.take(now):
             return "connects while too many unknown peers are starting handshakes"
         bucket.take(now)
         return ""
 
-    def greeted(self, host: str, now: float) -> None:
+    def on_hello(self, host: str, now: float) -> None:
         """Refund a handshake that ended in a valid hello, and mark its address as known.
 
         Refunds have a rate limit of their own, so even a node with a key cannot cause unlimited handshakes.
         """
         was_known = self.is_known(host, now)
-        if _bucket(self._greeted, host, GREETED_PER_S, GREETED_BURST, now).take(now):
-            bucket = self._hosts.get(host) if was_known else self._sources.get(source_of(host))
+        if _bucket(self._refund_budgets, host, GREETED_PER_S, GREETED_BURST, now).take(now):
+            bucket = self._known_budgets.get(host) if was_known else self._stranger_budgets.get(source_of(host))
             if bucket is not None:
                 bucket.put_back()
             if not was_known:
                 self._all_strangers.put_back()
-        self.saw(host, now)
+        self.mark_known(host, now)
 
-    def saw(self, host: str, now: float) -> None:
+    def mark_known(self, host: str, now: float) -> None:
         """Record that a node of our cluster is at this address."""
-        self._known[host] = now
-        self._known.move_to_end(host)
-        if len(self._known) > SOURCES_MAX:
-            self._known.popitem(last=False)
+        self._last_seen_at[host] = now
+        self._last_seen_at.move_to_end(host)
+        if len(self._last_seen_at) > SOURCES_MAX:
+            self._last_seen_at.popitem(last=False)
 
-    def known(self, now: float) -> dict[str, float]:
+    def known_hosts(self, now: float) -> dict[str, float]:
         """Addresses of known nodes, and how many seconds ago they were seen, oldest first."""
-        return {host: now - came_at for host, came_at in self._known.items() if now - came_at < KNOWN_S}
+        return {host: now - came_at for host, came_at in self._last_seen_at.items() if now - came_at < KNOWN_S}
 
     def remember(self, known: dict[str, float], now: float) -> None:
-        """Restore what `known` returned in an earlier process. To be called before listening."""
+        """Restore what `known_hosts` returned in an earlier process. To be called before listening."""
         for host, ago_s in sorted(known.items(), key=lambda item: -item[1]):
-            self.saw(host, now - ago_s)
+            self.mark_known(host, now - ago_s)
 
     def is_known(self, host: str, now: float) -> bool:
         """Whether a node of our cluster was at this address lately."""
-        came_at = self._known.get(host)
+        came_at = self._last_seen_at.get(host)
         return came_at is not None and now - came_at < KNOWN_S
 
 

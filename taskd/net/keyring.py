@@ -189,20 +189,20 @@ class KeyRing:
         self.keys = keys
         self._utc = utc
         both = (keys.current,) if keys.previous is None else (keys.current, keys.previous)
-        self._all = tuple(Credentials(key, node) for key in both)
-        for credentials in self._all:
+        self._credentials = tuple(Credentials(key, node) for key in both)
+        for credentials in self._credentials:
             if credentials.server is not None:
                 credentials.server.sni_callback = self._choose_server
 
     @property
     def current(self) -> Credentials:
         """The context of the current key."""
-        return self._all[0]
+        return self._credentials[0]
 
     @property
     def _valid(self) -> tuple[Credentials, ...]:
         """The credentials of the current key, and of the previous key until it expires."""
-        return self._all[: len(self.keys.valid(self._utc()))]
+        return self._credentials[: len(self.keys.valid(self._utc()))]
 
     @property
     def fingerprints(self) -> tuple[str, ...]:
@@ -222,14 +222,14 @@ class KeyRing:
         left_s = self.keys.until_utc - self._utc()
         return left_s if left_s > 0 else None
 
-    def to_dial(self, offered: tuple[str, ...]) -> Credentials:
+    def credentials_to_dial(self, offered: tuple[str, ...]) -> Credentials:
         """The first of our keys that the other side accepts. Raises KeyRefused."""
         for credentials in self._valid:
             if credentials.fingerprint in offered:
                 return credentials
         raise KeyRefused("has another cluster key")
 
-    def of(self, context: ssl.SSLContext) -> Credentials:
+    def credentials_of(self, context: ssl.SSLContext) -> Credentials:
         """The key of this context. Raises KeyRefused if it is no longer accepted."""
         for credentials in self._valid:
             if context in (credentials.client, credentials.server):

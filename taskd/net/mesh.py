@@ -124,12 +124,12 @@ class Mesh:
         self.address_book = AddressBook()
         self.dial_errors = DialErrors()
         self._refused_nodes = RefusedNodes()
-        self._reported = msg.Problems(())
+        self._reported_problems = msg.Problems(())
         self._dialer = Dialer(self, self.address_book, redial_max_s, random)
         self._peer_exchange = PeerExchange(self)
         self._acceptors: list[Acceptor] = []
         self._half_open: dict[Connection, None] = {}  # oldest first
-        self._open: dict[int, Connection] = {}
+        self._open_connections: dict[int, Connection] = {}
         self.peer_hosts: Counter[str] = Counter()  # number of open connections, by host
         self._known_boots: dict[int, int] = {}
         self._probes: dict[int, _LivenessProbe] = {}  # by node id
@@ -195,7 +195,7 @@ class Mesh:
             task.cancel()
         await self._dialer.stop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for connection in (*self._half_open, *list(self._open.values())):
+        for connection in (*self._half_open, *list(self._open_connections.values())):
             if self._is_expected_back:  # After a Goodbye, the tasks that keep running would go to other workers.
                 connection.close("restarting")
             else:
@@ -214,14 +214,16 @@ class Mesh:
 
     def _connections(self) -> list[Connection]:
         """All connections that use a cluster key, also before their hello."""
-        return [connection for connection in (*self._open.values(), *self._half_open) if connection.fingerprint]
+        return [
+            connection for connection in (*self._open_connections.values(), *self._half_open) if connection.fingerprint
+        ]
 
     # -- Sending and status --------------------------------------------------------------------------------------------
 
     def send(self, node_id: int, message: msg.Message) -> bool:
         """Send to a connected peer, together with everything else of this turn. Returns False if it is not
         connected."""
-        connection = self._open.get(node_id)
+        connection = self._open_connections.get(node_id)
         if connection is None:
             return False
         connection.send(message)
@@ -229,21 +231,21 @@ class Mesh:
 
     def disconnect(self, node_id: int, reason: str) -> None:
         """Close the connection to a peer that breaks the protocol. It is reconnected like any lost peer."""
-        connection = self._open.get(node_id)
+        connection = self._open_connections.get(node_id)
         if connection is not None:
             self._log("warning", "peer disconnected", node=node_id, reason=reason)
             connection.goodbye(reason)
 
     async def drained(self, node_id: int) -> None:
         """Wait until little data is unsent for this peer."""
-        connection = self._open.get(node_id)
+        connection = self._open_connections.get(node_id)
         if connection is not None:
             await connection.drained()
 
     def peers(self) -> list[PeerView]:
         """All connected peers."""
         views = []
-        for connection in self._open.values():
+        for connection in self._open_connections.values():
             session = connection.session
             assert session is not None
             assert session.peer is not None
@@ -262,19 +264,19 @@ class Mesh:
             )
         return views
 
-    def report(self, problems: tuple[msg.Problem, ...]) -> None:
+    def report_problems(self, problems: tuple[msg.Problem, ...]) -> None:
         """Send this node's problems and the fingerprint of its key to all schedulers if they have changed, and to
         schedulers that connect later."""
         report = msg.Problems(problems, self.fingerprint)
-        if report != self._reported:
-            self._reported = report
-            for connection in self._open.values():
+        if report != self._reported_problems:
+            self._reported_problems = report
+            for connection in self._open_connections.values():
                 self._send_problems(connection)
 
     def _send_problems(self, connection: Connection) -> None:
         assert connection.peer is not None
         if "scheduler" in connection.peer.roles:
-            connection.send(self._reported)
+            connection.send(self._reported_problems)
 
     def problems(self) -> list[msg.Problem]:
         """Problems about nodes that cannot connect to this node, and schedulers that this node cannot reach."""
@@ -283,7 +285,7 @@ class Mesh:
 
     def silence_s(self) -> float:
         """The longest time for which a connected peer has sent nothing. 0 without peers."""
-        return max((monotonic() - connection.heard_at for connection in self._open.values()), default=0.0)
+        return max((monotonic() - connection.heard_at for connection in self._open_connections.values()), default=0.0)
 
     # -- Connecting ----------------------------------------------------------------------------------------------------
 
@@ -312,7 +314,7 @@ class Mesh:
         if cluster:
             cause = DialCause.OTHER
             problem = f"runs a scheduler of the cluster {cluster!r}, and [node] cluster is {self.cluster!r} here"
-        self.dial_errors.note(address, cause, problem, monotonic() + REMEMBERED_S)
+        self.dial_errors.record(address, cause, problem, monotonic() + REMEMBERED_S)
 
     def add_twin(self, addresses: Sequence[str]) -> None:
         """Another store or process announces itself with our node id. Connect to it, so that both sides notice."""
@@ -337,15 +339,17 @@ class Mesh:
         """A connection that is about to be opened."""
         return Connection(self, is_dialled=True)
 
-    def begun(self, connection: Connection) -> None:
+    def track_half_open(self, connection: Connection) -> None:
         """Track an outgoing connection as half-open, from the start of its handshake until its hello."""
         self._half_open[connection] = None
 
-    def open_to(self, target: int | str) -> Connection | None:
+    def connection_to(self, target: int | str) -> Connection | None:
         """The open connection to a node, or to an address from the settings."""
         if isinstance(target, int):
-            return self._open.get(target)
-        return next((connection for connection in self._open.values() if connection.address == target), None)
+            return self._open_connections.get(target)
+        return next(
+            (connection for connection in self._open_connections.values() if connection.address == target), None
+        )
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in a background task, which `stop` cancels and awaits."""
@@ -360,7 +364,7 @@ class Mesh:
         now = monotonic()
         reason = self.handshake_limiter.admit(host, now)
         if reason:
-            self.refusals.note(source_of(host), f"{host}:{port}", reason, now)
+            self.refusals.record(source_of(host), f"{host}:{port}", reason, now)
         return not reason
 
     def _accept(self, accepted: socket.socket) -> None:
@@ -399,7 +403,9 @@ class Mesh:
 
     def _log_accept_error(self, error: OSError) -> None:
         """This process cannot accept connections at the moment."""
-        self.refusals.say("accept", monotonic(), "error", "no connection can be accepted", reason=error.strerror)
+        self.refusals.log_throttled(
+            "accept", monotonic(), "error", "no connection can be accepted", reason=error.strerror
+        )
 
     # -- Reports of connections ----------------------------------------------------------------------------------------
 
@@ -410,12 +416,12 @@ class Mesh:
         now = monotonic()
         assert node is not None
         if not connection.is_dialled:
-            self.handshake_limiter.greeted(connection.host, now)
+            self.handshake_limiter.on_hello(connection.host, now)
         if not self._may_replace(connection, node, now):
             return
-        if len(self._open) >= PEERS_MAX or self.peer_hosts[connection.host] >= PEERS_PER_HOST_MAX:
+        if len(self._open_connections) >= PEERS_MAX or self.peer_hosts[connection.host] >= PEERS_PER_HOST_MAX:
             connection.goodbye("too many nodes are connected")
-            self.refusals.note(connection.source, connection.address, "too many nodes are connected", now)
+            self.refusals.record(connection.source, connection.address, "too many nodes are connected", now)
             return
         if node.node_id in self._known_boots:
             self.reconnects += 1
@@ -423,13 +429,13 @@ class Mesh:
         if len(self._known_boots) > BOOTS_KEPT:
             del self._known_boots[next(iter(self._known_boots))]
         if connection.is_dialled:
-            self.address_book.met(node.node_id, node.store_id.hex(), connection.address, now)
-        self._open[node.node_id] = connection
+            self.address_book.on_reached(node.node_id, node.store_id.hex(), connection.address, now)
+        self._open_connections[node.node_id] = connection
         self.peer_hosts[connection.host] += 1
-        self._peer_exchange.up(connection)
-        self._refused_nodes.connected(connection.host, node.node_id)
+        self._peer_exchange.on_peer_up(connection)
+        self._refused_nodes.on_connected(connection.host, node.node_id)
         # Report only if there is news: a problem, or a newest key other than the one that opened this connection.
-        if self._reported.problems or self._reported.fingerprint not in ("", connection.fingerprint):
+        if self._reported_problems.problems or self._reported_problems.fingerprint not in ("", connection.fingerprint):
             self._send_problems(connection)
         self._on_event(PeerUp(node))
 
@@ -439,7 +445,7 @@ class Mesh:
         Returns whether the new connection stays. It wins only if the old one has been silent for two heartbeats.
         Otherwise it is a duplicate, or comes from another node with the same id, a restarted process or a copied disk.
         """
-        old = self._open.get(node.node_id)
+        old = self._open_connections.get(node.node_id)
         if old is None or old.peer is None:
             return True
         if now - old.heard_at >= 2 * self.heartbeat_s:
@@ -448,8 +454,8 @@ class Mesh:
         if old.peer.store_id != node.store_id:
             reason = f"node id {node.node_id} is taken by {old.peer.name}: start with another --node-id"
             connection.goodbye(reason, old.peer.name)
-            self._refused_nodes.note("same_id", connection.host, f"has the same id as {old.peer.name}", now)
-            self.refusals.say(
+            self._refused_nodes.record("same_id", connection.host, f"has the same id as {old.peer.name}", now)
+            self.refusals.log_throttled(
                 f"twins of {node.node_id}",
                 now,
                 "error",
@@ -474,11 +480,11 @@ class Mesh:
         assert old.session is not None
         if probe is None or probe.connection is not old:
             self._probes[node.node_id] = _LivenessProbe(old, old.probe())
-        elif old.session.answered >= probe.ping_number:
+        elif old.session.last_answered_ping >= probe.ping_number:
             reason = f"a copy of the disk of node {node.node_id} is already running at {old.host}: stop one of the two"
             connection.goodbye(reason, old.peer.name if old.peer is not None else "", is_copy=True)
-            self._refused_nodes.note("same_id", connection.host, f"runs from a copy of the disk of {node.name}", now)
-            self.refusals.say(
+            self._refused_nodes.record("same_id", connection.host, f"runs from a copy of the disk of {node.name}", now)
+            self.refusals.log_throttled(
                 f"copies of {node.node_id}",
                 now,
                 "error",
@@ -495,7 +501,7 @@ class Mesh:
         """Dispatch messages: relayed calls go to `on_call`, and messages for the core to `on_event`."""
         assert connection.peer is not None
         node_id = connection.peer.node_id
-        if self._open.get(node_id) is not connection:
+        if self._open_connections.get(node_id) is not connection:
             return
         events: list[msg.Message] = []
         for message in messages:
@@ -524,10 +530,10 @@ class Mesh:
         if is_refusal:
             self._record_refusal(connection, reason)
         node = connection.peer
-        if node is not None and self._open.get(node.node_id) is connection:
-            del self._open[node.node_id]
+        if node is not None and self._open_connections.get(node.node_id) is connection:
+            del self._open_connections[node.node_id]
             self._probes.pop(node.node_id, None)
-            self._peer_exchange.down(node.node_id)
+            self._peer_exchange.on_peer_down(node.node_id)
             self.peer_hosts[connection.host] -= 1
             if not self.peer_hosts[connection.host]:
                 del self.peer_hosts[connection.host]
@@ -542,25 +548,27 @@ class Mesh:
     def _record_refusal(self, connection: Connection, reason: str) -> None:
         """Log why a connection was refused, and keep the reason for the list of problems."""
         session = connection.session
-        self.refusals.note(connection.source, connection.address, reason, monotonic(), blames_key=connection.blames_key)
+        self.refusals.record(
+            connection.source, connection.address, reason, monotonic(), blames_key=connection.blames_key
+        )
         if session is not None and session.refusal is not None:
             self._on_other_version(connection, session, session.refusal)
         elif connection.mismatch is not None:
-            self._refused_nodes.note(connection.mismatch, connection.host, reason, monotonic())
+            self._refused_nodes.record(connection.mismatch, connection.host, reason, monotonic())
         if connection.is_dialled:
             cause = _dial_cause(connection)
-            self.dial_errors.note(connection.address, cause, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
+            self.dial_errors.record(connection.address, cause, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
 
     def _on_other_version(self, connection: Connection, session: PeerSession, refusal: VersionRefusal) -> None:
         """Record that a node of our cluster was refused for its protocol version, and tell the core if it leads."""
         now = monotonic()
         node_id = session.certified_id
         is_scheduler = "scheduler" in session.certified_roles
-        self._refused_nodes.note_version(node_id, refusal, now)
+        self._refused_nodes.record_other_version(node_id, refusal, now)
         if connection.is_dialled:
-            self.address_book.refused(node_id, connection.address, now)
+            self.address_book.on_version_refused(node_id, connection.address, now)
         elif is_scheduler:  # It may lead. As a known address, it gets through even in a flood of handshakes.
-            self.handshake_limiter.greeted(connection.host, now)
+            self.handshake_limiter.on_hello(connection.host, now)
         if not self._is_stopping:
             is_newer = refusal.protocol > session.protocol
             self._on_event(

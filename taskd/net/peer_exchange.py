@@ -38,14 +38,14 @@ class PeerExchange:
             await asyncio.sleep(RESEND_S)
             self._send_addresses(self._connections.values())
 
-    def up(self, connection: Connection) -> None:
+    def on_peer_up(self, connection: Connection) -> None:
         """Track a newly connected peer, and send it the addresses of the schedulers."""
         assert connection.peer is not None
         self._connections[connection.peer.node_id] = connection
         self._send_addresses([connection])
         self._update_unreached()
 
-    def down(self, node_id: int) -> None:
+    def on_peer_down(self, node_id: int) -> None:
         """A peer is gone. Other peers keep their hints, because they may still reach it."""
         del self._connections[node_id]
         self._named_by.pop(node_id, None)

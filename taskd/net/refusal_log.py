@@ -26,13 +26,13 @@ class RefusalLog:
         self._lines = 0
         self._unlogged = 0  # refusals that were not logged because of LINES_MAX
 
-    def note(self, source: str, address: str, reason: str, now: float, *, blames_key: bool = False) -> None:
+    def record(self, source: str, address: str, reason: str, now: float, *, blames_key: bool = False) -> None:
         """A connection was refused. Each `source` gets one line per minute; `address` and `reason` are its text."""
         self.count += 1
         advice = {"advice": KEY_ADVICE} if blames_key else {}
-        self.say(source, now, "warning", "peer refused", address=address, reason=reason, **advice)
+        self.log_throttled(source, now, "warning", "peer refused", address=address, reason=reason, **advice)
 
-    def say(self, source: str, now: float, level: str, event: str, **fields: object) -> None:
+    def log_throttled(self, source: str, now: float, level: str, event: str, **fields: object) -> None:
         """Log a line about `source`, unless a line about it was logged within the last minute.
 
         The field `before` counts the suppressed lines about this source. `others` counts the lines that were dropped

@@ -49,7 +49,7 @@ class RefusedNodes:
         self._by_cause: dict[Mismatch, dict[str, _Refusal]] = {cause: {} for cause in _ADVICE}
         self._other_versions: dict[int, _OtherVersion] = {}
 
-    def note(self, cause: Mismatch, host: str, reason: str, now: float) -> None:
+    def record(self, cause: Mismatch, host: str, reason: str, now: float) -> None:
         """Remember a host's latest refusal. Only the newest few hosts are kept for each cause.
 
         `reason` is the rest of a sentence about the other node, such as "has another cluster key".
@@ -60,13 +60,13 @@ class RefusedNodes:
         if len(by_host) > REMEMBERED_MAX:
             del by_host[next(iter(by_host))]
 
-    def note_version(self, node_id: int, refusal: VersionRefusal, now: float) -> None:
+    def record_other_version(self, node_id: int, refusal: VersionRefusal, now: float) -> None:
         self._other_versions.pop(node_id, None)
         self._other_versions[node_id] = _OtherVersion(refusal, now)
         if len(self._other_versions) > OTHER_VERSIONS_MAX:
             del self._other_versions[next(iter(self._other_versions))]
 
-    def connected(self, host: str, node_id: int) -> None:
+    def on_connected(self, host: str, node_id: int) -> None:
         """Forget the refusals of a host that has connected, because its key and version now match."""
         self._other_versions.pop(node_id, None)
         for cause, by_host in self._by_cause.items():

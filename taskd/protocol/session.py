@@ -66,7 +66,7 @@ class Budget:
         self._bytes = 0
         self._counts: dict[type[msg.Message], int] = {}
 
-    def take(self, size_bytes: int, now: float) -> float:
+    def count_bytes(self, size_bytes: int, now: float) -> float:
         """Count received bytes. Returns for how many seconds to stop reading."""
         if now - self._window_began_at >= WINDOW_S:
             self._window_began_at = now
@@ -75,7 +75,7 @@ class Budget:
         self._bytes += size_bytes
         return self._window_began_at + WINDOW_S - now if self._bytes > BYTES_PER_S_MAX else 0.0
 
-    def spend(self, kind: type[msg.Message]) -> None:
+    def count_message(self, kind: type[msg.Message]) -> None:
         """Count a message. Raises ProtocolError if it exceeds the limit."""
         count = self._counts.get(kind, 0) + 1
         self._counts[kind] = count
@@ -120,7 +120,7 @@ class PeerSession:
         self.refusal: VersionRefusal | None = None  # of a peer of our cluster that has another version
         self.protocol = msg.PROTOCOL_VERSION if protocol is None else protocol
         self.is_itself = False  # the peer is this same process
-        self.answered = 0  # the number of our newest ping that the peer has answered
+        self.last_answered_ping = 0  # the number of our newest ping that the peer has answered
         self.round_trip_s: float | None = None
         self.clock_offset_s: float | None = None
         self._node = node
@@ -135,7 +135,7 @@ class PeerSession:
         self._unread = b""  # received bytes that wait until the peer's version is known
         self._reader = FrameReader(GREETING_BYTES_MAX)
         self._budget = Budget(now)
-        self.rest_s = 0.0  # stop reading for this long: the peer has sent too much in this second
+        self.read_pause_s = 0.0  # stop reading for this long: the peer has sent too much in this second
         self._received_at = now
         self._hello_due_at = now + HELLO_TIMEOUT_S
         self._ping_due_at = now + heartbeat_s
@@ -155,10 +155,10 @@ class PeerSession:
         """Return the messages in `data` that are not for the session itself. Raises ProtocolError, Refused."""
         self._received_at = now
         received: list[msg.Message] = []
-        self.rest_s = self._budget.take(len(data), now)
+        self.read_pause_s = self._budget.count_bytes(len(data), now)
         if self._peer_protocol != self.protocol:
             data = self._check_version(data)
-        spend = self._budget.spend
+        spend = self._budget.count_message
         for message in self._reader.feed(data):
             if self.state is State.GREETING:
                 self._accept_hello(message, now)
@@ -281,7 +281,7 @@ class PeerSession:
     def _on_pong(self, message: msg.Pong, now: float) -> None:
         """Record the answer to a ping. If that ping was timed, update the estimates of round trip and clock offset."""
         if message.number <= self._ping_number:
-            self.answered = max(self.answered, message.number)
+            self.last_answered_ping = max(self.last_answered_ping, message.number)
         ping = self._timed_ping
         if ping is None or message.number != ping.number:
             return
@@ -307,7 +307,7 @@ class PeerSession:
         self._ping_due_at = floor((now + self._heartbeat_s) / step_s) * step_s
 
     def probe(self, now: float) -> int:
-        """Send a ping at once, and return its number. `answered` reaches this number when the peer replies."""
+        """Send a ping at once, and return its number, which `last_answered_ping` reaches when the peer replies."""
         self._ping(now)
         return self._ping_number
 

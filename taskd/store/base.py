@@ -117,11 +117,11 @@ class Store(Protocol):
         """Make all rows durable, or none. Raises NoRoom if nothing was written, and StoreError if that is unknown. The
         same commit can be tried again after NoRoom and StoreUnavailable."""
 
-    async def look(self, ours: Term | None) -> LeaderHeartbeat:
+    async def exchange_heartbeat(self, ours: Term | None) -> LeaderHeartbeat:
         """Read the leader's heartbeat. If `ours` is the leading term, also write a heartbeat. Only for a shared
         database."""
 
-    async def watch(self) -> None:
+    async def watch_for_hangs(self) -> None:
         """Treat a database that hangs like one that has died. Runs until cancelled."""
 
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:

@@ -80,7 +80,7 @@ async def test_the_same_request_makes_the_same_array(service: FakeService) -> No
     own = id_text(service.new_task_id())
     task = {"id": own, "argv": ["a"], "array": {"items": ["b", "c"]}}
     first = await service.ask("POST", "/v1/tasks", task)
-    service.signer.change((b"new key", b"secret"))
+    service.signer.set_secrets((b"new key", b"secret"))
     second = await service.ask("POST", "/v1/tasks", task)
     assert (first[1]["ids"], first[1]["existing"]) == (second[1]["ids"], 0)
     assert (second[1]["existing"], len(service.stored)) == (1, 1)

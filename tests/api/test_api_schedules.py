@@ -167,10 +167,10 @@ async def test_a_schedule_is_paused_when_its_owner_has_left(service: FakeService
 
 @pytest.mark.parametrize("keys", [(b"old",), (b"new", b"old")], ids=["before the rotation", "during the grace period"])
 async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeService, keys: tuple[bytes, ...]) -> None:
-    service.signer.change(keys)
+    service.signer.set_secrets(keys)
     await service.ask("PUT", PATH, NIGHTLY)
     await from_a_worker(service, "PUT", f"{PATH}?owner=alice", {**NIGHTLY, "cron": "* * * * *"}, ROOT)
-    service.signer.change((b"new",), (b"old",))
+    service.signer.set_secrets((b"new",), (b"old",))
     await pause_and_resume_as_root(service)
     await start_run(due(service, NOW_UTC + 10), service)
     assert not service.stored
@@ -179,7 +179,7 @@ async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeServic
 
 async def test_a_run_by_hand_needs_the_access_behind_the_schedule(service: FakeService) -> None:
     await from_a_worker(service, "PUT", PATH, NIGHTLY)
-    service.signer.change((b"new",))
+    service.signer.set_secrets((b"new",))
     for _ in ("before the schedule is paused", "after that"):
         status, answer = await service.ask("POST", f"{PATH}/run")
         assert status == 409
@@ -200,7 +200,7 @@ async def test_the_owner_renews_the_access_only_with_other_tasks(
         await from_a_worker(service, "PUT", PATH, planted)
     else:
         assert (await service.ask("PUT", PATH, planted, replace(ALICE, token="laptop")))[0] == 200
-    service.signer.change((b"new",))
+    service.signer.set_secrets((b"new",))
     service.without_access.add("laptop")
     for paused in (True, False):
         assert (await service.ask("PUT", PATH, {**NIGHTLY, "tasks": {"argv": argv}, "paused": paused}))[0] == 200

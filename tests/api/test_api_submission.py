@@ -241,7 +241,7 @@ async def test_a_key_names_the_same_tasks_for_a_leader_whose_clock_is_behind(
 
 async def test_a_key_names_the_same_tasks_after_a_change_of_the_cluster_key(service: FakeService) -> None:
     _, first = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
-    service.signer.change((b"new",), (b"secret",))
+    service.signer.set_secrets((b"new",), (b"secret",))
     _, again = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
     assert (again["ids"], again["existing"]) == (first["ids"], 1)
 

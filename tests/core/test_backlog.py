@@ -269,7 +269,7 @@ def test_every_waiting_task_can_be_explained(world: World) -> None:
     ids = world.submit(100)
     cache = world.scheduler.task_cache
     for position, task_id in enumerate(ids):
-        task = cache.tasks.get(task_id) or cache.looked_up(world.hosts[1].rows[task_id])
+        task = cache.tasks.get(task_id) or cache.decode_uncached(world.hosts[1].rows[task_id])
         assert explain(world.scheduler, task).position == position
 
 

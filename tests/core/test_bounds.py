@@ -171,7 +171,7 @@ def test_the_leader_bounds_a_report_again(world: WiredWorld, name: str, is_late:
     if is_late:
         world.post(1, ev.Received(11, [msg.Inventory(1, ())]))
         world.run(0.1)
-        key = replace(key, number=2, signature=world.scheduler.signer.of_attempt(task, 2, key.term, key.lsn))
+        key = replace(key, number=2, signature=world.scheduler.signer.sign_attempt(task, 2, key.term, key.lsn))
     world.post(1, ev.Received(11, [msg.Finished((msg.AttemptEnded(key, Outcome.OK, 1.0, 2.0, report),))]))
     world.run(0.1)
     stored = world.record(task).attempts[0].report
@@ -267,7 +267,7 @@ def test_rows_of_nodes_and_metadata_travel_in_parts(world: WiredWorld) -> None:
     for node_id in range(100, 1200):
         world.scheduler.nodes.write(msg.NodeRow(node_id, "drained", ("worker",), WIDE * 4096, world.utc))
     for number in range(70):
-        world.scheduler.metadata.mark("", f"mark {number}", 1.0, world.utc, bytes(msg.METADATA_BYTES_MAX))
+        world.scheduler.metadata.raise_watermark("", f"mark {number}", 1.0, world.utc, bytes(msg.METADATA_BYTES_MAX))
     world.run(1.0)
     world.add(3, "scheduler")
     world.run(2.0)

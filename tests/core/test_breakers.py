@@ -121,7 +121,7 @@ def test_a_few_bad_calls_do_not_get_a_healthy_worker_listed() -> None:
     for status in ("500", "500", "500", "200", "200"):
         lab.call(name=status)
         assert lab.failing() == []
-    assert not lab.leader.rules.breakers.with_open
+    assert not lab.leader.rules.breakers.tripped_works
 
 
 def test_old_failures_everywhere_do_not_excuse_the_worker_that_was_not_repaired() -> None:

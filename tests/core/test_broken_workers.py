@@ -97,7 +97,7 @@ def test_a_retry_that_waits_can_be_cancelled() -> None:
 @pytest.mark.parametrize(("retries", "failed_max"), [(0, 4), (1, 0)])
 def test_a_broken_worker_fails_few_entries(retries: int, failed_max: int, took_s: float) -> None:
     lab = Lab(5, 14)
-    lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).ran(took_s)
+    lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).record_duration(took_s)
     array = submit(lab, 100, retries=retries, backoff=SOON)
     lab.finish(array, took_s)
     failed = Counter(entries(lab).values())[TaskState.FAILED]
@@ -105,7 +105,7 @@ def test_a_broken_worker_fails_few_entries(retries: int, failed_max: int, took_s
     ending = f", {failed} failed, all on node14, where none succeeded" if failed_max else ""
     assert lab.record(array).reason == f"{100 - failed} succeeded{ending}"
     lab.run(1.0)
-    assert not lab.leader.rules.breakers.with_open
+    assert not lab.leader.rules.breakers.tripped_works
 
 
 def test_two_broken_workers_do_not_excuse_each_other() -> None:
@@ -217,7 +217,7 @@ def test_entries_that_wait_at_healthy_workers_are_not_recalled_for_an_excluded_o
     submit(lab, 6)
     lab.end_round(took_s=0.1)
     lab.run(0.5)
-    assert lab.outcomes(lab.leader.registry.known(11).not_begun[0].id) == [None]
+    assert lab.outcomes(lab.leader.registry.get_or_add(11).not_begun[0].id) == [None]
 
 
 def test_cancelled_entries_are_not_failures() -> None:
@@ -242,4 +242,4 @@ def test_a_worker_gives_back_the_entries_that_wait_there() -> None:
         lab.end(*lab.running(12), Outcome.EXIT_NONZERO, 0.005)
         lab.run(0.2)
     assert lab.failing() == [12]
-    assert lab.leader.registry.known(12).not_begun == []
+    assert lab.leader.registry.get_or_add(12).not_begun == []

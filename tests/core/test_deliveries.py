@@ -81,7 +81,7 @@ def test_short_tasks_with_slow_results_are_not_sent_in_advance() -> None:
     for task_id in lab.submit(6, files=FETCH):
         lab.deliver(task_id)
         lab.end(task_id, took_s=0.01)
-        assert len(lab.leader.registry.known(11).assigned) <= 1
+        assert len(lab.leader.registry.get_or_add(11).assigned) <= 1
 
 
 def test_a_worker_gets_the_entry_whose_input_it_has_and_no_other_turn_changes() -> None:

@@ -27,7 +27,7 @@ def meet(
     election: Election, node_id: int, says: Term | None = None, *, may_lead: bool = True, role: Role = "scheduler"
 ) -> None:
     """A node comes and says whom it follows."""
-    election.peer_up(info(node_id, role), 100.0)
+    election.on_peer_up(info(node_id, role), 100.0)
     election.on_leading(node_id, Leading(says, may_lead and role == "scheduler"), is_proven=True)
 
 
@@ -40,10 +40,10 @@ def test_a_scheduler_does_not_claim_during_the_join_period(election: Election) -
 
 
 def test_an_empty_disk_is_given_as_the_reason_for_no_leader(election: Election) -> None:
-    assert "looking for each other" in election.why_not(100.0)
+    assert "looking for each other" in election.why_no_leader(100.0)
     election.join(100.0, 10.0)
-    assert "disk is empty or was restored: it will lead in 8 s" in election.why_not(102.0)
-    assert "looking for each other" in election.why_not(109.9)
+    assert "disk is empty or was restored: it will lead in 8 s" in election.why_no_leader(102.0)
+    assert "looking for each other" in election.why_no_leader(109.9)
 
 
 def test_a_stalled_scheduler_repeats_the_join_period(election: Election) -> None:
@@ -55,18 +55,18 @@ def test_a_stalled_scheduler_repeats_the_join_period(election: Election) -> None
 def test_a_claim_has_a_term_above_all_known_terms(election: Election) -> None:
     assert election.next_term() == Term(1, 5, 7)
     other = Election(info(5, "scheduler", boot=8))
-    other.greatest = Term(41, 9, 1)
+    other.greatest_term = Term(41, 9, 1)
     assert other.next_term() == Term(42, 5, 8)
 
 
 def test_a_lower_id_goes_first_and_a_higher_one_does_not(election: Election) -> None:
     meet(election, 6)
-    election.peer_up(info(5, "scheduler"), 100.0)  # Ourselves.
+    election.on_peer_up(info(5, "scheduler"), 100.0)  # Ourselves.
     assert [node.node_id for node in election.schedulers()] == [6]
     assert election.may_claim(LATER)
     meet(election, 4)
     assert not election.may_claim(LATER)
-    election.peer_down(4, LATER, is_orderly=False)
+    election.on_peer_down(4, LATER, is_orderly=False)
     assert election.may_claim(LATER)
 
 
@@ -81,7 +81,7 @@ def test_a_lower_worker_is_not_waited_for(election: Election) -> None:
 
 
 def test_a_claim_waits_for_the_first_report_of_a_new_peer(election: Election) -> None:
-    election.peer_up(info(9, "worker"), LATER)
+    election.on_peer_up(info(9, "worker"), LATER)
     assert not election.may_claim(LATER)
     election.on_leading(9, Leading(None), is_proven=True)
     assert election.may_claim(LATER)
@@ -98,47 +98,47 @@ def test_no_claim_is_made_while_a_peer_has_a_leader(election: Election, role: Ro
 def test_a_leader_is_followed_and_after_its_loss_given_a_moment_to_come_back(election: Election) -> None:
     term = Term(1, 9, 1)
     meet(election, 9, term)
-    assert election.followed == term
+    assert election.followed_term == term
     assert not election.may_claim(LATER)
-    election.peer_down(9, LATER, is_orderly=False)
-    assert election.followed is None
+    election.on_peer_down(9, LATER, is_orderly=False)
+    assert election.followed_term is None
     assert not election.may_claim(LATER)
     assert election.may_claim(LATER + LOST_WAIT_S)
 
 
 def test_a_leader_that_said_goodbye_is_not_waited_for(election: Election) -> None:
     meet(election, 9, Term(1, 9, 1))
-    election.peer_down(9, LATER, is_orderly=True)
+    election.on_peer_down(9, LATER, is_orderly=True)
     assert election.may_claim(LATER)
 
 
 def test_a_leader_that_withdraws_is_no_longer_followed(election: Election) -> None:
     meet(election, 9, Term(1, 9, 1))
     meet(election, 8)
-    assert election.followed is not None
+    assert election.followed_term is not None
     election.on_leading(9, Leading(None, may_lead=True), is_proven=True)
-    assert election.followed is None
+    assert election.followed_term is None
 
 
 def test_a_second_hand_term_raises_the_epoch_but_makes_no_leader(election: Election) -> None:
     meet(election, 9, Term(7, 4, 1))
-    assert election.followed is None
+    assert election.followed_term is None
     assert election.next_term().epoch == 8
 
 
 def test_a_leader_of_a_lesser_term_is_not_followed(election: Election) -> None:
-    election.greatest = Term(4, 3, 1)
+    election.greatest_term = Term(4, 3, 1)
     meet(election, 9, Term(4, 9, 1))
-    assert election.followed is None
+    assert election.followed_term is None
     assert election.is_stale(Term(4, 9, 1))
     election.on_leading(9, Leading(Term(5, 9, 1), may_lead=True), is_proven=True)
-    assert election.followed == Term(5, 9, 1)
+    assert election.followed_term == Term(5, 9, 1)
 
 
 def test_a_greater_term_ends_following_the_lesser(election: Election) -> None:
     meet(election, 9, Term(4, 9, 1))
-    election.learn(Term(5, 3, 1))
-    assert election.followed is None
+    election.observe_term(Term(5, 3, 1))
+    assert election.followed_term is None
 
 
 def test_a_peer_whose_claim_was_granted_is_given_time(election: Election) -> None:
@@ -158,20 +158,20 @@ def test_the_wait_after_a_granted_claim_is_bounded(election: Election) -> None:
 
 
 def test_a_denied_claim_is_retried_later(election: Election) -> None:
-    election.denied(LATER)
+    election.on_denied(LATER)
     assert not election.may_claim(LATER)
     assert election.is_ready(LATER), "others need not take its place"
     assert election.may_claim(LATER + DENIED_WAIT_S)
 
 
 def test_an_epoch_far_above_all_known_epochs_is_refused(election: Election) -> None:
-    election.greatest = Term(10, 9, 1)
+    election.greatest_term = Term(10, 9, 1)
     meet(election, 9)
     with pytest.raises(ValueError, match="too far above"):
         election.on_leading(9, Leading(Term(10 + EPOCH_JUMP_MAX + 1, 9, 1)), is_proven=True)
-    assert election.followed is None
+    assert election.followed_term is None
     election.on_leading(9, Leading(Term(10 + EPOCH_JUMP_MAX, 9, 1)), is_proven=True)
-    assert election.followed is not None
+    assert election.followed_term is not None
 
 
 def test_a_node_without_an_epoch_accepts_any_plausible_epoch(election: Election) -> None:
@@ -179,11 +179,11 @@ def test_a_node_without_an_epoch_accepts_any_plausible_epoch(election: Election)
     with pytest.raises(ValueError, match="too far above"):
         election.on_leading(9, Leading(Term(EPOCH_MAX + 1, 9, 1)), is_proven=True)
     election.on_leading(9, Leading(Term(EPOCH_MAX - 9, 9, 1)), is_proven=True)
-    assert election.followed is not None
+    assert election.followed_term is not None
 
 
 def test_a_greater_term_always_exists(election: Election) -> None:
-    election.greatest = Term(EPOCH_TOP - 1, 9, 1)
+    election.greatest_term = Term(EPOCH_TOP - 1, 9, 1)
     meet(election, 9)
     with pytest.raises(ValueError, match="too far above"):
         election.on_leading(9, Leading(Term(EPOCH_TOP + 1, 9, 1)), is_proven=True)
@@ -191,15 +191,15 @@ def test_a_greater_term_always_exists(election: Election) -> None:
 
 
 def test_an_unsigned_term_from_a_worker_is_ignored(election: Election) -> None:
-    election.peer_up(info(11, "worker"), LATER)
+    election.on_peer_up(info(11, "worker"), LATER)
     with pytest.raises(ValueError, match="no signature"):
         election.on_leading(11, Leading(Term(3, 1, 1)), is_proven=False)
-    assert election.greatest is None
+    assert election.greatest_term is None
     assert election.may_claim(LATER)
 
 
 def test_a_silent_peer_delays_a_claim_only_briefly(election: Election) -> None:
-    election.peer_up(info(11, "worker"), LATER)
+    election.on_peer_up(info(11, "worker"), LATER)
     assert not election.may_claim(LATER + REPORT_WAIT_S - 0.01)
     assert election.next_deadline(LATER) == LATER + REPORT_WAIT_S
     assert election.may_claim(LATER + REPORT_WAIT_S)
@@ -213,7 +213,7 @@ def refuse(election: Election, now: float, *, is_newer: bool, leads: bool, may_l
 
 def test_a_leader_of_another_version_counts_until_its_answer_expires(election: Election) -> None:
     refuse(election, LATER, is_newer=False, leads=True)
-    assert election.why_not(LATER) == "lab2 leads with an older version of taskd, so this scheduler waits"
+    assert election.why_no_leader(LATER) == "lab2 leads with an older version of taskd, so this scheduler waits"
     refuse(election, LATER + 1, is_newer=False, leads=False)
     assert not election.may_claim(LATER + 1), "it may have handed over to a scheduler that has not answered yet"
     assert election.next_deadline(LATER + 1) == LATER + REFUSAL_VALID_S

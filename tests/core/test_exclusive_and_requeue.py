@@ -43,7 +43,7 @@ def test_a_requeued_attempt_uses_no_retry_and_a_repeated_request_spares_the_next
 
 def test_short_calls_and_an_exclusive_task_never_run_together() -> None:
     run_queue = RunQueue(replace(offer(4), handlers=(HandlerInfo("call", b"{}"),)))
-    run_queue.ran("call", 0.0001)
+    run_queue.record_duration("call", 0.0001)
     call = TaskSpec("call")
     alone = TaskSpec("command", resources={"cpus": to_thousandths(1)}, exclusive=True)
     for number, (first, second) in enumerate([(call, alone), (alone, call)]):

@@ -31,8 +31,8 @@ def reply(number: int) -> fx.Reply:
 def leading() -> Outbox:
     """One that has begun a term."""
     outbox = Outbox()
-    outbox.begin(TERM)
-    outbox.committed(only_commit(outbox.release()).seq)
+    outbox.begin_term(TERM)
+    outbox.on_committed(only_commit(outbox.release()).seq)
     return outbox
 
 
@@ -75,7 +75,7 @@ def test_an_effect_leaves_in_order_and_when_all_earlier_rows_are_durable(operati
         if in_flight is not None:
             durable.update(int(row.name) for row in in_flight.metadata)
             seq, in_flight = in_flight.seq, None
-            carry_out(outbox.committed(seq))
+            carry_out(outbox.on_committed(seq))
 
     for number, operation in enumerate(operations):
         if operation == "row":
@@ -97,7 +97,7 @@ def test_an_effect_leaves_in_order_and_when_all_earlier_rows_are_durable(operati
 
 def test_a_commit_carries_the_state_as_it_is_when_it_leaves() -> None:
     outbox = Outbox()
-    outbox.begin(TERM)
+    outbox.begin_term(TERM)
     it = task()
     outbox.insert(it)
     it.move(TaskState.CANCELLED, 7.0)
@@ -115,19 +115,19 @@ def test_a_task_changed_twice_is_written_once_and_later_changes_later() -> None:
     assert len(only_commit(outbox.release()).updated) == 1
     outbox.update(it)
     assert outbox.release() == []
-    (announce,) = outbox.committed(2)
+    (announce,) = outbox.on_committed(2)
     assert isinstance(announce, fx.Announce)
     assert len(only_commit(outbox.release()).updated) == 1
 
 
 def test_commits_are_numbered_from_the_start_in_each_term() -> None:
     outbox = Outbox()
-    outbox.begin(TERM)
+    outbox.begin_term(TERM)
     assert (outbox.term, outbox.lsn) == (TERM, 1)
     seq = only_commit(outbox.release()).seq
     assert outbox.lsn == 2
-    outbox.committed(seq)
-    outbox.begin(Term(5, 1, 9))
+    outbox.on_committed(seq)
+    outbox.begin_term(Term(5, 1, 9))
     assert outbox.lsn == 1
     assert only_commit(outbox.release()).seq == seq + 1
 
@@ -139,13 +139,13 @@ def test_a_task_is_known_until_its_row_is_durable() -> None:
     assert it.id in outbox
     outbox.release()
     assert it.id in outbox
-    outbox.committed(2)
+    outbox.on_committed(2)
     assert it.id not in outbox
 
 
 def test_the_term_of_another_leader_is_written_without_a_commit_id() -> None:
     outbox = Outbox()
-    outbox.note(TERM)
+    outbox.write_greatest_term(TERM)
     assert not outbox.is_idle
     commit = only_commit(outbox.release())
     assert commit.term == TERM
@@ -160,7 +160,7 @@ def test_drop_returns_pending_effects_and_releases_no_more() -> None:
     outbox.release()
     outbox.insert(task(2))
     outbox.after_durable(reply(2))
-    dropped = outbox.drop()
+    dropped = outbox.on_commit_failed()
     assert [effect for effect in dropped if isinstance(effect, fx.Reply)] == [reply(1), reply(2)]
     outbox.insert(task(3))
     outbox.after_durable(reply(3))
@@ -177,7 +177,7 @@ def test_a_change_carries_the_last_report_only_in_a_final_state() -> None:
         it.move(state, 7.0)
         outbox.update(it)
         commit = only_commit(outbox.release())
-        (announce,) = outbox.committed(commit.seq)
+        (announce,) = outbox.on_committed(commit.seq)
         assert announce == fx.Announce([fx.Change(it.id, state, 7.0, 1, 11, report, "why", commit.commit_id)])
 
 
@@ -197,12 +197,12 @@ def test_while_a_standby_is_in_sync_answers_wait_for_its_copy_and_commits_do_not
     outbox = leading()
     outbox.needs_copy = True
     promise(outbox, 1)
-    assert outbox.committed(only_commit(outbox.release()).seq) == []
+    assert outbox.on_committed(only_commit(outbox.release()).seq) == []
     promise(outbox, 2)
     second = only_commit(outbox.release())
-    assert answers(outbox.copied(2)) == [(1, "replicated")]
-    assert answers(outbox.copied(3)) == [], "it is not durable here"
-    assert answers(outbox.committed(second.seq)) == [(2, "replicated")]
+    assert answers(outbox.on_copied(2)) == [(1, "replicated")]
+    assert answers(outbox.on_copied(3)) == [], "it is not durable here"
+    assert answers(outbox.on_committed(second.seq)) == [(2, "replicated")]
     assert outbox.is_idle
 
 
@@ -210,10 +210,10 @@ def test_an_effect_without_rows_stays_behind_those_that_wait_for_a_copy() -> Non
     outbox = leading()
     outbox.needs_copy = True
     promise(outbox, 1)
-    outbox.committed(only_commit(outbox.release()).seq)
+    outbox.on_committed(only_commit(outbox.release()).seq)
     outbox.after_durable(reply(2))
     assert outbox.release() == []
-    assert [call for call, _ in answers(outbox.copied(2))] == [1, 2]
+    assert [call for call, _ in answers(outbox.on_copied(2))] == [1, 2]
 
 
 def test_an_answer_without_rows_has_the_durability_of_earlier_commits() -> None:
@@ -222,13 +222,13 @@ def test_an_answer_without_rows_has_the_durability_of_earlier_commits() -> None:
     promise(outbox, 1)
     commit = only_commit(outbox.release())
     outbox.after_durable(reply(2))
-    assert answers(outbox.committed(commit.seq)) == [(1, "local")]
+    assert answers(outbox.on_committed(commit.seq)) == [(1, "local")]
     assert answers(outbox.release()) == [(2, "local")]
     outbox.needs_copy = True
     promise(outbox, 3)
     commit = only_commit(outbox.release())
-    assert outbox.committed(commit.seq) == []
-    assert answers(outbox.copied(outbox.lsn - 1)) == [(3, "replicated")]
+    assert outbox.on_committed(commit.seq) == []
+    assert answers(outbox.on_copied(outbox.lsn - 1)) == [(3, "replicated")]
     outbox.after_durable(reply(4))
     assert answers(outbox.release()) == [(4, "replicated")]
 
@@ -238,7 +238,7 @@ def test_without_standbys_pending_answers_are_local_or_refused() -> None:
         outbox = leading()
         outbox.needs_copy, outbox.refuses_local = True, refuses
         promise(outbox, 1)
-        outbox.committed(only_commit(outbox.release()).seq)
+        outbox.on_committed(only_commit(outbox.release()).seq)
         effects = outbox.do_without_copies()
         assert answers(effects) == expected
         (answer,) = (effect.answer for effect in effects if isinstance(effect, fx.Reply))
@@ -249,13 +249,13 @@ def test_resigning_returns_pending_replies_and_finishes_the_commit() -> None:
     outbox = leading()
     outbox.needs_copy = True
     promise(outbox, 1)
-    outbox.committed(only_commit(outbox.release()).seq)
+    outbox.on_committed(only_commit(outbox.release()).seq)
     promise(outbox, 2)
     in_flight = only_commit(outbox.release())
     promise(outbox, 3)
     assert [call for call, _ in answers(outbox.resign())] == [1, 2, 3]
     assert not outbox.is_durable
-    assert answers(outbox.committed(in_flight.seq)) == []
+    assert answers(outbox.on_committed(in_flight.seq)) == []
     assert outbox.is_idle
     assert outbox.version_vector.lsn_of(TERM) == 3
 
@@ -263,18 +263,18 @@ def test_resigning_returns_pending_replies_and_finishes_the_commit() -> None:
 def test_an_outdated_page_does_not_lower_the_version_vector() -> None:
     outbox = Outbox()
     other = Term(3, 7, 7)
-    outbox.see([CommitId(other, 5)])
+    outbox.advance_version_vector([CommitId(other, 5)])
     first = only_commit(outbox.release())
-    outbox.see([CommitId(other, 4)])
-    outbox.note(other)
-    outbox.committed(first.seq)
+    outbox.advance_version_vector([CommitId(other, 4)])
+    outbox.write_greatest_term(other)
+    outbox.on_committed(first.seq)
     assert only_commit(outbox.release()).version_vector == []
 
 
 def test_resigning_keeps_the_flag_for_unreplicated_rows() -> None:
     outbox = Outbox()
     outbox.load([], None, has_unreplicated=True)
-    outbox.begin(TERM)
+    outbox.begin_term(TERM)
     outbox.expect_unreplicated(has_unreplicated=False)
     outbox.resign()
     assert outbox.has_unreplicated

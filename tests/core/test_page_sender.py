@@ -30,7 +30,7 @@ class Stage:
         self.rows = {row.id: row for row in rows}
         self.said: list[Any] = []
         outbox: Any = Outbox()
-        outbox.recent_changes.beyond, outbox.at_once = lambda theirs, ours: list(self.rows), self.said.append
+        outbox.recent_changes.changed_between, outbox.at_once = lambda theirs, ours: list(self.rows), self.said.append
         self.reads = Reads(outbox)
         self.sender = PageSender(outbox, self.reads)
 
@@ -39,13 +39,13 @@ class Stage:
 
     def answer(self, reading: fx.ReadRows) -> None:
         self.said.remove(reading)
-        self.reads.answered(ev.RowsRead(reading.call, [self.rows[task_id] for task_id in reading.ids]), 0.0)
+        self.reads.on_answer(ev.RowsRead(reading.call, [self.rows[task_id] for task_id in reading.ids]), 0.0)
 
     def pages(self) -> list[msg.Page]:
         return [effect.message for effect in self.said if isinstance(effect, fx.Send)]
 
     def take(self, number: int) -> None:
-        self.sender.taken(2, msg.PageTaken(TERM, number))
+        self.sender.on_page_taken(2, msg.PageTaken(TERM, number))
 
 
 def test_a_duplicate_page_acknowledgement_loses_no_rows() -> None:

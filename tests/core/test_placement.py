@@ -42,7 +42,7 @@ def test_tasks_without_gpus_leave_them_free_while_they_begin_at_once_elsewhere()
     for resources in ({}, {}, {"gpus": 1000}, {}):
         scheduling_class = floor.push(resources=resources).scheduling_class
         assert scheduling_class is not None
-        scheduling_class.ran(0.1)  # So short that some may wait at a worker.
+        scheduling_class.record_duration(0.1)  # So short that some may wait at a worker.
         ((_, worker),) = floor.place(prefetch_s=1.0, prefetch_max=5)
         placed.append(worker.node_id)
     assert placed == [2, 2, 1, 1]
@@ -72,9 +72,9 @@ class Floor:
         self._ids = 0
 
     def arrive(self, node_id: int, offer: Offer) -> KnownWorker:
-        worker = self.registry.known(node_id)
+        worker = self.registry.get_or_add(node_id)
         info = NodeInfo(node_id, f"node{node_id}", ("worker",), bytes(16), 1, "test")
-        worker.arrives(info, offer, 0.0)
+        worker.on_registered(info, offer, 0.0)
         return worker
 
     def push(self, **options: object) -> Task:
@@ -87,7 +87,7 @@ class Floor:
     def place(self, prefetch_s: float = 0.0, prefetch_max: int = 0) -> list[tuple[Task, KnownWorker]]:
         placed: list[tuple[Task, KnownWorker]] = []
         self.rules.review(NOW_UTC)
-        while self.registry.grown or self.queue.fresh:
+        while self.registry.with_new_capacity or self.queue.fresh:
             placed += place(self.queue, self.registry, self.rules, prefetch_s, prefetch_max)
             self.rules.review(NOW_UTC)
         for task, _ in placed:
@@ -155,9 +155,9 @@ def test_nothing_is_overcommitted_and_no_task_waits_that_fits(steps: list[tuple[
             case ("arrive", int(node_id), Offer() as offer):
                 floor.arrive(node_id, offer)
             case ("leave", int(node_id)):
-                floor.registry.known(node_id).leaves(0.0, has_stopped=False)
+                floor.registry.get_or_add(node_id).on_disconnected(0.0, has_stopped=False)
             case ("drain", int(node_id), reason):
-                floor.registry.known(node_id).drain(reason)  # type: ignore[arg-type]
+                floor.registry.get_or_add(node_id).drain(reason)  # type: ignore[arg-type]
             case ("release", int(number)) if placed:
                 task, worker = placed.pop(number % len(placed))
                 worker.release(task)
@@ -348,7 +348,7 @@ def test_waiting_work_goes_to_idle_slots_and_no_more_than_there_are() -> None:
     scheduling_class.mean_s = RECALL_TASK_S_MIN / 2
     assert list(misplaced(floor.registry, floor.rules)) == []
     scheduling_class.mean_s = 1.0
-    floor.registry.known(2).drain("upkeep")
+    floor.registry.get_or_add(2).drain("upkeep")
     assert list(misplaced(floor.registry, floor.rules)) == []
 
 

@@ -16,7 +16,7 @@ def lab_with_short_tasks(workers: int) -> Lab:
     lab = Lab(workers, slots=1)
     lab.set_queue("urgent", b'{"priority": 10}')
     for spec in (TaskSpec("command"), TaskSpec("command", queue="urgent"), TaskSpec("command", owner="bob")):
-        lab.scheduler.task_cache.queue.class_of(spec).ran(0.001)
+        lab.scheduler.task_cache.queue.class_of(spec).record_duration(0.001)
     return lab
 
 

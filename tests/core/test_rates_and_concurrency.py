@@ -37,7 +37,7 @@ def test_tasks_of_a_queue_with_a_rate_start_evenly_and_a_pause_saves_nothing_up(
 
 def test_a_new_leader_waits_one_interval_and_a_slow_commit_causes_no_burst() -> None:
     rates = RateLimits()
-    rates.change({"mail": 10.0}, 0.0)
+    rates.set_rates({"mail": 10.0}, 0.0)
     assert (rates.take_due(0.09), rates.take_due(0.1)) == ([], ["mail"])
     rates.on_placed("mail")
     assert (rates.take_due(5.0), rates.next_deadline()) == ([], None)
@@ -47,7 +47,7 @@ def test_a_new_leader_waits_one_interval_and_a_slow_commit_causes_no_burst() -> 
 
 def test_a_quick_commit_does_not_lower_the_rate() -> None:
     rates = RateLimits()
-    rates.change({"mail": 10.0}, 0.0)
+    rates.set_rates({"mail": 10.0}, 0.0)
     rates.take_due(0.1)
     rates.on_placed("mail")
     rates.on_sent(rates.take_placed(), 0.115)
@@ -106,7 +106,7 @@ def test_calls_that_were_lost_with_their_process_take_whole_slots_also_under_the
 def test_a_short_call_does_not_share_the_slot_of_concurrent_calls() -> None:
     handlers = (HandlerInfo("call", b"{}", concurrency=10), HandlerInfo("short", b"{}"))
     queue = RunQueue(replace(offer(1), handlers=handlers))
-    queue.ran("short", 0.0001)
+    queue.record_duration("short", 0.0001)
     for type in ("call", "short"):
         queue.add(new_key(), TaskSpec(type=type))
     assert [spec.type for _, spec, _ in queue.take_fitting(0)] == ["call"]

@@ -125,9 +125,9 @@ def test_cancelled_tasks_leave_nothing_behind() -> None:
 def test_the_mean_duration_starts_at_the_first_sample_and_moves_slowly() -> None:
     scheduling_class = SchedulingClass(TaskSpec("command"))
     assert scheduling_class.mean_s is None
-    scheduling_class.ran(10.0)
+    scheduling_class.record_duration(10.0)
     assert scheduling_class.mean_s == 10.0
-    scheduling_class.ran(0.0)
+    scheduling_class.record_duration(0.0)
     assert scheduling_class.mean_s == 9.0
 
 

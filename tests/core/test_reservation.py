@@ -161,17 +161,17 @@ def test_a_reservation_holds_while_shares_change() -> None:
 
 def test_the_reserved_worker_gives_back_prefetched_tasks() -> None:
     lab = Lab(1)
-    lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).ran(0.01)
+    lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).record_duration(0.01)
     lab.submit(20)
-    assert lab.leader.registry.known(11).not_begun
+    assert lab.leader.registry.get_or_add(11).not_begun
     lab.submit(resources=WHOLE, priority=100)
-    assert not lab.leader.registry.known(11).not_begun
+    assert not lab.leader.registry.get_or_add(11).not_begun
 
 
 def test_a_large_task_that_was_sent_in_advance_is_not_passed_for_ever() -> None:
     lab = Lab(1)
     for resources in ({}, WHOLE):
-        lab.scheduler.task_cache.queue.class_of(TaskSpec("command", resources=resources)).ran(0.01)
+        lab.scheduler.task_cache.queue.class_of(TaskSpec("command", resources=resources)).record_duration(0.01)
     lab.submit()
     (large,) = lab.submit(resources=WHOLE)
     assert lab.why(large).text == "it waits at node11 for free cpus"
@@ -315,8 +315,8 @@ def test_parents_that_hold_all_slots_are_a_deadlock(is_sent_in_advance: bool) ->
     lab = Lab(1)
     first, second = lab.submit(2)
     if is_sent_in_advance:
-        lab.scheduler.task_cache.queue.class_of(TaskSpec("command", parent=first)).ran(0.01)
-        lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).ran(0.01)
+        lab.scheduler.task_cache.queue.class_of(TaskSpec("command", parent=first)).record_duration(0.01)
+        lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).record_duration(0.01)
     (child,) = lab.submit(parent=first)
     assert not find_deadlocks(lab.leader), "the second task will end"
     lab.submit(parent=second)
@@ -373,7 +373,7 @@ def test_a_task_that_the_leader_overlooks_is_found() -> None:
     lab = Lab(1)
     first, _, task = lab.submit(3)
     assert stalled_tasks(lab.leader, lab.utc + STALLED_S) == []
-    lab.leader.registry.known(11).release(lab.scheduler.task_cache.tasks[first])
-    lab.leader.registry.grown.clear()  # The bug.
+    lab.leader.registry.get_or_add(11).release(lab.scheduler.task_cache.tasks[first])
+    lab.leader.registry.with_new_capacity.clear()  # The bug.
     (stalled,) = stalled_tasks(lab.leader, lab.utc + STALLED_S)
     assert (stalled.task, stalled.symptom) == (task, "not_sent")

@@ -15,7 +15,7 @@ def test_a_slot_takes_about_ten_milliseconds_of_short_calls() -> None:
     room = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, (), (msg.HandlerInfo("echo", b"{}"),)))
     for mean_s, count in ((0.00001, 256), (0.0001, 85), (0.001, 9), (0.0049, 2), (0.006, 1)):  # s, calls
         for _ in range(100):
-            room.ran("echo", mean_s)
+            room.record_duration("echo", mean_s)
         for number in range(300):
             room.add(key(number), TaskSpec("echo"))
         begins = room.take_fitting(0)

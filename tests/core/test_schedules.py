@@ -80,15 +80,15 @@ def test_a_leader_that_dies_before_the_commit_leaves_the_run_to_the_next_one(wor
 def test_a_leader_that_steps_down_resets_the_watermarks_of_dropped_runs() -> None:
     outbox = Outbox()
     metadata = MetadataTable(outbox)
-    outbox.begin(Term(1, 1, 1))
-    metadata.mark("ana", "job", 10.0, 0.0)
+    outbox.begin_term(Term(1, 1, 1))
+    metadata.raise_watermark("ana", "job", 10.0, 0.0)
     assert len(outbox.release()) == 1  # On its way to the disk.
-    metadata.mark("ana", "job", 20.0, 0.0)
-    metadata.mark("ana", "other", 20.0, 0.0)
-    metadata.take_back()
+    metadata.raise_watermark("ana", "job", 20.0, 0.0)
+    metadata.raise_watermark("ana", "other", 20.0, 0.0)
+    metadata.roll_back()
     outbox.resign()
     assert (metadata.watermark("ana", "job"), metadata.watermark("ana", "other")) == (10.0, 0.0)
-    outbox.committed(1)
+    outbox.on_committed(1)
     written = [row.number for commit in outbox.release() if isinstance(commit, Commit) for row in commit.metadata]
     assert written in ([], [10.0])
 

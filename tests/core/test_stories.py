@@ -996,7 +996,7 @@ def test_a_worker_proves_a_greater_term_to_a_stale_leader_by_its_signature(world
     world.crash(1)
     seal = Signer(b"")
     greater = msg.Term(40, 2, 5)
-    world.hosts[11].node.worker.on_leading(2, msg.Leading(greater, True, seal.of(greater)), world.now)
+    world.hosts[11].node.worker.on_leading(2, msg.Leading(greater, True, seal.sign_term(greater)), world.now)
     world.settle()
     world.hears(11, ev.PeerDown(2, "gone"))
     world.settle()
@@ -1044,8 +1044,8 @@ def test_a_worker_cannot_keep_the_leader_busy_with_made_up_attempts(
     """One message has room for 600,000 of them, and it takes 4 to 40 microseconds to see that one is made up."""
     world.cluster()
     checked = Counter[msg.AttemptKey]()
-    holds = Signer.holds_attempt
-    monkeypatch.setattr(Signer, "holds_attempt", lambda seal, key: checked.update([key]) or holds(seal, key))
+    holds = Signer.verify_attempt
+    monkeypatch.setattr(Signer, "verify_attempt", lambda seal, key: checked.update([key]) or holds(seal, key))
     term = msg.Term(1, 9, 9)
     keys = [msg.AttemptKey(number.to_bytes(16), 1, term, 5, b"x" * 16) for number in range(5000)]
     (queued,) = world.submit()

@@ -47,11 +47,11 @@ def test_recent_changes_are_complete_or_reported_as_forgotten(
         if not lsn:
             continue
         commit_id = CommitId(term, lsn)
-        recent_changes.note(commit_id, [task_id(number)])
+        recent_changes.record(commit_id, [task_id(number)])
         ours.advance(commit_id)
         truth[task_id(number)] = commit_id
     theirs = VersionVector([CommitId(term, data.draw(st.integers(0, lsn)))]) if lsn else VersionVector()
-    found = recent_changes.beyond(theirs, ours)
+    found = recent_changes.changed_between(theirs, ours)
     lacking = {known for known, commit_id in truth.items() if not theirs.covers(commit_id)}
     assert found is None or set(found) == lacking
     assert found is not None or len(truth) > ids_max
@@ -60,10 +60,12 @@ def test_recent_changes_are_complete_or_reported_as_forgotten(
 def test_changes_from_before_the_start_are_unknown() -> None:
     version_vector = VersionVector([CommitId(TERMS[0], 5)])
     recent_changes = RecentChanges(version_vector)
-    assert recent_changes.beyond(VersionVector(), version_vector) is None
-    assert recent_changes.beyond(version_vector, version_vector) == []
-    recent_changes.note(CommitId(TERMS[0], 6), [])
-    assert recent_changes.beyond(version_vector, VersionVector([CommitId(TERMS[0], 6)])) == [], "a commit without tasks"
+    assert recent_changes.changed_between(VersionVector(), version_vector) is None
+    assert recent_changes.changed_between(version_vector, version_vector) == []
+    recent_changes.record(CommitId(TERMS[0], 6), [])
+    assert recent_changes.changed_between(version_vector, VersionVector([CommitId(TERMS[0], 6)])) == [], (
+        "a commit without tasks"
+    )
 
 
 def test_a_row_that_was_read_before_a_change_is_outdated() -> None:
@@ -71,7 +73,7 @@ def test_a_row_that_was_read_before_a_change_is_outdated() -> None:
     old, new = task.row(CommitId(TERMS[0], 1)), task.row(CommitId(TERMS[0], 2))
     recent_changes = RecentChanges(VersionVector())
     assert not recent_changes.is_outdated(task.id, None)
-    recent_changes.note(new.commit_id, [task.id])
+    recent_changes.record(new.commit_id, [task.id])
     assert recent_changes.is_outdated(task.id, old)
     assert recent_changes.is_outdated(task.id, None)
     assert not recent_changes.is_outdated(task.id, new)
@@ -81,8 +83,11 @@ def test_a_row_that_was_read_before_a_change_is_outdated() -> None:
 
 def test_forget_all_drops_every_recent_change() -> None:
     recent_changes = RecentChanges(VersionVector())
-    recent_changes.note(CommitId(TERMS[0], 2), [task_id(1)])
+    recent_changes.record(CommitId(TERMS[0], 2), [task_id(1)])
     recent_changes.forget_all()
     assert not recent_changes.is_outdated(task_id(1), None)
-    assert recent_changes.beyond(VersionVector(), VersionVector([CommitId(TERMS[0], 2)])) is None
-    assert recent_changes.beyond(VersionVector([CommitId(TERMS[0], 2)]), VersionVector([CommitId(TERMS[0], 2)])) == []
+    assert recent_changes.changed_between(VersionVector(), VersionVector([CommitId(TERMS[0], 2)])) is None
+    assert (
+        recent_changes.changed_between(VersionVector([CommitId(TERMS[0], 2)]), VersionVector([CommitId(TERMS[0], 2)]))
+        == []
+    )

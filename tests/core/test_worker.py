@@ -371,7 +371,7 @@ def test_a_time_limit_counts_from_the_start_and_not_from_its_report(bench: Bench
     bench.worker.on_ticked(ev.Ticked(), NOW + 11.0)
     assert of(fx.Kill, bench.settle()) == [fx.Kill(key)]
     assert finished(bench.progress(ended={key: Outcome.SIGNAL}, now=NOW + 11.0)) == {key: Outcome.TIMEOUT}
-    assert bench.worker._limits.next() is None
+    assert bench.worker._attempt_deadlines.next() is None
 
 
 def test_a_task_that_had_succeeded_before_the_signal_reached_it_has_succeeded(bench: Bench) -> None:

@@ -102,7 +102,7 @@ def test_a_connected_worker_stays_although_another_leader_forgot_it(world: World
     world.cluster(workers=1)
     scheduler = world.scheduler
     scheduler.nodes.forget([11], scheduler.utc(world.now))
-    scheduler.leader.worker_expiry.follow(11)
+    scheduler.leader.worker_expiry.on_row_merged(11)
     world.run(1.0)
     assert workers(world) == [11]
     assert world.hosts[1].node_rows[11].roles == ("worker",)

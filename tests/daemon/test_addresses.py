@@ -43,7 +43,7 @@ def loaded(path: Path) -> HandshakeLimiter:
 
 async def stopped(addresses: Addresses) -> None:
     """Kept until the daemon stops."""
-    keeping = asyncio.create_task(addresses.keep())
+    keeping = asyncio.create_task(addresses.keep_saving())
     await asyncio.sleep(0)
     keeping.cancel()
     with contextlib.suppress(asyncio.CancelledError):
@@ -53,9 +53,9 @@ async def stopped(addresses: Addresses) -> None:
 async def test_a_scheduler_that_restarts_in_a_flood_lets_its_workers_in(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
     handshake_limiter = loaded(path)
-    handshake_limiter.greeted("10.0.0.7", monotonic())
-    handshake_limiter.greeted("10.0.0.8", monotonic() - KNOWN_S - 1.0)
-    handshake_limiter.greeted("10.0.0.9", monotonic() - KNOWN_S - 1.0)
+    handshake_limiter.on_hello("10.0.0.7", monotonic())
+    handshake_limiter.on_hello("10.0.0.8", monotonic() - KNOWN_S - 1.0)
+    handshake_limiter.on_hello("10.0.0.9", monotonic() - KNOWN_S - 1.0)
     await stopped(
         Addresses(path, Net("10.0.0.9", handshake_limiter=handshake_limiter))
     )  # It came long ago, and has stayed since.
@@ -81,9 +81,9 @@ async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path, monkeyp
 
     monkeypatch.setattr(addresses_module, "save_private", save)
     handshake_limiter = HandshakeLimiter(monotonic())
-    handshake_limiter.greeted("10.0.0.7", monotonic())
+    handshake_limiter.on_hello("10.0.0.7", monotonic())
     keeping = asyncio.create_task(
-        Addresses(tmp_path / "addresses.json", Net(handshake_limiter=handshake_limiter)).keep()
+        Addresses(tmp_path / "addresses.json", Net(handshake_limiter=handshake_limiter)).keep_saving()
     )
     async with asyncio.timeout(20):
         await is_saved.wait()
@@ -100,7 +100,7 @@ def test_old_and_surplus_addresses_are_dropped(tmp_path: Path) -> None:
     kept |= {f"10.1.{number >> 8}.{number & 255}": now_utc - number / 100 for number in range(SOURCES_MAX + 100)}
     path.write_text(json.dumps({"hosts": kept}))
     path.chmod(0o600)
-    known = loaded(path).known(monotonic())
+    known = loaded(path).known_hosts(monotonic())
     assert len(known) == SOURCES_MAX
     assert "10.0.0.1" not in known
     assert known["10.0.0.2"] < 60.0
@@ -114,7 +114,7 @@ def test_an_unreadable_file_is_logged_and_ignored(tmp_path: Path, text: str, cap
     path.write_text(text, encoding="latin-1")
     path.chmod(0o600)
     with caplog.at_level(logging.INFO, "taskd"):
-        assert loaded(path).known(monotonic()) == {}
+        assert loaded(path).known_hosts(monotonic()) == {}
     assert [it.message for it in caplog.records] == ["the file of known addresses cannot be read"]
 
 
@@ -128,8 +128,8 @@ async def test_a_failed_save_does_not_stop_the_daemon(tmp_path: Path, caplog: py
 async def test_a_worker_that_restarts_knows_where_the_schedulers_were(tmp_path: Path) -> None:
     path, now = tmp_path / "addresses.json", monotonic()
     net = Net()
-    net.address_book.met(1, "a" * 32, "10.0.0.1:7710", now)
-    net.address_book.met(2, "b" * 32, "10.0.0.2:7710", now - MET_KEPT_S)
+    net.address_book.on_reached(1, "a" * 32, "10.0.0.1:7710", now)
+    net.address_book.on_reached(2, "b" * 32, "10.0.0.2:7710", now - MET_KEPT_S)
     await stopped(Addresses(path, net))
     again = Net()
     Addresses(path, again).load()

@@ -45,7 +45,7 @@ def test_made_up_results_are_noted_once_a_minute_for_each_worker(tmp_path: Path)
     audit = AuditLog(path, 1 << 20)
     key = AttemptKey(bytes(16), 2, Term(7, 1, 5), 9, b"x" * 16)
     for worker in (11, 11, 12):
-        audit.forged(Forged(worker, "Finished", key, 3))
+        audit.record_forgery(Forged(worker, "Finished", key, 3))
     assert [(line["source"], line["method"], line["status"]) for line in lines(path)] == [
         ("node 11", "Finished", 403), ("node 12", "Finished", 403)
     ]  # fmt: skip

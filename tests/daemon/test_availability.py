@@ -26,12 +26,12 @@ def paused(path: Path, for_s: float) -> Availability:
 async def test_a_pause_ends_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(closing_module, "CHECK_S", 0.01)
     closing = paused(tmp_path / "pause.json", 0.2)
-    first = closing.applied(OFFER, ())
+    first = closing.apply_to(OFFER, ())
     assert (first.slots, first.capacity) == (0, OFFER.capacity)
     assert first.closed.startswith("paused by alice until ")
     told: asyncio.Queue[Any] = asyncio.Queue()
     shell: Any = SimpleNamespace(post_event=told.put_nowait)
-    watching = asyncio.create_task(closing.watch(shell, lambda: closing.applied(OFFER, ())))
+    watching = asyncio.create_task(closing.watch(shell, lambda: closing.apply_to(OFFER, ())))
     assert (await told.get()).offer == OFFER
     watching.cancel()
 
@@ -39,10 +39,10 @@ async def test_a_pause_ends_by_itself(tmp_path: Path, monkeypatch: pytest.Monkey
 async def test_a_damaged_file_is_no_pause(tmp_path: Path) -> None:
     (tmp_path / "pause.json").write_text("{")
     (tmp_path / "pause.json").chmod(0o600)
-    assert Availability(tmp_path / "pause.json").applied(OFFER, ()) == OFFER
+    assert Availability(tmp_path / "pause.json").apply_to(OFFER, ()) == OFFER
 
 
 async def test_hours_apply_when_a_pause_is_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(closing_module, "minutes_closed", lambda hours, local: 3 * 24 * 60)
-    assert "paused by alice until " in paused(tmp_path / "pause.json", 3600).applied(OFFER, ("Sat",)).closed
-    assert paused(tmp_path / "pause.json", -1).applied(OFFER, ("Sat",)).closed.endswith(" by its hours")
+    assert "paused by alice until " in paused(tmp_path / "pause.json", 3600).apply_to(OFFER, ("Sat",)).closed
+    assert paused(tmp_path / "pause.json", -1).apply_to(OFFER, ("Sat",)).closed.endswith(" by its hours")

@@ -59,7 +59,7 @@ class GpuMachine:
         named = named_gpus(self.inventory.setting)
         hardware = find_hardware(self.root, are_gpus_named=named is not None)
         smi = nvidia_smi.NvidiaSmi(self.environment, 60.0, is_wsl=hardware.platform == "wsl")
-        self.inventory.take(check_gpus(self.root, hardware, smi, named, "anna"))
+        self.inventory.update(check_gpus(self.root, hardware, smi, named, "anna"))
         gpus = self.inventory.gpu_set()
         problems = "; ".join(f"{problem.text}: {problem.advice}" for problem in self.inventory.problems())
         assert problems.isprintable()
@@ -130,9 +130,9 @@ def test_a_program_that_tells_nothing_withholds_nothing(machine, script):
 
 def test_gpus_wait_for_their_first_check_but_not_for_ever(machine):
     assert "CUDA_VISIBLE_DEVICES" in machine.inventory.gpu_set().variables
-    machine.inventory.take(GpusChecked("nvidia", ("0",), is_checked=False))
+    machine.inventory.update(GpusChecked("nvidia", ("0",), is_checked=False))
     assert machine.inventory.gpu_set().withheld == {"0"}
-    machine.inventory.take(GpusChecked("nvidia", ("0",), is_checked=False, error="it does not answer"))
+    machine.inventory.update(GpusChecked("nvidia", ("0",), is_checked=False, error="it does not answer"))
     assert machine.inventory.usable == ["0"]
 
 
@@ -221,7 +221,7 @@ def test_a_task_keeps_its_amd_card_when_another_card_vanishes_and_returns(machin
         devices.change_gpus(machine.inventory.gpu_set())
         key = AttemptKey(number.to_bytes(16), 1, Term(1, 2, 3), 4)
         begin = Begin(key, TaskSpec("command", resources={"gpus": to_thousandths(1)}))
-        return devices.into(begin).spec.env["ROCR_VISIBLE_DEVICES"]
+        return devices.assign_to(begin).spec.env["ROCR_VISIBLE_DEVICES"]
 
     devices = Devices(WorkerSection())
     for node, size_bytes in {1: 16 << 30, 2: 1 << 29, 3: 16 << 30, 4: 16 << 30}.items():

@@ -55,7 +55,7 @@ class Stage(Audience):
 
     def on_progress(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         for attempt in ended:
-            self.inputs.lent.pop(attempt.key, None)
+            self.inputs.downloads_in_use.pop(attempt.key, None)
         super().on_progress(started, ended)
 
     async def open_archive(self, name: str, on_bytes: object, *, verifies: bool) -> int:

@@ -40,7 +40,7 @@ def test_a_node_cannot_replace_what_the_leader_has_found() -> None:
 
 def test_a_check_that_crashes_becomes_a_problem() -> None:
     problems = list_of({})
-    problems.watch(lambda: [Problem("disk", str(1 / 0), "")], lambda: [Problem("gpu", "it hangs", "")])
+    problems.add_checks(lambda: [Problem("disk", str(1 / 0), "")], lambda: [Problem("gpu", "it hangs", "")])
     assert [problem.kind for problem in problems.current()] == ["bug", "gpu"]
 
 

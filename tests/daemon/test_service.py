@@ -61,7 +61,7 @@ class FakeElection:
     def may_lead(self, node_id: int) -> bool:
         return node_id in self.willing
 
-    def why_not(self, now: float) -> str:
+    def why_no_leader(self, now: float) -> str:
         return "they look for each other"
 
 
@@ -482,7 +482,7 @@ async def test_a_full_disk_refuses_new_tasks_and_recognises_known_ones(stage: St
     stage.lead()
     stage.hire()
     stage.store.free = 0
-    stage.service.look_at_disk()
+    stage.service.check_free_space()
     stage.store.tasks = {row(1).id: row(1)}
     stage.shell.newest_id = (1).to_bytes(16)
     assert (await stage.service.api.tasks.submit(new(1))).known == {row(1).id}
@@ -492,7 +492,7 @@ async def test_a_full_disk_refuses_new_tasks_and_recognises_known_ones(stage: St
     assert full in stage.service.status().why
     assert stage.service.status().refuses == f"new tasks are refused: {full}"
     stage.store.free = 1 << 40
-    stage.service.look_at_disk()
+    stage.service.check_free_space()
     assert [event for event in stage.told if isinstance(event, ev.SpaceChanged)] == [
         ev.SpaceChanged(True), ev.SpaceChanged(False)
     ]  # fmt: skip
@@ -508,7 +508,7 @@ async def test_a_full_disk_takes_no_long_list_that_begins_with_known_tasks(
     stage.store.tasks = {row(number).id: row(number) for number in range(1, 61)}
     stage.shell.newest_id = (60).to_bytes(16)
     stage.store.free = 0
-    stage.service.look_at_disk()
+    stage.service.check_free_space()
     with pytest.raises(DiskFull):
         await stage.service.api.tasks.submit(new(*range(1, 151)))
 

@@ -342,10 +342,10 @@ async def test_losing_leadership_ends_the_event_streams(head: Shell) -> None:
     stream = head.subscriptions.stream(EventFilter())
     reading = asyncio.ensure_future(anext(stream, None))
     await asyncio.sleep(0)
-    head._follow(fx.Follow(HEAD, TERM))
+    head._set_leader(fx.Follow(HEAD, TERM))
     await asyncio.sleep(0)
     assert not reading.done()
-    head._follow(fx.Follow(None, None))
+    head._set_leader(fx.Follow(None, None))
     assert await reading is None
     assert head.leader is None
 

@@ -25,7 +25,7 @@ async def checked(settings: WorkerSection) -> Software:
 
 
 def spec_with(software: Software, /, **options: object) -> TaskSpec:
-    begin = software.into(Begin(KEY, TaskSpec("command", **options)))  # type: ignore[arg-type]
+    begin = software.apply_to(Begin(KEY, TaskSpec("command", **options)))  # type: ignore[arg-type]
     assert isinstance(begin, Begin)
     return begin.spec
 
@@ -64,7 +64,7 @@ async def test_missing_software_is_not_offered(tmp_path: Path, caplog: pytest.Lo
     assert software.labels == {"software.it": "yes", "software.slurm-job": "yes"}
     assert caplog.messages == ["software is not offered"] * 3
     software.change(gone)
-    problem = software.into(Begin(KEY, TaskSpec("command", software="it")))
+    problem = software.apply_to(Begin(KEY, TaskSpec("command", software="it")))
     assert isinstance(problem, ErrorInfo)
     assert "'it'" in problem.message
 

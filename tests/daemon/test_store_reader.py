@@ -106,14 +106,14 @@ async def stage() -> AsyncIterator[Stage]:
     ],
 )
 async def test_every_read_runs_and_posts_its_result(stage: Stage, effect: Any, asked: Any, event: ev.Event) -> None:
-    stage.store_reader.want(effect)
+    stage.store_reader.enqueue(effect)
     assert await stage.told.get() == event
     assert stage.store.asked == [asked]
 
 
 async def test_a_read_that_found_the_store_busy_is_repeated(stage: Stage) -> None:
     stage.store.failure = Overloaded("too much")
-    stage.store_reader.want(fx.ReadIds(1, b""))
+    stage.store_reader.enqueue(fx.ReadIds(1, b""))
     while not stage.store.asked:  # noqa: ASYNC110
         await asyncio.sleep(0)
     stage.store.failure = None
@@ -122,17 +122,17 @@ async def test_a_read_that_found_the_store_busy_is_repeated(stage: Stage) -> Non
 
 async def test_a_failed_read_is_reported_and_the_next_read_runs(stage: Stage) -> None:
     stage.store.failure = error = StoreError("the disk is gone")
-    stage.store_reader.want(fx.ReadIds(1, b""))
+    stage.store_reader.enqueue(fx.ReadIds(1, b""))
     assert await stage.told.get() == ev.ReadFailed(1, str(error))
     stage.store.failure = None
-    stage.store_reader.want(fx.ReadIds(2, b""))
+    stage.store_reader.enqueue(fx.ReadIds(2, b""))
     assert await stage.told.get() == ev.IdsRead(2, [b"id"], b"next")
 
 
 async def test_only_a_few_reads_run_at_once(stage: Stage) -> None:
     stage.store.free.clear()
     for call in range(3 * AT_ONCE_MAX):
-        stage.store_reader.want(fx.ReadIds(call, b""))
+        stage.store_reader.enqueue(fx.ReadIds(call, b""))
     for _ in range(20):
         await asyncio.sleep(0)
     assert stage.store.at_once == AT_ONCE_MAX

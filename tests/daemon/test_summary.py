@@ -45,7 +45,7 @@ def test_a_task_that_ran_between_two_digests_is_reported() -> None:
     feed = LiveFeed(SimpleNamespace(utc=lambda: world.utc), lambda: view(world), reads_own=False)
 
     def wakes_readers(now: float) -> bool:
-        made = feed._made
+        made = feed._digest_ready
         feed._refresh(world.scheduler, now)
         return made.is_set()
 

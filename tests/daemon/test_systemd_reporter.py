@@ -48,7 +48,7 @@ class Signs:
     def __init__(self) -> None:
         self.trouble = ""
 
-    async def why_not(self) -> str:
+    async def why_unhealthy(self) -> str:
         return self.trouble
 
 
@@ -128,11 +128,11 @@ async def test_the_watchdog_is_not_fed_during_a_stall(
     signs = Signs()
     asked = asyncio.Event()
 
-    async def why_not() -> str:
+    async def why_unhealthy() -> str:
         asked.set()
         return signs.trouble
 
-    monkeypatch.setattr(signs, "why_not", why_not)
+    monkeypatch.setattr(signs, "why_unhealthy", why_unhealthy)
     signs.trouble = "a commit is under way for 30 s"
     async with told(tmp_path, Looks(), signs) as (_, listener):
         assert "READY" in await listener.hear()
@@ -206,25 +206,25 @@ async def answering(path: Path, answer: bytes) -> AsyncIterator[str]:
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 200 OK\r\n\r\n", b"HTTP/1.1 429 Too Many Requests\r\n\r\n"])
 async def test_any_answer_of_the_socket_counts_as_healthy(tmp_path: Path, answer: bytes) -> None:
     async with answering(tmp_path / "s", answer) as path:
-        assert await HealthCheck(path, lambda: 1.0, 2.5).why_not() == ""
+        assert await HealthCheck(path, lambda: 1.0, 2.5).why_unhealthy() == ""
 
 
 async def test_a_peer_that_stays_connected_without_data_is_unhealthy(tmp_path: Path) -> None:
     async with answering(tmp_path / "s", b"HTTP/1.1 200 OK\r\n\r\n") as path:
-        assert await HealthCheck(path, lambda: 7.6, 2.5).why_not() == "a connected peer was silent for 8 s"
+        assert await HealthCheck(path, lambda: 7.6, 2.5).why_unhealthy() == "a connected peer was silent for 8 s"
 
 
 async def test_a_missing_or_silent_socket_is_unhealthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     health_check = HealthCheck(str(tmp_path / "s"), float, 2.5)
-    assert "does not answer" in await health_check.why_not()
+    assert "does not answer" in await health_check.why_unhealthy()
     async with answering(tmp_path / "s", b""):
-        assert "does not answer" in await health_check.why_not()
+        assert "does not answer" in await health_check.why_unhealthy()
     (tmp_path / "s").unlink(missing_ok=True)
     monkeypatch.setattr(manager_module, "ANSWER_S_MAX", 0.05)
     with socket.socket(socket.AF_UNIX) as deaf:
         deaf.bind(str(tmp_path / "s"))
         deaf.listen()
-        assert "does not answer" in await health_check.why_not()
+        assert "does not answer" in await health_check.why_unhealthy()
 
 
 def test_a_full_queue_of_connections_is_no_reason_for_a_restart(tmp_path: Path) -> None:
@@ -232,4 +232,4 @@ def test_a_full_queue_of_connections_is_no_reason_for_a_restart(tmp_path: Path) 
         crowded.bind(str(tmp_path / "s"))
         crowded.listen(0)
         user.connect(str(tmp_path / "s"))
-        assert uvloop.run(HealthCheck(str(tmp_path / "s"), float, 2.5).why_not()) == ""
+        assert uvloop.run(HealthCheck(str(tmp_path / "s"), float, 2.5).why_unhealthy()) == ""

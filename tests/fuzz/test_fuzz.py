@@ -25,7 +25,7 @@ def test_no_frame_breaks_anything() -> None:
 
 def test_the_fuzzer_notices_a_core_that_believes_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     """What was a known weakness once: a worker names a term, and the leader gives way."""
-    learn = Leadership._learn
+    learn = Leadership._observe_term
 
     def believe(self: Leadership, sender: int, do: Callable[[], None], now: float) -> bool:
         is_possible = learn(self, sender, do, now)
@@ -33,7 +33,7 @@ def test_the_fuzzer_notices_a_core_that_believes_workers(monkeypatch: pytest.Mon
             self._step_down("a worker says so", now)
         return is_possible
 
-    monkeypatch.setattr(Leadership, "_learn", believe)
+    monkeypatch.setattr(Leadership, "_observe_term", believe)
 
     def play() -> None:
         for seed in range(20):

@@ -45,7 +45,7 @@ def test_all_unknown_addresses_share_one_budget() -> None:
 def test_a_node_that_came_before_is_kept_out_by_no_flood() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     assert handshake_limiter.admit("10.0.0.7", 0.0) == ""
-    handshake_limiter.greeted("10.0.0.7", 0.0)
+    handshake_limiter.on_hello("10.0.0.7", 0.0)
     for number in range(300):
         admitted(handshake_limiter, f"10.0.{number % 200}.1", 10)
     assert "unknown peers" in handshake_limiter.admit("10.9.0.1", 0.0)
@@ -60,14 +60,14 @@ def test_good_hellos_cost_nothing() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     for _ in range(1000):
         assert handshake_limiter.admit("10.0.0.1", 0.0) == ""
-        handshake_limiter.greeted("10.0.0.1", 0.0)
+        handshake_limiter.on_hello("10.0.0.1", 0.0)
 
 
 def test_handshakes_of_a_member_are_limited_too() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     greeted = 0
     while not handshake_limiter.admit("10.0.0.1", 0.0):
-        handshake_limiter.greeted("10.0.0.1", 0.0)
+        handshake_limiter.on_hello("10.0.0.1", 0.0)
         greeted += 1
     assert greeted < gate_module.GREETED_BURST + SOURCE_BURST + KNOWN_BURST + 1
 
@@ -77,8 +77,13 @@ def test_sources_are_forgotten_before_they_fill_memory(monkeypatch: pytest.Monke
     handshake_limiter = HandshakeLimiter(0.0)
     for number in range(100):
         handshake_limiter.admit(f"10.0.0.{number}", float(number))
-        handshake_limiter.greeted(f"10.0.1.{number}", float(number))
-    assert len(handshake_limiter._sources) == len(handshake_limiter._known) == len(handshake_limiter._greeted) == 10
+        handshake_limiter.on_hello(f"10.0.1.{number}", float(number))
+    assert (
+        len(handshake_limiter._stranger_budgets)
+        == len(handshake_limiter._last_seen_at)
+        == len(handshake_limiter._refund_budgets)
+        == 10
+    )
 
 
 @pytest.mark.parametrize(
@@ -102,7 +107,7 @@ OWN, FALSE = "a" * 32, "f" * 32
 def test_a_verified_address_comes_before_announced_addresses() -> None:
     address_book = AddressBook()
     address_book.add(1, OWN, ["10.0.0.1:7710"])
-    address_book.met(1, OWN, "10.0.0.1:7710", 0.0)
+    address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
     address_book.add(1, FALSE, ["6.6.6.6:7710"])
     address_book.add(1, OWN, ["6.6.6.7:7710"])  # In its own name.
     assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710", "6.6.6.7:7710", "6.6.6.6:7710")
@@ -114,7 +119,7 @@ def test_a_withdrawn_announcement_removes_only_its_own_addresses() -> None:
     address_book.add(1, FALSE, ["6.6.6.6:7710"])
     address_book.remove(1, FALSE)
     assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710",)
-    address_book.met(1, OWN, "10.0.0.1:7710", 0.0)
+    address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
     address_book.remove(1, OWN)  # Said in its name, perhaps by another.
     assert address_book.addresses(1, MET_S) == ("10.0.0.1:7710",)
     assert address_book.addresses(1, MET_S + 1) == ()
@@ -123,7 +128,7 @@ def test_a_withdrawn_announcement_removes_only_its_own_addresses() -> None:
 def test_names_of_one_node_are_bounded_and_its_own_stays() -> None:
     address_book = AddressBook()
     address_book.add(1, OWN, ["10.0.0.1:7710"])
-    address_book.met(1, OWN, "10.0.0.9:7710", 0.0)
+    address_book.on_reached(1, OWN, "10.0.0.9:7710", 0.0)
     for number in range(100):
         address_book.add(1, f"{number:032x}", [f"6.6.6.{number}:1"] * 100)
     addresses = address_book.addresses(1, 0.0)
@@ -134,7 +139,7 @@ def test_names_of_one_node_are_bounded_and_its_own_stays() -> None:
 def test_announced_nodes_evict_each_other_but_not_verified_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hints_module, "UNMET_MAX", 3)
     address_book = AddressBook()
-    address_book.met(1, OWN, "10.0.0.1:7710", 0.0)
+    address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
     dropped = [address_book.add(number, FALSE, ["6.6.6.6:1"]) for number in range(2, 10)]
     assert [node_id for node_id in dropped if node_id is not None] == [2, 3, 4, 5, 6]
     assert address_book.addresses(1, 0.0)
@@ -150,11 +155,11 @@ def test_each_source_is_logged_at_most_once_a_minute(monkeypatch: pytest.MonkeyP
     lines: list[dict[str, Any]] = []
     refusals = RefusalLog(lambda level, event, **fields: lines.append(fields))
     for number in range(1000):
-        refusals.note("10.0.0.1", "10.0.0.1:99", f"reason {number}", now=number / 100)
+        refusals.record("10.0.0.1", "10.0.0.1:99", f"reason {number}", now=number / 100)
     assert [line["before"] for line in lines] == [0]
     for number in range(10):
-        refusals.note(f"10.0.1.{number}", "", "", now=11.0)
+        refusals.record(f"10.0.1.{number}", "", "", now=11.0)
     assert len(lines) == 3
-    refusals.note("10.0.0.1", "10.0.0.1:99", "again", now=LOGGED_S)
+    refusals.record("10.0.0.1", "10.0.0.1:99", "again", now=LOGGED_S)
     assert lines[3:] == [{"address": "10.0.0.1:99", "reason": "again", "before": 999, "others": 8}]
     assert refusals.count == 1011

@@ -167,7 +167,7 @@ async def test_a_half_open_connection_ends_with_its_key(peers: Peers) -> None:
     await hand.mesh.start()
     await head.until_peers(2)
     (connection,) = head.mesh._connections()
-    head.mesh._open.clear()
+    head.mesh._open_connections.clear()
     head.mesh._half_open[connection] = None
     head.mesh.rotation.change(Keys(OLD).followed_by(NEW, None))
     await hand.until(lambda: any("another cluster key" in text for text in hand.refusals()))
@@ -178,7 +178,7 @@ async def test_after_the_grace_period_the_old_key_is_refused_by_the_server(peers
     """Somebody with the old key passes over what the banner says."""
     head = await peers.start(1, "scheduler", key=Keys(NEW, OLD, time.time() - 1.0))
     thief = Node(2, "worker", key=OLD.worker_key, join=[head])
-    thief.mesh.ring.to_dial = lambda offered: thief.mesh.ring.current  # type: ignore[method-assign]
+    thief.mesh.ring.credentials_to_dial = lambda offered: thief.mesh.ring.current  # type: ignore[method-assign]
     await thief.mesh.start()
     await head.until(head.refusals)
     assert head.events == thief.events == []
@@ -189,12 +189,12 @@ async def test_a_handshake_that_outlasts_the_grace_opens_nothing() -> None:
     now = [1000.0]
     head = Node(1, "scheduler", key=OLD)
     ring = KeyRing(Keys(NEW, OLD, 1001.0), head.info, lambda: now[0])
-    context = ring._all[1].server
+    context = ring._credentials[1].server
     assert context is not None
-    assert ring.of(context).fingerprint == OLD.fingerprint
+    assert ring.credentials_of(context).fingerprint == OLD.fingerprint
     now[0] = 1001.0
     with pytest.raises(Exception, match="expired cluster key"):
-        ring.of(context)
+        ring.credentials_of(context)
     assert ring.signing_secrets == ((NEW.signing_secret,), (OLD.signing_secret,))
     assert ring.ends_in_s is None
     async with asyncio.timeout(WAIT_S):

@@ -129,7 +129,7 @@ async def test_only_a_commit_for_which_the_server_does_not_work_is_given_up(
     sessions = "SELECT sessions FROM pg_stat_database WHERE datname = 'postgres'"
     with closing(PostgresStore(durable.url(ADMIN, "postgres"), bytes(16))) as store:
         await store.open()
-        watching = asyncio.create_task(store.watch())
+        watching = asyncio.create_task(store.watch_for_hangs())
 
         async def write(table: str) -> None:
             async with store.writing() as connection:

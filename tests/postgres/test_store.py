@@ -79,7 +79,7 @@ async def test_a_leader_that_was_deposed_writes_nothing(open_store: Callable[[],
     await second.commit(commit([task_row(2)]))
     with pytest.raises(Deposed) as error:
         await first.commit(commit([task_row(3)]))
-    assert error.value.term == (await first.look(None)).term == second.commit_id.term
+    assert error.value.term == (await first.exchange_heartbeat(None)).term == second.commit_id.term
     assert numbers(await first.list(Query())) == [2, 1]
 
 
@@ -100,7 +100,7 @@ async def test_a_commit_is_written_once_however_often_it_is_sent(store: Postgres
     again = commit([task_row(2)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
     for _ in range(3):
         await PostgresStore.commit(store, again)
-        assert (await store.look(None)).lsn == again.commit_id.lsn
+        assert (await store.exchange_heartbeat(None)).lsn == again.commit_id.lsn
     assert numbers(await store.list(Query())) == [2, 1]
 
 
@@ -188,7 +188,7 @@ async def test_a_leader_begins_again_if_commits_of_the_one_before_are_lost(
         INSERT INTO taskd.leadership TABLE taskd.old;
         INSERT INTO taskd.tasks ({COLUMNS}) SELECT {COLUMNS} FROM taskd.old_tasks"""
     server.psql(failover)
-    assert ((await second.look(None)).term.rank() > second.commit_id.term.rank()) == is_older_task_lost
+    assert ((await second.exchange_heartbeat(None)).term.rank() > second.commit_id.term.rank()) == is_older_task_lost
     assert numbers(await second.list(Query())) == [2, 1]
 
 
@@ -211,7 +211,7 @@ async def test_a_server_that_does_not_answer_does_not_hide_the_next_one(
     with create_server(("127.0.0.1", 0)) as silent:
         hosts = f"127.0.0.1:{silent.getsockname()[1]},{quote(str(server.directory), safe='')}"
         store = PostgresStore(f"postgresql://{ADMIN}@{hosts}/shop", bytes(16))
-        assert (await store.look(None)).term.epoch == 0
+        assert (await store.exchange_heartbeat(None)).term.epoch == 0
         store.close()
 
 

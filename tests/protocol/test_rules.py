@@ -65,18 +65,18 @@ def test_a_torrent_of_one_kind_ends_the_connection(message: msg.Message) -> None
     kind = type(message)
     budget = Budget(0.0)
     for _ in range(msg.MESSAGES_PER_S_MAX[kind]):
-        budget.spend(kind)
+        budget.count_message(kind)
     with pytest.raises(ProtocolError, match=f"{kind.__name__} in a second"):
-        budget.spend(kind)
-    budget.take(1, WINDOW_S)
-    budget.spend(kind)
+        budget.count_message(kind)
+    budget.count_bytes(1, WINDOW_S)
+    budget.count_message(kind)
 
 
 def test_too_many_bytes_are_only_held_up() -> None:
     budget = Budget(0.0)
-    assert budget.take(BYTES_PER_S_MAX, 0.1) == 0.0
-    assert budget.take(1, 0.25) == pytest.approx(0.75)
-    assert budget.take(1, 1.0) == 0.0
+    assert budget.count_bytes(BYTES_PER_S_MAX, 0.1) == 0.0
+    assert budget.count_bytes(1, 0.25) == pytest.approx(0.75)
+    assert budget.count_bytes(1, 1.0) == 0.0
 
 
 def test_a_large_frame_before_hello_is_refused() -> None:

@@ -159,9 +159,9 @@ def _early(patch: Patch, is_early: Callable[[fx.Effect], bool]) -> None:
     release = Outbox.release
 
     def eager(outbox: Outbox) -> list[fx.Effect]:
-        early = [effect for effect in outbox._open.effects if is_early(effect)]
-        outbox._open.effects = [effect for effect in outbox._open.effects if not is_early(effect)]
-        return [*outbox._answered(early, is_copied=False), *release(outbox)]
+        early = [effect for effect in outbox._open_batch.effects if is_early(effect)]
+        outbox._open_batch.effects = [effect for effect in outbox._open_batch.effects if not is_early(effect)]
+        return [*outbox._with_durability(early, is_copied=False), *release(outbox)]
 
     patch.set(Outbox, "release", eager)
 
@@ -257,7 +257,7 @@ def announces_before_the_commit(patch: Patch) -> None:
         assert batch is not None
         early = [effect for effect in batch.effects if isinstance(effect, fx.Announce)]
         batch.effects = [effect for effect in batch.effects if not isinstance(effect, fx.Announce)]
-        outbox._open.effects += early
+        outbox._open_batch.effects += early
         return commit
 
     patch.set(Outbox, "_next_commit", eager)
@@ -266,8 +266,10 @@ def announces_before_the_commit(patch: Patch) -> None:
 
     def at_once(outbox: Outbox) -> list[fx.Effect]:
         released = release(outbox)
-        early = [effect for effect in outbox._open.effects if isinstance(effect, fx.Announce)]
-        outbox._open.effects = [effect for effect in outbox._open.effects if not isinstance(effect, fx.Announce)]
+        early = [effect for effect in outbox._open_batch.effects if isinstance(effect, fx.Announce)]
+        outbox._open_batch.effects = [
+            effect for effect in outbox._open_batch.effects if not isinstance(effect, fx.Announce)
+        ]
         return released + early
 
     patch.set(Outbox, "release", at_once)
@@ -288,21 +290,21 @@ def waits_long_for_a_dead_standby(patch: Patch) -> None:
 @mutant
 def says_replicated_without_a_copy(patch: Patch) -> None:
     """Every accepted task is called replicated."""
-    answered = Outbox._answered
-    patch.set(Outbox, "_answered", lambda outbox, effects, is_copied: answered(outbox, effects, is_copied=True))
+    answered = Outbox._with_durability
+    patch.set(Outbox, "_with_durability", lambda outbox, effects, is_copied: answered(outbox, effects, is_copied=True))
 
 
 @mutant
 def accepts_alone_against_the_settings(patch: Patch) -> None:
     """min_replicas asks for a copy, and tasks are accepted without one."""
     patch.set(Scheduler, "lacks_copies", False)
-    answered = Outbox._answered
+    answered = Outbox._with_durability
 
     def careless(outbox: Outbox, effects: list[fx.Effect], is_copied: bool) -> list[fx.Effect]:
         outbox.refuses_local = False
         return answered(outbox, effects, is_copied=is_copied)
 
-    patch.set(Outbox, "_answered", careless)
+    patch.set(Outbox, "_with_durability", careless)
 
 
 @mutant
@@ -322,20 +324,20 @@ def standby_answers_before_its_commit(patch: Patch) -> None:
     def at_once(standby: Standby, message: msg.PageTaken | msg.Replicated) -> None:
         standby._outbox.at_once(fx.Send(message.term.node_id, message))
 
-    patch.set(Standby, "_answer", at_once)
+    patch.set(Standby, "_send_when_durable", at_once)
 
 
 @mutant
 def standby_answers_while_it_catches_up(patch: Patch) -> None:
     """A standby acknowledges commits although it lacks earlier ones."""
-    replicate = Standby.replicate
+    replicate = Standby.on_replicate
 
     def eager(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
         replicate(standby, sender, message, now)
         if standby.stage is Stage.CATCHING_UP and message.is_last and standby._is_of_leader(sender, message.term):
-            standby._answer(msg.Replicated(message.term, message.lsn))
+            standby._send_when_durable(msg.Replicated(message.term, message.lsn))
 
-    patch.set(Standby, "replicate", eager)
+    patch.set(Standby, "on_replicate", eager)
 
 
 # -- What has been seen ------------------------------------------------------------------------------------------------
@@ -344,14 +346,14 @@ def standby_answers_while_it_catches_up(patch: Patch) -> None:
 @mutant
 def advances_with_the_first_page(patch: Patch) -> None:
     """A standby advances its version vector fully when the first page has come, which leaves a gap."""
-    take_page = Standby.page
+    take_page = Standby.on_page
 
     def hasty(standby: Standby, sender: int, page: msg.Page, now: float) -> None:
         if standby._is_of_leader(sender, page.term):
-            standby._outbox.see(page.version_vector)
+            standby._outbox.advance_version_vector(page.version_vector)
         take_page(standby, sender, page, now)
 
-    patch.set(Standby, "page", hasty)
+    patch.set(Standby, "on_page", hasty)
 
 
 @mutant
@@ -369,10 +371,10 @@ def leaves_out_the_last_row_of_a_page(patch: Patch) -> None:
 @mutant
 def remembers_nothing_recent(patch: Patch) -> None:
     """Whoever lacks a little is told that it lacks nothing."""
-    beyond = RecentChanges.beyond
+    beyond = RecentChanges.changed_between
     patch.set(
         RecentChanges,
-        "beyond",
+        "changed_between",
         lambda recent_changes, theirs, ours: [] if beyond(recent_changes, theirs, ours) is not None else None,
     )
 
@@ -403,13 +405,13 @@ def streams_no_purges(patch: Patch) -> None:
 @mutant
 def standby_purges_by_itself(patch: Patch) -> None:
     """A standby removes finished tasks without the leader's word."""
-    replicate = Standby.replicate
+    replicate = Standby.on_replicate
 
     def prune(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
         replicate(standby, sender, message, now)
         standby._outbox.purge([row.id for row in message.rows if row.finished_s])
 
-    patch.set(Standby, "replicate", prune)
+    patch.set(Standby, "on_replicate", prune)
 
 
 @mutant
@@ -457,13 +459,13 @@ def joins_the_count_without_its_stamps(patch: Patch) -> None:
 @mutant
 def counts_seconds_twice(patch: Patch) -> None:
     """A leader adds the time since its own last count to a newer count that a merge has brought."""
-    count = Retention.count
+    count = Retention.advance_leader_time
 
     def greedy(retention: Retention, now: float) -> None:
-        retention._count_s = retention._ages.count_s
+        retention._leader_time_s = retention._ages.leader_time_s
         count(retention, now)
 
-    patch.set(Retention, "count", greedy)
+    patch.set(Retention, "advance_leader_time", greedy)
 
 
 @mutant
@@ -511,7 +513,7 @@ def believes_an_old_search_for_inputs(patch: Patch) -> None:
 @mutant
 def gives_up_schedulers_by_the_clock(patch: Patch) -> None:
     """A clock that is ahead ends the wait for a scheduler, and results that only it can place are dropped."""
-    patch.set(Ages, "unseen_s", lambda ages, row: float("inf"))
+    patch.set(Ages, "out_of_sync_s", lambda ages, row: float("inf"))
 
 
 @mutant
@@ -677,7 +679,7 @@ def keeps_the_old_commit_id_after_a_join(patch: Patch) -> None:
 
     def quiet(reconciler: Reconciler, row: msg.TaskRow, mine: msg.TaskRow | None, now: float) -> None:
         adopt(reconciler, row, mine, now)
-        reconciler._outbox._open.updated.pop(row.id, None)
+        reconciler._outbox._open_batch.updated.pop(row.id, None)
 
     patch.set(Reconciler, "adopt", quiet)
 
@@ -717,9 +719,9 @@ def claims_a_used_epoch(patch: Patch) -> None:
     """A new term has the epoch of the last one."""
 
     def again(election: Election) -> msg.Term:
-        epoch = election.greatest.epoch if election.greatest is not None else 1
-        election.greatest = msg.Term(epoch, election.node.node_id, election.node.boot)
-        return election.greatest
+        epoch = election.greatest_term.epoch if election.greatest_term is not None else 1
+        election.greatest_term = msg.Term(epoch, election.node.node_id, election.node.boot)
+        return election.greatest_term
 
     patch.set(Election, "next_term", again)
 
@@ -727,7 +729,7 @@ def claims_a_used_epoch(patch: Patch) -> None:
 @mutant
 def learns_no_epoch_of_others(patch: Patch) -> None:
     """What others lead under is not remembered: two leaders under one epoch."""
-    patch.set(Election, "learn", _nothing)
+    patch.set(Election, "observe_term", _nothing)
 
 
 @mutant
@@ -752,7 +754,7 @@ def claims_over_a_lower_id(patch: Patch) -> None:
 @mutant
 def takes_over_without_asking(patch: Patch) -> None:
     """A claimer does not ask the live schedulers for what it lacks."""
-    patch.set(Candidate, "ask", _nothing)
+    patch.set(Candidate, "request_rows", _nothing)
 
 
 @mutant
@@ -788,7 +790,7 @@ def drops_what_came_during_a_hand_over(patch: Patch) -> None:
 @mutant
 def hands_over_before_all_is_copied(patch: Patch) -> None:
     """The successor is told to lead while it lacks the last commits."""
-    patch.set(StandbyTracker, "is_level", lambda standbys, node_id: True)
+    patch.set(StandbyTracker, "is_caught_up", lambda standbys, node_id: True)
     patch.set(Outbox, "is_idle", property(lambda outbox: True))
 
 
@@ -798,7 +800,7 @@ def hands_over_before_all_is_copied(patch: Patch) -> None:
 @mutant
 def mints_a_token_twice(patch: Patch) -> None:
     """All attempts of a term have the same commit number."""
-    begin = TaskLifecycle.begin
+    begin = TaskLifecycle.begin_attempt
 
     def again(lifecycle: TaskLifecycle, task: Any, worker: int, now_utc: float) -> msg.AttemptKey:
         lsn, lifecycle._outbox.lsn = lifecycle._outbox.lsn, 1
@@ -806,7 +808,7 @@ def mints_a_token_twice(patch: Patch) -> None:
         lifecycle._outbox.lsn = lsn
         return key
 
-    patch.set(TaskLifecycle, "begin", again)
+    patch.set(TaskLifecycle, "begin_attempt", again)
 
 
 @mutant
@@ -821,8 +823,8 @@ def believes_attempts_without_a_signature(patch: Patch) -> None:
             else None
         )
 
-    patch.set(TaskLifecycle, "current", current)
-    patch.set(Signer, "holds_attempt", lambda seal, key: True)
+    patch.set(TaskLifecycle, "task_of_open_attempt", current)
+    patch.set(Signer, "verify_attempt", lambda seal, key: True)
 
 
 @mutant
@@ -883,9 +885,9 @@ def throws_late_successes_away(patch: Patch) -> None:
     """The success of an attempt that was given up is acknowledged and forgotten."""
 
     def careless(late: LateResults, sender: int, ended: list[msg.AttemptEnded], *_rest: Any) -> None:
-        late._acknowledged[sender] += [it.key for it in ended]
+        late._to_acknowledge[sender] += [it.key for it in ended]
 
-    patch.set(LateResults, "take", careless)
+    patch.set(LateResults, "process", careless)
 
 
 @mutant
@@ -905,16 +907,16 @@ def cancels_while_it_runs(patch: Patch) -> None:
 @mutant
 def runs_again_what_must_not(patch: Patch) -> None:
     """A lost task is queued again although on_lost is fail."""
-    lose = TaskLifecycle.lose
+    lose = TaskLifecycle.lose_attempt
 
     def generous(lifecycle: TaskLifecycle, task: Any, reason: str, cause: str, now_utc: float) -> None:
         if task.spec.on_lost != "fail" or task.record.cancel_wanted:
             return lose(lifecycle, task, reason, cause, now_utc)
         task.record.attempts[-1].ended_utc = now_utc
-        lifecycle._close(task, task.record.attempts[-1], Outcome.LOST)
+        lifecycle._close_attempt(task, task.record.attempts[-1], Outcome.LOST)
         return lifecycle._requeue(task, now_utc)
 
-    patch.set(TaskLifecycle, "lose", generous)
+    patch.set(TaskLifecycle, "lose_attempt", generous)
 
 
 @mutant
@@ -966,7 +968,7 @@ def begins_before_its_time(patch: Patch) -> None:
 @mutant
 def wakes_nobody_when_a_read_is_done(patch: Patch) -> None:
     """What should go on inside the core after a commit does not."""
-    committed = Outbox.committed
+    committed = Outbox.on_committed
     count = [0]
 
     def lossy(outbox: Outbox, seq: int) -> list[fx.Effect]:
@@ -974,7 +976,7 @@ def wakes_nobody_when_a_read_is_done(patch: Patch) -> None:
         count[0] += 1
         return [it for it in effects if not isinstance(it, Continue)] if count[0] % 7 == 0 else effects
 
-    patch.set(Outbox, "committed", lossy)
+    patch.set(Outbox, "on_committed", lossy)
 
 
 # -- Tasks outlive their worker ----------------------------------------------------------------------------------------
@@ -999,7 +1001,7 @@ def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
     def forgetful(worker: Worker, event: ev.Progressed, now: float) -> None:
         on_progressed(worker, event, now)
         for started in event.started:
-            worker._limits.clear(("timeout", started.key))
+            worker._attempt_deadlines.clear(("timeout", started.key))
 
     patch.set(Worker, "on_progressed", forgetful)
 
@@ -1069,7 +1071,7 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
 
     def hasty(leader: Leader, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
         begin(leader, others, now, is_behind=is_behind)
-        leader._long_task_grace = Deadlines()
+        leader._long_task_deadlines = Deadlines()
 
     patch.set(Leader, "begin", hasty)
 
@@ -1082,7 +1084,7 @@ def ends_without_counting(patch: Patch) -> None:
     """An array ends when its last entries have ended, though other numbers may never have got a row."""
 
     def hasty(arrays: Arrays, tally: ArrayCount, array: Task, _event: ev.EntriesRead, now: float) -> None:
-        if not tally.open:
+        if not tally.unfinished:
             arrays._finish(tally, array, now)
 
     patch.set(Arrays, "_on_final_count", hasty)
@@ -1120,13 +1122,13 @@ def purges_entries_of_open_arrays(patch: Patch) -> None:
 @mutant
 def misses_ends_that_come_by_merge(patch: Patch) -> None:
     """An entry that ended at another leader counts as open, and its array stands still."""
-    leave = ArrayCounts.leave
+    leave = ArrayCounts.remove_entry
 
     def forgetful(array_counts: ArrayCounts, task_id: bytes, state: TaskState) -> None:
         leave(array_counts, task_id, state)
-        array_counts.mark_dirty(array_prefix_of(task_id)).open.add(number_of(task_id))
+        array_counts.mark_dirty(array_prefix_of(task_id)).unfinished.add(number_of(task_id))
 
-    patch.set(ArrayCounts, "leave", forgetful)
+    patch.set(ArrayCounts, "remove_entry", forgetful)
 
 
 @mutant
@@ -1136,8 +1138,8 @@ def fills_the_window_after_cancel(patch: Patch) -> None:
 
     def busy(arrays: Arrays, tally: ArrayCount, array: Task, now: float) -> None:
         end_early(arrays, tally, array, now)
-        if tally.array is not None and tally.numbers is not None and (number := tally.next()) is not None:
-            tally.take(number)
+        if tally.array is not None and tally.numbers is not None and (number := tally.peek_unwritten()) is not None:
+            tally.mark_written(number)
             arrays._write(tally, array, number, now)
 
     patch.set(Arrays, "_end_early", busy)
@@ -1148,7 +1150,7 @@ def takes_an_array_for_its_sweep(patch: Patch) -> None:
     """A task starts after a retry has succeeded, while the rest of the sweep still runs."""
 
     def hasty(dependencies: Dependencies, upstream: bytes, state: int, spec: object, now: float) -> None:
-        dependencies._ended.append(_EndedUpstream(upstream, state, None))
+        dependencies._ended_upstreams.append(_EndedUpstream(upstream, state, None))
 
     patch.set(Dependencies, "_on_upstream_ended", hasty)
 
@@ -1201,7 +1203,7 @@ def forgets_conditions_at_take_over(patch: Patch) -> None:
 def judges_upstreams_while_merging(patch: Patch) -> None:
     """A task that is not here yet counts as gone, and whatever waits for it is cancelled."""
     found = Dependencies._on_states_read
-    standbys: Any = SimpleNamespace(is_all_here=lambda now: True)
+    standbys: Any = SimpleNamespace(has_all_commits=lambda now: True)
 
     def hasty(dependencies: Dependencies, ids: list[bytes], event: ev.StatesRead, now: float) -> None:
         dependencies._standbys = standbys
@@ -1235,14 +1237,14 @@ def forgets_rows_that_came_alone(patch: Patch) -> None:
 def loses_the_page_after_a_late_one(patch: Patch) -> None:
     """A page of waiting tasks that comes late takes the next one, which is still being read, for its own."""
 
-    arrived = ClassQueue.arrived
+    arrived = ClassQueue.on_page_read
 
     def careless(class_queue: ClassQueue, page: list[bytes], tasks: list[Any]) -> list[Any]:
         came = arrived(class_queue, page, tasks)
-        class_queue._coming.clear()
+        class_queue._being_read.clear()
         return came
 
-    patch.set(ClassQueue, "arrived", careless)
+    patch.set(ClassQueue, "on_page_read", careless)
 
 
 @mutant
@@ -1305,19 +1307,19 @@ def lets_a_change_undo_a_removal(patch: Patch) -> None:
 @mutant
 def trusts_standbys_that_seem_in_sync(patch: Patch) -> None:
     """A result is not provisional although a standby has not acknowledged it, until the leader misses that standby."""
-    patch.set(StandbyTracker, "has", lambda standbys, node_id, commit_id: node_id in standbys.in_sync)
+    patch.set(StandbyTracker, "has_acknowledged", lambda standbys, node_id, commit_id: node_id in standbys.in_sync)
 
 
 @mutant
 def trusts_the_last_commit_of_the_leader(patch: Patch) -> None:
     """A standby assumes that the leader's own disk has each commit that the leader has streamed."""
-    replicate = Standby.replicate
+    replicate = Standby.on_replicate
 
     def trusting(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
         replicate(standby, sender, message, now)
         standby.on_leader_idle()
 
-    patch.set(Standby, "replicate", trusting)
+    patch.set(Standby, "on_replicate", trusting)
 
 
 @mutant
@@ -1368,7 +1370,7 @@ def answers_no_call_about_tasks_that_were_being_read(patch: Patch) -> None:
     close = Leader.close
 
     def silent(leader: Leader) -> None:
-        leader._reading_calls.clear()
+        leader._calls_awaiting_read.clear()
         close(leader)
 
     patch.set(Leader, "close", silent)
@@ -1411,14 +1413,14 @@ def counts_from_zero(patch: Patch) -> None:
         load(leader, backlog, now)
         leader.policy.in_use.clear()
 
-    count = SchedulingPolicy.count
+    count = SchedulingPolicy.count_attempt
 
     def forgiving(order: SchedulingPolicy, scheduling_class: SchedulingClass, sign: int) -> None:
         count(order, scheduling_class, sign)
         order._in_use = Counter({cap: number for cap, number in order.in_use.items() if number > 0})
 
     patch.set(Leader, "load", careless)
-    patch.set(SchedulingPolicy, "count", forgiving)
+    patch.set(SchedulingPolicy, "count_attempt", forgiving)
 
 
 @mutant
@@ -1444,13 +1446,13 @@ def hands_out_a_burst(patch: Patch) -> None:
 @mutant
 def forgets_the_interval_at_take_over(patch: Patch) -> None:
     """A new leader hands out a task of a queue with a rate at once."""
-    change = RateLimits.change
+    change = RateLimits.set_rates
 
     def hasty(rates: RateLimits, new: dict[str, float], now: float) -> None:
         rates._rates = rates._rates or {}
         change(rates, new, now)
 
-    patch.set(RateLimits, "change", hasty)
+    patch.set(RateLimits, "set_rates", hasty)
 
 
 @mutant
@@ -1490,12 +1492,12 @@ def smaller_watermark_wins(patch: Patch) -> None:
 @mutant
 def moves_the_watermark_later(patch: Patch) -> None:
     """The watermark of a schedule is written after the tasks of its run, in a commit of its own."""
-    started = Schedules.started
+    started = Schedules.on_started
 
     def late(schedules: Schedules, run: ScheduledRun, now: float) -> None:
         schedules._context.after_commit(lambda now: started(schedules, run, now))
 
-    patch.set(Schedules, "started", late)
+    patch.set(Schedules, "on_started", late)
 
 
 @mutant
@@ -1513,17 +1515,17 @@ def makes_ids_from_the_time_alone(patch: Patch) -> None:
 @mutant
 def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
     """A worker comes with an attempt that a join has closed, and has it recorded a second time."""
-    sort_out = Reconciler.sort_out
+    reconcile = Reconciler.reconcile_attempts
 
     def careless(reconciler: Reconciler, *arguments: Any) -> list[msg.AttemptKey]:
         blind = Patch()
         blind.set(Task, "attempt", _nothing)
         try:
-            return sort_out(reconciler, *arguments)
+            return reconcile(reconciler, *arguments)
         finally:
             blind.undo()
 
-    patch.set(Reconciler, "sort_out", careless)
+    patch.set(Reconciler, "reconcile_attempts", careless)
 
 
 # -- Placement ---------------------------------------------------------------------------------------------------------
@@ -1539,7 +1541,7 @@ def reserves_no_worker(patch: Patch) -> None:
 def forgets_a_worker_that_was_reserved(patch: Patch) -> None:
     """A reservation ends, and the tasks that it kept away are not placed again."""
     patch.set(PlacementRules, "_offer_again", lambda rules: rules.kept_free.clear())
-    patch.set(ReadyQueue, "ask_all_again", _nothing)
+    patch.set(ReadyQueue, "mark_all_fresh", _nothing)
 
 
 @mutant
@@ -1683,7 +1685,7 @@ def joins_copies_by_the_outcome(patch: Patch) -> None:
 @mutant
 def takes_the_copy_of_a_cut_off_attempt(patch: Patch) -> None:
     """An attempt that was given up reports a copy, and the leader takes it for one of the open attempt."""
-    started = TaskLifecycle.started
+    started = TaskLifecycle.on_started
 
     def for_any_attempt(lifecycle: TaskLifecycle, report: msg.AttemptStarted, now_utc: float) -> None:
         task = lifecycle.tasks.get(report.key.task_id)
@@ -1691,7 +1693,7 @@ def takes_the_copy_of_a_cut_off_attempt(patch: Patch) -> None:
             report = replace(report, key=task.key)
         started(lifecycle, report, now_utc)
 
-    patch.set(TaskLifecycle, "started", for_any_attempt)
+    patch.set(TaskLifecycle, "on_started", for_any_attempt)
 
 
 @mutant
@@ -1718,10 +1720,10 @@ def gives_way_to_whoever_has_less(patch: Patch) -> None:
 @mutant
 def counts_on_tasks_that_cannot_give_way(patch: Patch) -> None:
     """Tasks are stopped for one that does not fit beside those that stay."""
-    lack = Preemption._lack
+    lack = Preemption._shortfall
     patch.set(
         Preemption,
-        "_lack",
+        "_shortfall",
         lambda it, task, worker, others: lack(it, task, worker, [other for other in others if other.spec.resumes]),
     )
 

@@ -969,7 +969,9 @@ def keeps_the_claim_of_a_process_that_stood_still(world: World) -> None:
     s1, s2, s3 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2, 3))
     lead_and_follow(world, s1, s2, s3)
     s1.kill()
-    until(world, lambda: s3.node.scheduler is not None and s3.node.scheduler.election.granted, "the other is asked")
+    until(
+        world, lambda: s3.node.scheduler is not None and s3.node.scheduler.election.granted_term, "the other is asked"
+    )
     s2.pause(1.5)
     wait(world, 1.0)
     world.way(s2, s3).cut()

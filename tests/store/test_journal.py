@@ -250,8 +250,8 @@ async def test_the_first_sync_makes_the_name_durable_too(path: Path, fsyncs: lis
 
 async def settle(journal: Journal) -> None:
     """Until the thread has nothing to do."""
-    while journal._work is not None:
-        await asyncio.wait([journal._work])
+    while journal._job is not None:
+        await asyncio.wait([journal._job])
     await asyncio.sleep(0)
 
 
@@ -294,7 +294,7 @@ async def test_entries_appended_during_compaction_are_kept(path: Path, small: in
     with opened(path) as journal:
         journal.append(change(ended=[1]))
         journal.append(change(ended=[2], report=bytes(small)))
-        assert journal._work is not None  # It is being written anew.
+        assert journal._job is not None  # It is being written anew.
         journal.append(change(ended=[3], acknowledged=[1]))
         journal.append(change(begun=[4], acknowledged=[2]))
         await settle(journal)
@@ -325,7 +325,7 @@ async def test_a_large_state_is_compacted_into_several_records(path: Path, monke
 async def test_closing_during_compaction_keeps_the_old_file(path: Path, small: int):
     with opened(path) as journal:
         journal.append(change(ended=[1], report=bytes(small)))
-        assert journal._work is not None
+        assert journal._job is not None
     assert os.listdir(path.parent) == ["journal"]
     assert loaded(path) == (None, [], [1])
 
@@ -442,7 +442,7 @@ async def test_a_full_disk_postpones_compaction(path: Path, small: int, faults: 
         journal.append(change(ended=[1], report=bytes(small)))
         await settle(journal)
         journal.append(change(ended=[2]))
-        assert journal._work is None  # Not at every append.
+        assert journal._job is None  # Not at every append.
         faults.fails = set()
         journal.append(change(acknowledged=[1], ended=[3], report=bytes(small)))
         await settle(journal)

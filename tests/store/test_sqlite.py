@@ -510,7 +510,7 @@ async def test_a_process_that_hangs_is_lost_without_any_request(path: Path, whic
         store.watch_writer(lost.append)
         await store.commit(commit([task_row(1)]))
         os.kill(store._process.pid if which == "writer" else searcher_of(store), signal.SIGSTOP)
-        watching = asyncio.create_task(store.watch())
+        watching = asyncio.create_task(store.watch_for_hangs())
         await until(lambda: bool(lost))
         assert "does not answer" in lost[0]
         with pytest.raises(StoreError):

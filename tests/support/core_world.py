@@ -51,7 +51,7 @@ def offer(slots: int = 2, **capacity: float) -> msg.Offer:
 def elsewhere(task_id: bytes) -> msg.AttemptKey:
     """An attempt that was handed out by a leader of this cluster whose rows nobody has."""
     term = msg.Term(1, 9, 9)
-    return msg.AttemptKey(task_id, 1, term, 5, Signer(b"").of_attempt(task_id, 1, term, 5))
+    return msg.AttemptKey(task_id, 1, term, 5, Signer(b"").sign_attempt(task_id, 1, term, 5))
 
 
 class Host:

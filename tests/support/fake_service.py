@@ -383,10 +383,10 @@ class FakeService:
     def key_ids(self) -> list[str]:
         return self.signer.key_ids()
 
-    async def has_ended(self, access: Access, /) -> bool:
+    async def is_access_revoked(self, access: Access, /) -> bool:
         return (access.token or access.user) in self.without_access
 
-    async def need_files(self, tasks: list[NewTask], /) -> bool:
+    async def protect_files(self, tasks: list[NewTask], /) -> bool:
         return True
 
     async def submit(
@@ -446,7 +446,7 @@ class FakeService:
     def held_up(self) -> dict[bytes, bytes]:
         return {}
 
-    def reported(self, id: bytes, user: str = "") -> ProgressView | None:
+    def reported_progress(self, id: bytes, user: str = "") -> ProgressView | None:
         is_hidden = user and id in self.reports and self.stored[id].owner != user
         return None if is_hidden else self.reports.get(id)
 

@@ -75,7 +75,7 @@ async def _fence_of_kept_directory(place: AttemptPlace, service: Service) -> str
     if states != ["gone"]:
         return place.directory.fence
     is_borrowed = place.spec.exec_of is not None and place.spec.exec_of.fence
-    if is_borrowed or (place.left is not None and place.left.count):
+    if is_borrowed or (place.left_files is not None and place.left_files.count):
         raise gone_error(place, service)
     return ""
 

@@ -161,7 +161,7 @@ async def _output_so_far(
         if (has_broken_off or tail is None) and attempt.outcome not in may_lack:
             raise
     else:
-        if tail is None and not reader.is_known:
+        if tail is None and not reader.has_output:
             tail, tail_offset = await _copied_tail(wanted, attempt, service)
     if tail is None:
         return
@@ -204,7 +204,7 @@ class _WorkerReader:
 
     def __init__(self, wanted: _WantedOutput, attempt: Attempt, offset: int, service: Service) -> None:
         self.offset = offset  # A negative offset is replaced by the offset of the worker's first chunk.
-        self.is_known = False  # The worker has this output.
+        self.has_output = False  # The worker has this output.
         self._wanted = wanted
         self._attempt = attempt
         self._service = service
@@ -223,7 +223,7 @@ class _WorkerReader:
             async for start, data in chunks:
                 missing = max(0, start - self.offset) if self.offset >= 0 else 0
                 self.offset = start + len(data)
-                self.is_known = True
+                self.has_output = True
                 if data or missing:
                     yield OutputPart(wanted.stream, data, attempt.number, missing)
         finally:
@@ -246,9 +246,8 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
     with closing(await watch_entries([wanted.task_id], service)) as watch:
         yield OutputPart(wanted.stream, b"", attempt=0)
         while True:
-            was_watched = (
-                watch.open > 0
-            )  # Read before the row, so that the row shows every end that the watch has seen.
+            # Read before the row, so that the row shows every end that the watch has seen.
+            was_watched = watch.open > 0
             state, record = await _read_task(wanted, service)
             attempt = _find_attempt(record, attempt_number)
             if attempt is not None and _is_over(attempt, state, record):
@@ -278,7 +277,7 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
                             pause_s = POLL_S_MIN
                             yield part
                     # The end of the stream means the end of the attempt, unless the attempt has not started there.
-                    has_sent_all = reader.is_known
+                    has_sent_all = reader.has_output
                 offset = reader.offset
             await watch.next(pause_s)
             pause_s = min(pause_s * 2, POLL_S_MAX)

@@ -49,7 +49,7 @@ async def results(request: ApiRequest, service: Service) -> ApiResponse:
         return ApiResponse(content_type=LINES, body=encode_lines([result_of(selection)]))
     first = []
     if selection.array is not None and WITH_ARRAY.read(request.query):
-        first = [result_of(await Sweeps(service).whole(selection.array))]
+        first = [result_of(await Sweeps(service).with_sweep_state(selection.array))]
     pages = entry_pages(selection, find_states(PREFER.read(request.query), PREFER.name), service)
     return ApiResponse(content_type=LINES, stream=_result_lines(first, selection.sweep, pages, service, result_of))
 

@@ -93,7 +93,7 @@ async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
     """The tasks that `retry_selected` would repeat, if they have files that the caller can replace."""
     selection = decode(_selection, request.body)
     rows, _ = await _find_retryable(selection, request, service)
-    repeats = _Repeats(request, service, {}, RetryRequest())
+    repeats = _RetryBuilder(request, service, {}, RetryRequest())
     await repeats.collect(rows[::-1], are_named=bool(selection.ids))
     return answer(RetryPlan(repeats.replaceable))
 
@@ -127,15 +127,15 @@ async def _submit_retries(
     are_named = bool(wanted.ids)
     each = service.time_slicer.each
     # One request per user at a time, because the next request must see which tasks were already retried.
-    async with service.time_slicer.lists.hold(request.caller.user, USER_LISTS_BYTES_MAX):
+    async with service.time_slicer.list_memory.hold(request.caller.user, USER_LISTS_BYTES_MAX):
         earlier = await _already_made(request, service)
         made = {spec.retry_of: task_id for task_id, spec in earlier}
-        repeats = _Repeats(request, service, made, wanted)
+        repeats = _RetryBuilder(request, service, made, wanted)
         why = await repeats.collect(rows[::-1], are_named=are_named)
         if why and are_named and not made:
             raise Conflict(why)
-        await repeats.inherit()
-        new = await repeats.link()
+        await repeats.inherit_states()
+        new = await repeats.link_dependencies()
         if new:
             tasks = await each(lambda pair: NewTask(*pair, encode(pair[1])), new)
             tasks += notifications_for(tasks, but=await repeats.with_coming_message())
@@ -155,8 +155,8 @@ async def _submit_retries(
     return answer(retried, did=f"made {some_tasks(retried.ids)}")
 
 
-class _Repeats:
-    """Builds the new tasks of one retry request, in three steps: `collect`, `inherit` and `link`.
+class _RetryBuilder:
+    """Builds the new tasks of one retry request, in three steps: `collect`, `inherit_states` and `link_dependencies`.
 
     `made` maps old ids to new ids. After a change of leaders, the request may be answered a second time, and more tasks
     may be selected by then. Tasks that were already made keep their ids, and the others get the next ids.
@@ -168,9 +168,9 @@ class _Repeats:
         self.replacements = by_task(wanted.files)
         self.without_state = 0  # see RetriedTasks, like the next one
         self.without_upstream = 0
-        self._wanted = wanted
+        self._options = wanted
         self._user = request.caller.user
-        self._made = made
+        self._retry_ids = made
         self._service = service
         self._origin = request.origin
         self._now_utc = service.node.now_utc()
@@ -209,10 +209,10 @@ class _Repeats:
                 # The newest retry is repeated instead, because it has the newest state.
                 rows += await self._finished_retry_of(row)
                 skip_reason = f"it is being retried as {id_text(row.retried_as)[-8:]}"
-            elif row.id not in self._made:
+            elif row.id not in self._retry_ids:
                 self._add_retry(row.id, self._with_requested_changes(row.id, spec))
             rows += await self._unsuccessful_upstream_arrays(spec, row.owner, checked_upstreams)
-        retries_made = set(self._made.values())
+        retries_made = set(self._retry_ids.values())
         for array, numbers in numbers_by_sweep.items():
             sweep = await self._sweeps.of(array)
             if retries_made.isdisjoint(part.id for part in sweep.parts):
@@ -224,8 +224,8 @@ class _Repeats:
         """Retry these `notify` tasks, given by id, unless the tasks that they report on are retried too."""
         for old, spec in notifications.items():
             # The retry of a task brings a new message, which replaces the old message.
-            is_replaced = any(after.id in self._made for after in spec.after)
-            if old not in self._made and not is_replaced:
+            is_replaced = any(after.id in self._retry_ids for after in spec.after)
+            if old not in self._retry_ids and not is_replaced:
                 self._add_retry(old, spec)
 
     async def _unsuccessful_upstream_arrays(self, spec: TaskSpec, owner: str, checked: set[bytes]) -> list[TaskRow]:
@@ -239,15 +239,15 @@ class _Repeats:
             return []
         checked.update(arrays)
         own = [row for row in await self._service.tasks.rows(list(arrays)) if row.owner == owner]
-        return [row for row in own if (await self._sweeps.whole(row)).state != SUCCEEDED]
+        return [row for row in own if (await self._sweeps.with_sweep_state(row)).state != SUCCEEDED]
 
     async def _finished_retry_of(self, row: TaskRow) -> list[TaskRow]:
         """The row of a task's retry, if that has ended and does not come from this request. Else an empty list."""
-        if row.id in self._made:
+        if row.id in self._retry_ids:
             return []
         retries = await self._service.tasks.rows([row.retried_as])
         finished = [retry for retry in retries if retry.state in FINAL]
-        return [retry for retry in finished if retry.id not in self._made.values()]
+        return [retry for retry in finished if retry.id not in self._retry_ids.values()]
 
     async def _add_array(self, sweep: Sweep, picked: set[int] | None, *, are_named: bool) -> str:
         """Add arrays that retry the `picked` numbers (None: all). Returns the reason if nothing can be retried."""
@@ -291,7 +291,7 @@ class _Repeats:
         Also notes in `replaceable` whether the caller could replace its files. Raises Forbidden, InvalidRequest.
         """
         is_less_trusted = self._origin == "worker" and spec.origin != "worker"
-        if is_less_trusted and (old in self.replacements or self._wanted.constraints):
+        if is_less_trusted and (old in self.replacements or self._options.constraints):
             raise Forbidden(  # The retry's files and results take the place of the task's.
                 "the task was submitted on a machine with a scheduler, so its files and constraints can be changed "
                 "only there. Here: taskd retry --same-files, without --constraint"
@@ -301,13 +301,13 @@ class _Repeats:
             self.replaceable[id_text(old)] = id_text(original) if original else None
         if old in self.replacements:
             spec = with_replaced_files(spec, self.replacements[old], self._user)
-        return with_retry_options(spec, self._wanted)
+        return with_retry_options(spec, self._options)
 
     def _add_retry(self, old: bytes, spec: TaskSpec) -> bytes:
         """Add a retry of the task `old`, and return its id. It has no delay, and its deadline counts from now."""
-        task_id = self._ids.id(len(self._made))
+        task_id = self._ids.id(len(self._retry_ids))
         new = task_id if spec.array is None else array_ids(task_id, self._service)[0]
-        self._made[old] = new
+        self._retry_ids[old] = new
         self._first_submitted_utc = min(self._first_submitted_utc, spec.submitted_s)
         self.new[new] = replace(
             spec,
@@ -322,7 +322,7 @@ class _Repeats:
         )
         return new
 
-    async def inherit(self) -> None:
+    async def inherit_states(self) -> None:
         """Give each new task with `resume` the state of its old one. Raises Conflict, Forbidden, TooLarge."""
         resuming = {new: spec for new, spec in self.new.items() if spec.resumes}
         if owners := {spec.owner for spec in resuming.values()}:
@@ -345,7 +345,7 @@ class _Repeats:
 
     def _check_keeps_repairs(self, spec: TaskSpec, states: Iterable[ResumeState]) -> None:
         """Raise Conflict if the options of this request exclude a worker that alone has a repair."""
-        if not self._wanted.constraints and self._wanted.memory is msgspec.UNSET:
+        if not self._options.constraints and self._options.memory is msgspec.UNSET:
             return
         cluster = self._service.cluster
         for worker in {state.only_on for state in states if state.is_repaired}:
@@ -404,9 +404,9 @@ class _Repeats:
         """
         messages = {new: spec.notify.task for new, spec in self.new.items() if spec.array and spec.notify}
         states = await self._service.tasks.states(list(filter(None, messages.values()))) if messages else {}
-        return {new for new, message in messages.items() if new in self._made or states.get(message) == WAITING}
+        return {new for new, message in messages.items() if new in self._retry_ids or states.get(message) == WAITING}
 
-    async def link(self) -> list[tuple[bytes, TaskSpec]]:
+    async def link_dependencies(self) -> list[tuple[bytes, TaskSpec]]:
         """Make the new tasks wait for the newest retries of their upstream tasks, and return them, upstream first."""
         if not any(spec.after for spec in self.new.values()):
             return list(self.new.items())
@@ -456,7 +456,7 @@ class _Repeats:
         current = await self._sweeps.current(rows[0])
         # Follow the retries of this request. For an entry they are arrays, which count only if they have its number.
         retry = (await self._sweeps.of_row(rows[0])).newest.id if is_entry(old) else current
-        while retry := self._made.get(retry, b""):
+        while retry := self._retry_ids.get(retry, b""):
             if not is_entry(old):
                 current = retry
             elif retry in self.new and (array := self.new[retry].array) and has_number(array, number_of(old)):

@@ -173,7 +173,7 @@ async def _validated_schedule(asked: ScheduleRequest, owner: str, request: ApiRe
     if len(split_list(body)) > WHOLE_TASKS:
         raise TooLarge(f"a schedule has at most {WHOLE_TASKS} tasks, because each run is accepted as a whole")
     submission = _submit_request(body, owner, request.origin)
-    await service.tasks.need_files(await new_tasks(submission, service, lambda place: place.to_bytes(16)))
+    await service.tasks.protect_files(await new_tasks(submission, service, lambda place: place.to_bytes(16)))
     for task in map(_decode_submission, split_list(body)):
         if task.id or task.at:
             raise InvalidRequest("the schedule sets this field for each run", field="id" if task.id else "at")
@@ -246,7 +246,9 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     states = await _states_of_run(row, schedule, last_utc, service) if last_utc else {}
     if open_arrays := [task_id for task_id, state in states.items() if state == TaskState.OPEN]:
         sweeps = Sweeps(service)
-        states |= {array.id: (await sweeps.whole(array)).state for array in await service.tasks.rows(open_arrays)}
+        states |= {
+            array.id: (await sweeps.with_sweep_state(array)).state for array in await service.tasks.rows(open_arrays)
+        }
     # An unfinished state if there is one, otherwise the worst final state.
     state = max(states.values(), key=lambda state: (state < SUCCEEDED, state), default=None)
     # The last run that was due. If it is later than the last run that started, it was skipped.
@@ -312,7 +314,7 @@ async def _why_access_ended(access: Access | None, service: Service) -> str:
         return ""
     if access.key and access.key not in service.node.key_ids():
         return "it came from a machine with the worker key, and that key was replaced"
-    if not await service.node.has_ended(access):
+    if not await service.node.is_access_revoked(access):
         return ""
     node = service.cluster.node_name(access.node_id)
     if access.token:

@@ -67,7 +67,7 @@ LISTED_AT_ONCE = 50
 SEARCH_S_MAX = 60.0
 TICK_S = 0.5
 KEY_CHARS_MAX = 255
-SHORT_BYTES = 4 << 10  # A list of tasks up to this size does not wait for memory in `TimeSlicer.lists`.
+SHORT_BYTES = 4 << 10  # A list of tasks up to this size does not wait for memory in `TimeSlicer.list_memory`.
 
 WAIT = Span("wait", "Wait up to this time for all tasks to end, and return the results", WAIT_S_MAX)
 STREAM = Flag("stream", "Return JSON lines: what was accepted, then each result as it arrives")
@@ -111,7 +111,9 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
     time_slicer = service.time_slicer
     size = len(request.body)
     async with (
-        time_slicer.lists.hold(caller.user, size) if size > SHORT_BYTES and has_list(request.body) else nullcontext()
+        time_slicer.list_memory.hold(caller.user, size)
+        if size > SHORT_BYTES and has_list(request.body)
+        else nullcontext()
     ):
         request_ids = RequestIds(request.first_id, service.node.now_utc())
         key = KEY.read(request.query)
@@ -261,7 +263,7 @@ async def _list_view(row: TaskRow, sweeps: Sweeps, service: Service) -> TaskView
     sweep = await sweeps.of_row(row)
     if is_entry(row.id) or len(sweep.parts) == 1:
         return replace(task_view(row, service), sweep=id_text(sweep.id))
-    view = task_view(await sweeps.whole(sweep.root.row), service)
+    view = task_view(await sweeps.with_sweep_state(sweep.root.row), service)
     return replace(view, sweep=view.id, count=await sweeps.count(sweep))
 
 
@@ -276,7 +278,7 @@ async def show(request: ApiRequest, service: Service) -> ApiResponse:
     """One task with all its fields."""
     row = without_private_output(await find_row(request, service), request)
     sweeps = Sweeps(service)
-    detail = task_detail(await sweeps.whole(row), service, request.caller)
+    detail = task_detail(await sweeps.with_sweep_state(row), service, request.caller)
     detail = _with_retention(detail, [row], service)
     if (current := await sweeps.current(row)) != row.id:
         detail = replace(detail, newest_retry=id_text(current))
@@ -353,7 +355,7 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
 async def _read_again(row: TaskRow, service: Service) -> TaskRow:
     """The row as it is now. An array has the state of its sweep."""
     rows = await service.tasks.rows([row.id])
-    return await Sweeps(service).whole(rows[0] if rows else row)
+    return await Sweeps(service).with_sweep_state(rows[0] if rows else row)
 
 
 async def _explain_sweep(array_id: bytes, sweeps: Sweeps, service: Service) -> Explanation | None:
@@ -366,7 +368,7 @@ async def _explain_sweep(array_id: bytes, sweeps: Sweeps, service: Service) -> E
     if len(found) > 1 and why.reason == "Entries":
         count = await sweeps.count(sweep)
         why = replace(why, text=running_text(count["running"], count["queued"] + count["to_come"]))
-    state = TaskState((await sweeps.whole(sweep.root.row)).state)
+    state = TaskState((await sweeps.with_sweep_state(sweep.root.row)).state)
     return replace(why, id=id_text(sweep.id), state=state.word)
 
 

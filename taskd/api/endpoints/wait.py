@@ -51,7 +51,7 @@ _wait_request = msgspec.json.Decoder(WaitRequest)
 async def result(request: ApiRequest, service: Service) -> ApiResponse:
     """How a task ended. With `wait`, the answer comes when it has ended; otherwise its state shows whether it has."""
     wait_s = WAIT.read(request.query) or 0.0
-    row = await Sweeps(service).whole(await find_row(request, service))
+    row = await Sweeps(service).with_sweep_state(await find_row(request, service))
     if TaskState(row.state).is_final or not wait_s:
         return ApiResponse(body=encode(result_of_row(row, service, request.caller)))
     return await now_or_later(_later_result(row.id, wait_s, service, request.caller), wait_s)
@@ -67,7 +67,7 @@ async def _later_result(task_id: bytes, wait_s: float, service: Service, caller:
     rows = await rows_of([task_id], service)
     if not rows:
         raise NotFound(f"the task {id_text(task_id)} no longer exists")
-    yield encode(result_of_row(await Sweeps(service).whole(rows[0]), service, caller))
+    yield encode(result_of_row(await Sweeps(service).with_sweep_state(rows[0]), service, caller))
 
 
 async def wait(request: ApiRequest, service: Service) -> ApiResponse:
@@ -216,7 +216,7 @@ class _ProgressLines:
     async def changes_of_held_up(self) -> list[bytes]:
         """A line for each task that is newly held up, is held up in another way, or is no longer held up."""
         ids = await _held_up(self._awaited_ids, self.watched, self._service)
-        current = {task_id: self._service.tasks.reported(task_id) for task_id in ids}
+        current = {task_id: self._service.tasks.reported_progress(task_id) for task_id in ids}
         changes = []
         for task_id in current | self.held_up:
             if current.get(task_id) != self.held_up.get(task_id):
@@ -237,7 +237,7 @@ def _with_progress_lines(ids: list[bytes]) -> list[bytes]:
 async def _progress(task_id: bytes, sweeps: Sweeps, service: Service) -> dict[str, int] | ProgressView | None:
     """What a single task has reported about its progress, or the counts by state of a sweep."""
     if not is_array(task_id):
-        return service.tasks.reported(task_id)
+        return service.tasks.reported_progress(task_id)
     return await sweeps.count(await sweeps.of(task_id))
 
 

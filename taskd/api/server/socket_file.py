@@ -33,7 +33,7 @@ class SocketFile:
     def listen(self) -> socket.socket:
         """Create the file, and return its socket. Raises ConfigError."""
         listener, self.mode = open_socket(self.path, self.mode, self._gid)
-        with contextlib.suppress(OSError):  # The file is already gone again, which `keep` notices.
+        with contextlib.suppress(OSError):  # The file is already gone again, which `keep_listening` notices.
             self._inode = self.path.lstat().st_ino
         return listener
 
@@ -44,7 +44,7 @@ class SocketFile:
         text = f"the socket {self.path} is lost: {self._error}"
         return [Problem("socket", text, "repair that path, or restart taskd there", subject=str(self.path))]
 
-    async def keep(self, on_new_listener: Callable[[socket.socket], None]) -> None:
+    async def keep_listening(self, on_new_listener: Callable[[socket.socket], None]) -> None:
         """Listen again whenever the file is gone. Runs until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)

@@ -29,7 +29,7 @@ class TokenAuthenticator:
         self._complain = complain
         self._version: tuple[int, int, int] | None = None
         self._tokens: dict[str, Token] = {}
-        self._guesses = RateLimit(GUESSES_PER_S, GUESSES_BURST)  # by address
+        self._guess_limit = RateLimit(GUESSES_PER_S, GUESSES_BURST)  # by address
 
     async def authenticate(self, authorization: str | None, address: str) -> tuple[Caller, str]:
         """The caller with this Authorization header, and its description for the audit file.
@@ -41,7 +41,7 @@ class TokenAuthenticator:
             may_change = token.role != "read-only"
             caller = Caller(token.user, token.role == "admin", may_change, is_remote=True, token=token.id)
             return caller, f"token {token.name} from {address}"
-        if not self._guesses.take(address, time.monotonic()):
+        if not self._guess_limit.take(address, time.monotonic()):
             self._complain(f"too many requests without a valid token: address={address}")
             raise Overloaded(
                 "too many requests without a valid token", advice="try again later", details={"owner": address}
@@ -70,7 +70,7 @@ class TokenAuthenticator:
         token = self._tokens.get(digest(secret))
         if token is None:
             return None, UNKNOWN
-        if token.is_over(time.time()):
+        if token.has_expired(time.time()):
             return None, "the token has expired"
         return token, ""
 

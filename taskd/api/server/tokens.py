@@ -38,7 +38,7 @@ class Token(Struct, frozen=True):
         """Identifies this token, also if a later token gets the same name."""
         return self.sha256[:16]
 
-    def is_over(self, now_utc: float) -> bool:
+    def has_expired(self, now_utc: float) -> bool:
         """Whether the token has expired."""
         return bool(self.expires_utc) and self.expires_utc <= now_utc
 
@@ -72,7 +72,7 @@ class TokenFile:
         token that has not expired."""
         secret = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         with changing(self.path):
-            tokens = [token for token in self.load() if not token.is_over(now_utc)]
+            tokens = [token for token in self.load() if not token.has_expired(now_utc)]
             if any(token.name == name for token in tokens):
                 raise ConfigError(f"the token {name!r} already exists: revoke it first, or choose another name")
             if len(tokens) >= TOKENS_MAX:

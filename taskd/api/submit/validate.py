@@ -140,10 +140,10 @@ class SubmissionValidator:
         self._service = service
         self._id_of = id_of
         self._now_utc = service.node.now_utc()
-        self._place = 0
+        self._index = 0
         self.own_ids: dict[bytes, int] = {}
         self.linked: dict[int, tuple[Submission, ParamsCheck | None]] = {}  # arrays and tasks that wait, by place
-        self._kinds: dict[str, tuple[HandlerDefaults, ParamsCheck | None]] = dict.fromkeys(
+        self._handlers: dict[str, tuple[HandlerDefaults, ParamsCheck | None]] = dict.fromkeys(
             _BUILT_IN, (_NO_DEFAULTS, None)
         )
 
@@ -153,9 +153,9 @@ class SubmissionValidator:
             task = self._new_task(self._decode(part))
         except TaskdError as error:
             if self._is_list:
-                locate(error, self._place)
+                locate(error, self._index)
             raise
-        self._place += 1
+        self._index += 1
         return task
 
     def _decode(self, part: msgspec.Raw) -> Submission:
@@ -175,11 +175,11 @@ class SubmissionValidator:
         """
         service = self._service
         now_utc = self._now_utc
-        handler = self._kinds.get(submission.type)
+        handler = self._handlers.get(submission.type)
         if handler is None:
             if submission.type == NOTIFY:
                 raise InvalidRequest("taskd adds tasks of this type itself: set `notify` in another task", field="type")
-            handler = self._kinds[submission.type] = service.cluster.handler(submission.type)
+            handler = self._handlers[submission.type] = service.cluster.handler(submission.type)
         defaults, check_params = handler
         is_handler = submission.type not in _BUILT_IN
         changes_process = submission.env or submission.cwd
@@ -189,7 +189,7 @@ class SubmissionValidator:
             raise InvalidRequest(problem, field="env" if submission.env else "cwd")
         spec = _checked_spec(submission, self._owner, self._origin, now_utc, defaults)
         if submission.after or submission.array is not None:
-            self.linked[self._place] = submission, check_params
+            self.linked[self._index] = submission, check_params
         if submission.many:
             if not is_handler:
                 raise InvalidRequest("only a handler can be called many times", field="many")
@@ -200,11 +200,11 @@ class SubmissionValidator:
             check_params(spec.params)
         if submission.id:
             task_id = parse_own_id(submission.id, now_utc, "id")
-            first_index = self.own_ids.setdefault(task_id, self._place)
-            if first_index != self._place:
+            first_index = self.own_ids.setdefault(task_id, self._index)
+            if first_index != self._index:
                 raise InvalidRequest(f"the task at [{first_index}] has the same id", field="id")
         else:
-            task_id = self._id_of(self._place)
+            task_id = self._id_of(self._index)
         spec_bytes = encode(spec)
         check_spec_size(spec, spec_bytes)
         return NewTask(task_id, spec, spec_bytes)

@@ -137,7 +137,7 @@ def list_tokens(as_json: bool, settings: Config) -> None:
                 "role": token.role,
                 "made": token.made_utc,
                 "expires": token.expires_utc or None,
-                "has_expired": token.is_over(now_utc),
+                "has_expired": token.has_expired(now_utc),
             }
             for token in tokens
         )
@@ -145,7 +145,7 @@ def list_tokens(as_json: bool, settings: Config) -> None:
     rows = []
     for token in tokens:
         end = instant_text(token.expires_utc, now_utc) if token.expires_utc else "never"
-        end += " (has expired)" if token.is_over(now_utc) else ""
+        end += " (has expired)" if token.has_expired(now_utc) else ""
         rows.append([token.name, token.user, token.role, instant_text(token.made_utc, now_utc), end])
     print_table(["NAME", "USER", "ROLE", "MADE", "EXPIRES"], rows)
 

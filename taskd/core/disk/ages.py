@@ -49,7 +49,7 @@ class Ages:
         self._metadata = metadata
 
     @property
-    def count_s(self) -> float:
+    def leader_time_s(self) -> float:
         """The seconds that leaders have run, as last written."""
         return self._metadata.watermark("", COUNT)
 
@@ -60,7 +60,7 @@ class Ages:
 
     def older_than(self, age_s: float) -> dict[Term, int]:
         """For each term, the last commit that is at least this old."""
-        until_count_s = self.count_s - age_s
+        until_count_s = self.leader_time_s - age_s
         return {
             stamp.commit_id.term: stamp.commit_id.lsn for stamp in self.stamps.commits if stamp.count_s <= until_count_s
         }
@@ -77,13 +77,13 @@ class Ages:
             old += last_commits[:-TERMS_MAX]
         return tuple(old)
 
-    def unseen_s(self, scheduler: NodeRow) -> float:
+    def out_of_sync_s(self, scheduler: NodeRow) -> float:
         """For how many leader seconds, at least, this scheduler has not been in sync.
 
         The result is 0 if the scheduler has been seen again since it was stamped.
         """
         seen_utc, since_count_s = self.stamps.schedulers.get(scheduler.node_id, (None, 0.0))
-        return self.count_s - since_count_s if seen_utc == scheduler.seen_utc else 0.0
+        return self.leader_time_s - since_count_s if seen_utc == scheduler.seen_utc else 0.0
 
 
 def stored_old_commits(loaded: Loaded, age_s: float) -> VersionVector:

@@ -44,7 +44,7 @@ class MetadataTable:
         self._outbox.durable_metadata = {row.key: row for row in rows}
         self._reset(self._outbox.durable_metadata.values())
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """Undo the changes that the outbox has dropped, because we have stopped leading."""
         self._reset(self._outbox.written_metadata())
 
@@ -86,7 +86,7 @@ class MetadataTable:
         if kind == "schedule" and before is not None:
             self._remove_unused_watermarks()
 
-    def mark(self, owner: str, name: str, number: float, now_utc: float, value: bytes = b"") -> None:
+    def raise_watermark(self, owner: str, name: str, number: float, now_utc: float, value: bytes = b"") -> None:
         """Raise a watermark with our next commit. A lower number is ignored."""
         if number > self.watermark(owner, name):
             self._write(self._new_row(("mark", owner, name), value, number, now_utc))

@@ -86,7 +86,7 @@ class KnownNodes(Mapping[int, NodeRow]):
         """Whether this node is a scheduler of the cluster. A disconnected one counts until an operator forgets it."""
         return node_id in self._metadata.schedulers
 
-    def lacking(self, commit_id: CommitId) -> Iterator[int]:
+    def schedulers_without(self, commit_id: CommitId) -> Iterator[int]:
         """The node ids of the schedulers whose rows do not say that they have this commit."""
         return (node_id for node_id, theirs in self._metadata.schedulers.items() if not theirs.covers(commit_id))
 
@@ -105,4 +105,4 @@ class KnownNodes(Mapping[int, NodeRow]):
         The clock may be wrong, so it is enough if either the clock or the running time of leaders (ages.py) says so.
         """
         is_recent_by_clock = row.seen_utc > now_utc - AWAY_MAX_S
-        return is_recent_by_clock or self._ages.unseen_s(row) < AWAY_MAX_S
+        return is_recent_by_clock or self._ages.out_of_sync_s(row) < AWAY_MAX_S

@@ -56,12 +56,12 @@ class Outbox:
         self.refuses_local = False  # a reply that would promise local durability becomes an error
         self._seq = 0
         self._copied_lsn = 0  # the last commit of our term that a standby has acknowledged
-        self._open = _Batch()
+        self._open_batch = _Batch()
         self._in_flight: _Batch | None = None
         # Batches that are durable on this node, and that no standby has acknowledged yet.
-        self._waiting: deque[_Batch] = deque()
+        self._awaiting_copy: deque[_Batch] = deque()
         self._is_broken = False  # a commit failed: this process decides nothing any more
-        self._at_once: list[Effect] = []
+        self._immediate_effects: list[Effect] = []
 
     # -- Terms ---------------------------------------------------------------------------------------------------------
 
@@ -74,17 +74,17 @@ class Outbox:
         self.last_purge = last_purge
         self.has_unreplicated = self._has_old_unreplicated = has_unreplicated
 
-    def begin(self, term: Term) -> None:
+    def begin_term(self, term: Term) -> None:
         """Write under a new term from now on, and make it durable with the next commit."""
         self.term = term
         self.lsn = 1
         self._copied_lsn = 0
         self.needs_copy = False
-        self._open.greatest = term
+        self._open_batch.greatest_term = term
 
-    def note(self, term: Term) -> None:
+    def write_greatest_term(self, term: Term) -> None:
         """Make the greatest term seen durable with the next commit."""
-        self._open.greatest = term
+        self._open_batch.greatest_term = term
 
     def resign(self) -> list[Effect]:
         """Stop leading: drop the rows of the open commit, and all effects that wait for our commits.
@@ -93,16 +93,16 @@ class Outbox:
         """
         dropped: list[Effect] = []
         for batch in self._batches():
-            if batch.lsn or batch is self._open:
+            if batch.lsn or batch is self._open_batch:
                 dropped += batch.effects
                 batch.effects = []
-        self._waiting.clear()
-        before = self._open
-        self._open = _Batch()
-        self._open.greatest = before.greatest
+        self._awaiting_copy.clear()
+        before = self._open_batch
+        self._open_batch = _Batch()
+        self._open_batch.greatest_term = before.greatest_term
         if before.has_unreplicated is not None:
             # The changes that would have covered the unreplicated rows are dropped.
-            self.has_unreplicated = self._open.has_unreplicated = True
+            self.has_unreplicated = self._open_batch.has_unreplicated = True
         self.term = NO_TERM
         self.lsn = 0
         self.needs_copy = False
@@ -110,7 +110,7 @@ class Outbox:
             self.recent_changes.forget_all()
         return dropped
 
-    def fenced(self, seq: int) -> None:
+    def on_fenced(self, seq: int) -> None:
         """Discard the commit in flight, which a shared database has refused because another scheduler leads.
 
         If we still lead under the term of that commit, the caller must call `resign` first.
@@ -125,45 +125,45 @@ class Outbox:
     # -- Writing -------------------------------------------------------------------------------------------------------
 
     def insert(self, task: Task) -> None:
-        self._open.inserted[task.id] = task
+        self._open_batch.inserted[task.id] = task
 
     def update(self, task: Task) -> None:
         """Write a task that has changed. The row gets the state that the task has when the commit is sent to the
         disk."""
-        if task.id not in self._open.inserted:
-            self._open.updated[task.id] = task
-            if self._open.amended:
-                self._open.amended.discard(task.id)
+        if task.id not in self._open_batch.inserted:
+            self._open_batch.updated[task.id] = task
+            if self._open_batch.amended:
+                self._open_batch.amended.discard(task.id)
 
     def amend(self, task: Task) -> None:
         """Write new information about a task whose state stays the same. That alone is not announced."""
-        if task.id not in self._open.inserted:
-            if task.id not in self._open.updated:
-                self._open.amended.add(task.id)
-            self._open.updated[task.id] = task
+        if task.id not in self._open_batch.inserted:
+            if task.id not in self._open_batch.updated:
+                self._open_batch.amended.add(task.id)
+            self._open_batch.updated[task.id] = task
 
     def write_metadata(self, row: MetadataRow) -> None:
         """Write a metadata row, or its removal."""
-        self._open.metadata[row.key] = row
+        self._open_batch.metadata[row.key] = row
 
     def purge(self, ids: list[bytes]) -> None:
-        self._open.purged += ids
+        self._open_batch.purged += ids
 
     def repeat_purge(self, task_id: bytes) -> None:
         """Tell the standbys again that a task is purged, unless this commit writes it anew."""
-        self._open.purged_again.append(task_id)
+        self._open_batch.purged_again.append(task_id)
 
-    def take(self, rows: Iterable[TaskRow]) -> None:
+    def write_received_rows(self, rows: Iterable[TaskRow]) -> None:
         """Write rows from another scheduler. The store skips a row unless it is newer than the stored row."""
-        self._open.taken += rows
+        self._open_batch.received_rows += rows
 
     def follow_purge(self, purge: Purge) -> None:
         """Remove what another scheduler has purged."""
-        self._open.purges.append(purge)
+        self._open_batch.purges.append(purge)
 
-    def see(self, commit_ids: Iterable[CommitId]) -> None:
+    def advance_version_vector(self, commit_ids: Iterable[CommitId]) -> None:
         """Advance the version vector to these commit ids with the next commit."""
-        version_vector = self._open.version_vector
+        version_vector = self._open_batch.version_vector
         for commit_id in commit_ids:
             if commit_id.lsn > max(self.version_vector.lsn_of(commit_id.term), version_vector.get(commit_id.term, 0)):
                 version_vector[commit_id.term] = commit_id.lsn
@@ -174,11 +174,11 @@ class Outbox:
         Such rows exist when only a part of another scheduler's rows has arrived.
         """
         if has_unreplicated != self.has_unreplicated:
-            self.has_unreplicated = self._open.has_unreplicated = has_unreplicated
+            self.has_unreplicated = self._open_batch.has_unreplicated = has_unreplicated
 
     def remember_purge(self, commit_id: CommitId) -> None:
         """Record the last purge that we have applied."""
-        self._open.last_purge = commit_id
+        self._open_batch.last_purge = commit_id
 
     # -- Effects -------------------------------------------------------------------------------------------------------
 
@@ -189,16 +189,16 @@ class Outbox:
 
     def after_durable(self, effect: Effect) -> None:
         """Release `effect` when everything written so far is durable."""
-        self._open.effects.append(effect)
+        self._open_batch.effects.append(effect)
 
     def at_once(self, *effects: Effect) -> None:
         """Release these effects without waiting. They must not depend on anything that is not yet durable."""
-        self._at_once += effects
+        self._immediate_effects += effects
 
     def take_at_once(self) -> list[Effect]:
         """Return the effects that do not wait. They must be carried out before the effects of release()."""
-        effects = self._at_once
-        self._at_once = []
+        effects = self._immediate_effects
+        self._immediate_effects = []
         return effects
 
     # -- Queries -------------------------------------------------------------------------------------------------------
@@ -222,7 +222,7 @@ class Outbox:
     def __contains__(self, task_id: bytes) -> bool:
         """Whether a task's row is on its way to the disk."""
         in_flight = self._in_flight
-        return task_id in self._open or (in_flight is not None and task_id in in_flight)
+        return task_id in self._open_batch or (in_flight is not None and task_id in in_flight)
 
     def is_outdated(self, task_id: bytes, row: TaskRow | None) -> bool:
         """Whether a task is changing, or has changed since this row, or its absence, was read."""
@@ -231,17 +231,17 @@ class Outbox:
     @property
     def is_idle(self) -> bool:
         """Whether nothing waits to become durable, on this node or on a standby."""
-        return self.is_durable and not self._waiting
+        return self.is_durable and not self._awaiting_copy
 
     @property
     def is_durable(self) -> bool:
         """Whether nothing waits to become durable on this node."""
-        return self._in_flight is None and not self._open.has_rows
+        return self._in_flight is None and not self._open_batch.has_rows
 
     @property
     def lag(self) -> int:
         """The number of commits that are durable on this node, but not yet on a standby."""
-        return len(self._waiting)
+        return len(self._awaiting_copy)
 
     # -- The disk ------------------------------------------------------------------------------------------------------
 
@@ -249,17 +249,17 @@ class Outbox:
         """Return the next commit, or else the effects that have nothing to wait for."""
         if self._in_flight is not None or self._is_broken:
             return []
-        if self._open.has_rows:
+        if self._open_batch.has_rows:
             return [self._next_commit()]
-        effects = self._open.effects
-        self._open.effects = []
-        if effects and self._waiting:
-            self._waiting[-1].effects += effects  # Keep the order: earlier effects are still waiting.
+        effects = self._open_batch.effects
+        self._open_batch.effects = []
+        if effects and self._awaiting_copy:
+            self._awaiting_copy[-1].effects += effects  # Keep the order: earlier effects are still waiting.
             return []
         # These effects depend only on earlier commits, so they have the durability of our last commit.
-        return self._answered(effects, is_copied=0 < self.lsn - 1 <= self._copied_lsn) if effects else effects
+        return self._with_durability(effects, is_copied=0 < self.lsn - 1 <= self._copied_lsn) if effects else effects
 
-    def committed(self, seq: int) -> list[Effect]:
+    def on_committed(self, seq: int) -> list[Effect]:
         """The commit in flight is durable. Return the effects that waited for it, unless they also wait for a copy."""
         batch = self._in_flight
         assert batch is not None
@@ -272,17 +272,17 @@ class Outbox:
         # Free the rows: a batch that waits for a copy needs only its effects.
         batch.inserted = {}
         batch.updated = {}
-        batch.taken = []
+        batch.received_rows = []
         # The batch has no decisions of ours, so it needs no copy. Its effects only have to stay in order.
         if not batch.lsn:
-            if self._waiting:
-                self._waiting[-1].effects += batch.effects
+            if self._awaiting_copy:
+                self._awaiting_copy[-1].effects += batch.effects
                 return []
             return batch.effects
-        self._waiting.append(batch)
+        self._awaiting_copy.append(batch)
         return self._take_released()
 
-    def copied(self, lsn: int) -> list[Effect]:
+    def on_copied(self, lsn: int) -> list[Effect]:
         """A standby has acknowledged our term up to `lsn`. Return the effects that waited for these commits."""
         self._copied_lsn = max(self._copied_lsn, lsn)
         return self._take_released()
@@ -295,16 +295,16 @@ class Outbox:
     def _take_released(self) -> list[Effect]:
         """Remove the durable batches that no longer wait for a standby, oldest first, and return their effects."""
         released: list[Effect] = []
-        waiting = self._waiting
+        waiting = self._awaiting_copy
         while waiting:
             is_copied = waiting[0].lsn <= self._copied_lsn
             if self.needs_copy and not is_copied:
                 break
             batch = waiting.popleft()
-            released += self._answered(batch.effects, is_copied=is_copied)
+            released += self._with_durability(batch.effects, is_copied=is_copied)
         return released
 
-    def _answered(self, effects: list[Effect], is_copied: bool) -> list[Effect]:
+    def _with_durability(self, effects: list[Effect], is_copied: bool) -> list[Effect]:
         """Return the effects, with the durability filled in for each reply that promises something."""
         is_copied |= self.is_store_copied
         durability = "replicated" if is_copied else "local"
@@ -319,23 +319,23 @@ class Outbox:
                 answered.append(Reply(effect.call, effect.answer, durability, promises=True))
         return answered
 
-    def drop(self) -> list[Effect]:
+    def on_commit_failed(self) -> list[Effect]:
         """Drop all waiting effects and release none in future, because a commit has failed.
 
         Returns the dropped effects, so that their clients can be notified.
         """
         self._is_broken = True
         dropped = [effect for batch in self._batches() for effect in batch.effects]
-        self._waiting.clear()
-        self._open = _Batch()
+        self._awaiting_copy.clear()
+        self._open_batch = _Batch()
         self._in_flight = None
         return dropped
 
     def _batches(self) -> list[_Batch]:
         """All batches that can have waiting effects, oldest first."""
         if self._in_flight is None:
-            return [*self._waiting, self._open]
-        return [*self._waiting, self._in_flight, self._open]
+            return [*self._awaiting_copy, self._open_batch]
+        return [*self._awaiting_copy, self._in_flight, self._open_batch]
 
     def _next_commit(self) -> Commit:
         """Close the open batch, and return it as the Commit effect that is now in flight.
@@ -343,15 +343,15 @@ class Outbox:
         This encodes the changed tasks, notes them in `recent_changes`, and queues the announcement of their new states.
         """
         self._seq += 1
-        batch = self._open
-        self._open = _Batch()
+        batch = self._open_batch
+        self._open_batch = _Batch()
         self._in_flight = batch
         commit_id = self.commit_id
         if self.lsn:  # We lead, so the commit gets the next number of our term.
             self.lsn += 1
             batch.lsn = batch.version_vector[commit_id.term] = commit_id.lsn
             if batch.purged_again:
-                received_ids = {row.id for row in batch.taken}
+                received_ids = {row.id for row in batch.received_rows}
                 batch.purged += [id for id in batch.purged_again if id not in batch and id not in received_ids]
             if batch.purged:
                 batch.last_purge = commit_id
@@ -362,7 +362,7 @@ class Outbox:
         updated = [task.row(commit_id) for task in batch.updated.values()]
         changes = [change_of(task, commit_id) for task in changed if task.id not in batch.amended]
 
-        self.recent_changes.note(commit_id, [*batch.inserted, *batch.updated])
+        self.recent_changes.record(commit_id, [*batch.inserted, *batch.updated])
         # A page's version vector may be older than the commits that have arrived since the page was read.
         batch.version_vector = {
             term: lsn for term, lsn in batch.version_vector.items() if lsn > self.version_vector.lsn_of(term)
@@ -370,9 +370,9 @@ class Outbox:
         if batch.has_unreplicated is False and self._has_old_unreplicated:
             self._has_old_unreplicated = False
             self.recent_changes.forget_before([*self.version_vector.commit_ids(), *batch.commit_ids()])
-        for row in batch.taken:
+        for row in batch.received_rows:
             if not self.recent_changes.is_outdated(row.id, row):
-                self.recent_changes.note(row.commit_id, [row.id])
+                self.recent_changes.record(row.commit_id, [row.id])
         self.recent_changes.forget(batch.purged)
         if batch.purges:
             self.recent_changes.forget_all()
@@ -383,10 +383,10 @@ class Outbox:
             batch.effects.append(Announce(changes))
         return Commit(
             seq=self._seq,
-            term=batch.greatest,
+            term=batch.greatest_term,
             inserted=inserted,
             updated=updated,
-            taken=batch.taken,
+            taken=batch.received_rows,
             purged=batch.purged,
             purges=batch.purges,
             version_vector=batch.commit_ids(),
@@ -406,7 +406,7 @@ class _Batch:
     __slots__ = (
         "amended",
         "effects",
-        "greatest",
+        "greatest_term",
         "has_unreplicated",
         "inserted",
         "last_purge",
@@ -415,7 +415,7 @@ class _Batch:
         "purged",
         "purged_again",
         "purges",
-        "taken",
+        "received_rows",
         "updated",
         "version_vector",
     )
@@ -423,12 +423,12 @@ class _Batch:
     def __init__(self) -> None:
         self.lsn = 0  # the commit's number in our term; 0 if the batch has no decisions of ours
         self.effects: list[Effect] = []
-        self.greatest: Term | None = None
+        self.greatest_term: Term | None = None
         self.inserted: dict[bytes, Task] = {}
         self.updated: dict[bytes, Task] = {}
         self.amended: set[bytes] = set()  # the tasks in `updated` whose state has not changed
         self.metadata: dict[MetadataKey, MetadataRow] = {}
-        self.taken: list[TaskRow] = []
+        self.received_rows: list[TaskRow] = []
         self.purged: list[bytes] = []
         self.purged_again: list[bytes] = []
         self.purges: list[Purge] = []
@@ -442,13 +442,13 @@ class _Batch:
     @property
     def has_rows(self) -> bool:
         """Whether the batch has anything to write: tasks, purges, or facts about the cluster and the database."""
-        if self.inserted or self.updated or self.taken:
+        if self.inserted or self.updated or self.received_rows:
             return True
         if self.purged or self.purged_again or self.purges:
             return True
         if self.metadata or self.version_vector:
             return True
-        return self.greatest is not None or self.has_unreplicated is not None
+        return self.greatest_term is not None or self.has_unreplicated is not None
 
     def commit_ids(self) -> list[CommitId]:
         return [CommitId(term, lsn) for term, lsn in self.version_vector.items()]

@@ -28,12 +28,12 @@ class Reads:
         self._waiting: deque[tuple[ReadEffect, Then]] = deque()
         self._last_call = 0
 
-    def ask(self, make: ReadEffect, then: Then) -> None:
+    def request(self, make: ReadEffect, then: Then) -> None:
         """Request a read, and call `then` with the answer. The answer includes everything that is durable now."""
         self._waiting.append((make, then))
         self._start_waiting()
 
-    def answered(self, event: ReadDone, now: float) -> None:
+    def on_answer(self, event: ReadDone, now: float) -> None:
         """Pass the answer of a read to its callback, and start the next waiting read."""
         then, read = self._in_progress.pop(event.call)
         self._outbox.recent_changes.end_read(read)

@@ -31,18 +31,18 @@ class RecentChanges:
         self._floor = VersionVector(version_vector.commit_ids())  # changes up to these commits are unknown
         # By task id, oldest change first. An OrderedDict, because a plain dict scans all deleted slots to find its
         # oldest item.
-        self._last: OrderedDict[bytes, _LastChange] = OrderedDict()
-        self._reads = 0
-        self._reading: dict[int, None] = {}  # the numbers of the reads in progress, oldest first
+        self._last_changes: OrderedDict[bytes, _LastChange] = OrderedDict()
+        self._read_count = 0
+        self._open_reads: dict[int, None] = {}  # the numbers of the reads in progress, oldest first
 
     def begin_read(self) -> int:
         """Keep all changes from now on, until end_read is called with the returned number."""
-        self._reads += 1
-        self._reading[self._reads] = None
-        return self._reads
+        self._read_count += 1
+        self._open_reads[self._read_count] = None
+        return self._read_count
 
     def end_read(self, number: int) -> None:
-        del self._reading[number]
+        del self._open_reads[number]
 
     @contextmanager
     def reading(self) -> Iterator[None]:
@@ -53,14 +53,14 @@ class RecentChanges:
         finally:
             self.end_read(number)
 
-    def note(self, commit_id: CommitId, ids: Iterable[bytes]) -> None:
+    def record(self, commit_id: CommitId, ids: Iterable[bytes]) -> None:
         """Record that the commit `commit_id`, ours or another scheduler's, has changed these tasks."""
-        last = self._last
-        change = _LastChange(commit_id, self._reads)
+        last = self._last_changes
+        change = _LastChange(commit_id, self._read_count)
         for task_id in ids:
             last[task_id] = change
             last.move_to_end(task_id)
-        oldest_read = next(iter(self._reading), self._reads + 1)
+        oldest_read = next(iter(self._open_reads), self._read_count + 1)
         while len(last) > self.ids_max:
             task_id, change = last.popitem(last=False)
             if change.reads_before >= oldest_read:  # A read in progress still needs this change, so put it back.
@@ -72,12 +72,12 @@ class RecentChanges:
     def forget(self, ids: Iterable[bytes]) -> None:
         """Drop the changes of these tasks, which were purged."""
         for task_id in ids:
-            self._last.pop(task_id, None)
+            self._last_changes.pop(task_id, None)
 
     def forget_all(self) -> None:
         """Forget all changes, for example after a purge of tasks whose ids are unknown."""
-        self.forget_before(change.commit_id for change in self._last.values())
-        self._last.clear()
+        self.forget_before(change.commit_id for change in self._last_changes.values())
+        self._last_changes.clear()
 
     def forget_before(self, commit_ids: Iterable[CommitId]) -> None:
         """Record that the changes up to these commits may be incomplete."""
@@ -86,12 +86,12 @@ class RecentChanges:
 
     def is_outdated(self, task_id: bytes, row: TaskRow | None) -> bool:
         """Whether a task has changed since this row, or its absence, was read."""
-        last = self._last.get(task_id)
+        last = self._last_changes.get(task_id)
         if last is None:
             return False
         return row is None or row.commit_id.rank() < last.commit_id.rank()
 
-    def beyond(self, theirs: VersionVector, ours: VersionVector) -> list[bytes] | None:
+    def changed_between(self, theirs: VersionVector, ours: VersionVector) -> list[bytes] | None:
         """The tasks whose last change is covered by `ours` but not by `theirs`.
 
         Returns None if some of these changes may have been forgotten.
@@ -106,7 +106,7 @@ class RecentChanges:
         if not lacking:
             return []
         task_ids = []
-        for task_id, change in self._last.items():
+        for task_id, change in self._last_changes.items():
             if change.commit_id.term in lacking and not theirs.covers(change.commit_id):
                 task_ids.append(task_id)
         return task_ids

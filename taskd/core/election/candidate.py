@@ -33,31 +33,31 @@ class Candidate:
         self._context = context
         self._outbox = context.outbox
         self._leader = Leader(context)
-        self.merger = Merger(context, self._leader.worker_expiry.follow)
-        self._won = won
+        self.merger = Merger(context, self._leader.worker_expiry.on_row_merged)
+        self._on_won = won
         self._had_unreplicated = False
         # Schedulers that have not yet sent all their pages. Our own id is included until our term is durable.
-        self._missing = {self.term.node_id: None}
+        self._awaited_schedulers = {self.term.node_id: None}
 
     def start(self, others: list[int]) -> None:
         """Make the term durable, and send the claim to the other schedulers."""
         self._had_unreplicated = self._outbox.has_unreplicated
-        self._outbox.begin(self.term)
+        self._outbox.begin_term(self.term)
         self._context.after_commit(partial(self._stop_waiting_for, self.term.node_id))
         if self._outbox.is_shared:
             return
         for node_id in others:
-            self.ask(node_id)
+            self.request_rows(node_id)
 
-    def ask(self, node_id: int) -> None:
+    def request_rows(self, node_id: int) -> None:
         """Ask a scheduler for the rows that we lack. Also called for a scheduler that connects during the claim."""
         if self.is_loading or self._outbox.is_shared:
             return
-        self._missing[node_id] = None
-        self.merger.expect(node_id, self.term, partial(self._stop_waiting_for, node_id))
+        self._awaited_schedulers[node_id] = None
+        self.merger.expect_pages(node_id, self.term, partial(self._stop_waiting_for, node_id))
         self._outbox.send(node_id, msg.Claim(self.term, self._outbox.version_vector.commit_ids()))
 
-    def gone(self, node_id: int, now: float) -> None:
+    def on_peer_down(self, node_id: int, now: float) -> None:
         """Continue without a scheduler that has disconnected."""
         self.merger.forget(node_id)
         self._stop_waiting_for(node_id, now)
@@ -68,8 +68,8 @@ class Candidate:
 
     def _stop_waiting_for(self, node_id: int, now: float) -> None:
         """Note that a scheduler has sent all its rows or is gone. After the last scheduler, start loading the tasks."""
-        self._missing.pop(node_id, None)
-        if not self._missing and not self.is_loading:
+        self._awaited_schedulers.pop(node_id, None)
+        if not self._awaited_schedulers and not self.is_loading:
             self.is_loading = True
             if self._outbox.is_shared:
                 self._context.read(ReadAll, self._on_reloaded)
@@ -101,7 +101,7 @@ class Candidate:
     def _rewrite_page(self, event: RowsRead, now: float) -> None:
         """Write one page of unreplicated rows as a commit of our own term, and continue when that is durable."""
         outbox = self._outbox
-        outbox.take([row.at(outbox.commit_id) for row in event.rows])
+        outbox.write_received_rows([row.at(outbox.commit_id) for row in event.rows])
         after = event.after
         if after is None:
             outbox.expect_unreplicated(has_unreplicated=False)
@@ -123,4 +123,4 @@ class Candidate:
         elif after is not None:
             self._read_backlog(after)
         else:
-            self._leader.arrays.load(lambda now: self._won(self._leader, now), now)
+            self._leader.arrays.load(lambda now: self._on_won(self._leader, now), now)

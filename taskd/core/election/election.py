@@ -43,9 +43,9 @@ class Election:
 
     def __init__(self, node: NodeInfo) -> None:
         self.node = node
-        self.greatest: Term | None = None  # the greatest term seen, durable or about to be
-        self.followed: Term | None = None  # the term of the leader that we are connected to
-        self.granted: Term | None = None  # the term of a candidate whose claim we answered, and that does not lead yet
+        self.greatest_term: Term | None = None  # the greatest term seen, durable or about to be
+        self.followed_term: Term | None = None  # the term of the leader that we are connected to
+        self.granted_term: Term | None = None  # of a candidate whose claim we answered, and that does not lead yet
         self.other_versions = OtherVersions()
         self.is_dialling = False  # see DiallingChanged
         self._granted_until = 0.0
@@ -53,7 +53,7 @@ class Election:
         self._joined_at: float | None = None  # until this time we only look for other nodes
         # We do not claim before this time, because a leader may come back, or the scheduler that denied us may lead.
         self._wait_until = 0.0
-        self._lost_at = -HEARTBEAT_TIMEOUT_S  # when the connection to a leader last broke
+        self._leader_lost_at = -HEARTBEAT_TIMEOUT_S  # when the connection to a leader last broke
 
     # -- Time ----------------------------------------------------------------------------------------------------------
 
@@ -61,14 +61,14 @@ class Election:
         """Look for other nodes for `wait_s` before any claim. Called at start-up and after the process was paused."""
         self._joined_at = now + wait_s
 
-    def found_data(self, now: float) -> None:
+    def end_search(self, now: float) -> None:
         """End the search for other nodes early, because we are in sync and so have the cluster's tasks."""
         self._joined_at = now if self._joined_at is None else min(self._joined_at, now)
 
     def next_deadline(self, now: float) -> float | None:
         """The next time when may_claim can change without an event, or None."""
         times = [self._joined_at, self._wait_until, self.other_versions.next_deadline(now)]
-        if self.granted is not None:
+        if self.granted_term is not None:
             times.append(self._granted_until)
         times += [peer.report_due_at for peer in self._peers.values() if not peer.has_reported]
         upcoming = [time for time in times if time is not None and time > now]
@@ -76,28 +76,28 @@ class Election:
 
     # -- Others --------------------------------------------------------------------------------------------------------
 
-    def peer_up(self, node: NodeInfo, now: float) -> None:
+    def on_peer_up(self, node: NodeInfo, now: float) -> None:
         if node.node_id != self.node.node_id:
             self._peers[node.node_id] = _Peer(node, now + REPORT_WAIT_S)
         if "scheduler" in node.roles:
             self.other_versions.forget(node.node_id)
 
-    def peer_down(self, node_id: int, now: float, is_orderly: bool) -> None:
+    def on_peer_down(self, node_id: int, now: float, is_orderly: bool) -> None:
         """Remove a peer. If a leader or candidate disconnected without Goodbye, wait a moment for it to reconnect."""
         self._peers.pop(node_id, None)
-        if self.followed is not None and self.followed.node_id == node_id:
-            self._lost_at = now
-        for term in (self.followed, self.granted):
+        if self.followed_term is not None and self.followed_term.node_id == node_id:
+            self._leader_lost_at = now
+        for term in (self.followed_term, self.granted_term):
             if term is not None and term.node_id == node_id and not is_orderly:
                 self._wait_until = max(self._wait_until, now + LOST_WAIT_S)
         self._stop_following(node_id)
 
     def _stop_following(self, node_id: int) -> None:
         """Stop regarding this node as our leader, or as the candidate that we wait for."""
-        if self.followed is not None and self.followed.node_id == node_id:
-            self.followed = None
-        if self.granted is not None and self.granted.node_id == node_id:
-            self.granted = None
+        if self.followed_term is not None and self.followed_term.node_id == node_id:
+            self.followed_term = None
+        if self.granted_term is not None and self.granted_term.node_id == node_id:
+            self.granted_term = None
 
     def schedulers(self) -> Iterator[NodeInfo]:
         """The other schedulers that are connected, lowest id first."""
@@ -125,17 +125,17 @@ class Election:
         if term is not None:
             if not is_proven and not peer.is_scheduler:
                 raise ValueError(f"a worker follows term {term.epoch}, but has no signature for it")
-            self.learn(term)
+            self.observe_term(term)
         peer.follows = term
         if not peer.is_scheduler:
             return
         if term is None or term.node_id != sender:
             self._stop_following(sender)
-        elif self.greatest is not None and term.rank() >= self.greatest.rank():
-            self.followed = term
-            self.granted = None
+        elif self.greatest_term is not None and term.rank() >= self.greatest_term.rank():
+            self.followed_term = term
+            self.granted_term = None
 
-    def learn(self, term: Term) -> None:
+    def observe_term(self, term: Term) -> None:
         """Record a term that a scheduler has reported, directly or through a worker.
 
         A node that knows no term accepts any epoch up to EPOCH_MAX, so that it can join an old cluster.
@@ -143,23 +143,23 @@ class Election:
         Raises:
             ValueError: The epoch is impossibly high.
         """
-        known = self.greatest.epoch if self.greatest is not None else None
+        known = self.greatest_term.epoch if self.greatest_term is not None else None
         if is_absurd(term.epoch, known):
             raise ValueError(f"epoch {term.epoch} is too far above {known or 0}")
-        if self.greatest is None or term.rank() > self.greatest.rank():
-            self.greatest = term
-            if self.followed is not None and term.rank() > self.followed.rank():
-                self.followed = None
+        if self.greatest_term is None or term.rank() > self.greatest_term.rank():
+            self.greatest_term = term
+            if self.followed_term is not None and term.rank() > self.followed_term.rank():
+                self.followed_term = None
 
     def grant(self, term: Term, now: float) -> None:
         """Wait for the candidate of this term. Called again for each page that the candidate takes."""
-        self.followed = None
-        self.granted = term
+        self.followed_term = None
+        self.granted_term = term
         self._granted_until = now + GRANT_S
 
     def is_stale(self, term: Term) -> bool:
         """Whether a greater term is known."""
-        return self.greatest is not None and term.rank() < self.greatest.rank()
+        return self.greatest_term is not None and term.rank() < self.greatest_term.rank()
 
     # -- Our own claim -------------------------------------------------------------------------------------------------
 
@@ -169,9 +169,9 @@ class Election:
 
     def may_claim(self, now: float) -> bool:
         """Whether to claim now: no node leads or follows a leader, and no scheduler with a lower id would claim."""
-        if self.followed is not None:
+        if self.followed_term is not None:
             return False
-        if self.granted is not None and now < self._granted_until:
+        if self.granted_term is not None and now < self._granted_until:
             return False
         if not self.is_ready(now) or now < self._wait_until:
             return False
@@ -187,7 +187,7 @@ class Election:
             return True
         return peer.is_scheduler and peer.may_lead and peer.info.node_id < self.node.node_id
 
-    def why_not(self, now: float) -> str:
+    def why_no_leader(self, now: float) -> str:
         """Explain to a user why no leader is known."""
         if why := self.other_versions.why_not_claim(now):
             return why
@@ -204,19 +204,19 @@ class Election:
 
     def next_term(self) -> Term:
         """Create a term of our own that is greater than all known terms."""
-        epoch = self.greatest.epoch + 1 if self.greatest is not None else 1
-        self.greatest = Term(epoch, self.node.node_id, self.node.boot)
-        return self.greatest
+        epoch = self.greatest_term.epoch + 1 if self.greatest_term is not None else 1
+        self.greatest_term = Term(epoch, self.node.node_id, self.node.boot)
+        return self.greatest_term
 
     def on_heartbeat(self, term: Term | None, now: float) -> None:
         """Postpone our claim: the shared database has a heartbeat of `term`, or (None) does not answer.
 
         A heartbeat that arrives just after the leader's connection broke is ignored, because it was written earlier.
         """
-        is_old = now < self._lost_at + HEARTBEAT_TIMEOUT_S / 2
+        is_old = now < self._leader_lost_at + HEARTBEAT_TIMEOUT_S / 2
         if term is None or (term.node_id != self.node.node_id and not is_old):
             self._wait_until = max(self._wait_until, now + HEARTBEAT_TIMEOUT_S)
 
-    def denied(self, now: float) -> None:
+    def on_denied(self, now: float) -> None:
         """Our claim was not granted: try again a little later."""
         self._wait_until = max(self._wait_until, now + DENIED_WAIT_S)

@@ -55,7 +55,7 @@ class Leadership:
         self._outbox = common.outbox
         self._nodes = common.nodes
         self._signer = common.signer
-        self._sender = common.sender
+        self._page_sender = common.sender
         self._standby = standby
         self._unanswered_claim: _ReceivedClaim | None = None  # answered once all our rows are durable
         self._last_leader: _LostLeader | None = None
@@ -64,11 +64,11 @@ class Leadership:
         self._announced_may_lead = False
         self._refused_peers: dict[int, None] = {}  # connected peers whose invalid term was already logged
 
-    def ask_leader(self, do: Callable[[Leader, float], None], now: float) -> None:
+    def call_leader(self, do: Callable[[Leader, float], None], now: float) -> None:
         """Call `do` with the leader. The call is deferred while the leader is quiesced, and dropped if we do not
         lead."""
         if self.quiesce:
-            self.quiesce.defer(partial(self.ask_leader, do))
+            self.quiesce.defer(partial(self.call_leader, do))
         elif self.leader is not None:
             do(self.leader, now)
 
@@ -78,7 +78,7 @@ class Leadership:
         """Register a connected node, and send it the term that we follow."""
         node = event.node
         self._connected[node.node_id] = node
-        self.election.peer_up(node, now)
+        self.election.on_peer_up(node, now)
         self._outbox.send(node.node_id, self._leading_message(now))
         if "scheduler" in node.roles and node.node_id != self._node.node_id:
             if self.leader is not None:
@@ -86,7 +86,7 @@ class Leadership:
                 seen_utc = known.seen_utc if known is not None and known.roles else self._common.utc(now)
                 self._nodes.write_scheduler(node, seen_utc)
             if self.claim is not None:
-                self.claim.ask(node.node_id)
+                self.claim.request_rows(node.node_id)
 
     def on_journal_loaded(self, event: ev.JournalLoaded, now: float) -> None:
         """Treat this node's own worker, which is now ready, like any other peer."""
@@ -95,30 +95,30 @@ class Leadership:
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
         """Remove a disconnected node from the election, from replication, and from our claim or term."""
         node_id = event.node_id
-        term_before = self.election.followed
+        term_before = self.election.followed_term
         node = self._connected.pop(node_id, None)
         self._refused_peers.pop(node_id, None)
-        self.election.peer_down(node_id, now, event.is_orderly)
-        self._sender.stop(node_id)
+        self.election.on_peer_down(node_id, now, event.is_orderly)
+        self._page_sender.stop(node_id)
         if self._unanswered_claim is not None and self._unanswered_claim.sender == node_id:
             self._unanswered_claim = None
         is_scheduler = node is not None and "scheduler" in node.roles
         if node is not None and not event.is_orderly:
-            self._common.flaps.note(node_id, now)
-        if term_before is not None and self.election.followed is None:
+            self._common.flaps.record_disconnect(node_id, now)
+        if term_before is not None and self.election.followed_term is None:
             if term_before.node_id == node_id:
-                self._note_leader(node, now)
+                self._remember_lost_leader(node, now)
             self._standby.leave()
         if self.claim is not None:
-            self.claim.gone(node_id, now)
+            self.claim.on_peer_down(node_id, now)
         if self.leader is not None and is_scheduler:
-            self.leader.standbys.gone(node_id, now, is_orderly=event.is_orderly)
-        self.ask_leader(lambda leader, now: leader.on_peer_down(event, now), now)
+            self.leader.standbys.on_peer_down(node_id, now, is_orderly=event.is_orderly)
+        self.call_leader(lambda leader, now: leader.on_peer_down(event, now), now)
 
     def on_dialling_changed(self, event: ev.DiallingChanged, now: float) -> None:
         self.election.is_dialling = event.is_dialling
 
-    def _note_leader(self, node: msg.NodeInfo | None, now: float) -> None:
+    def _remember_lost_leader(self, node: msg.NodeInfo | None, now: float) -> None:
         """Remember which commits the leader had that we stop following, so that we can store that if we lead next."""
         if node is not None and self._standby.stage is Stage.IN_SYNC:
             self._last_leader = _LostLeader(node, self._common.utc(now), self._standby.leader_commits())
@@ -129,7 +129,7 @@ class Leadership:
         We exit if we are the newcomer, which is still looking for other nodes. Otherwise we log an error.
         """
         reason = event.text(self._node.node_id)
-        if self._followed is None and not self.election.is_ready(now):
+        if self._followed_term is None and not self.election.is_ready(now):
             self._outbox.at_once(Exit(1, reason))
         else:
             self._log("error", "two nodes have the same id", other=event.name, address=event.address, reason=reason)
@@ -163,34 +163,36 @@ class Leadership:
     def on_leading(self, sender: int, message: msg.Leading, now: float) -> None:
         """Record which leader a node reports. If that changes our own leader, start or stop replicating."""
         term = message.term
-        followed = self.election.followed
+        followed = self.election.followed_term
         # The greatest term that we already know needs no signature.
-        is_proven = term is not None and (term == self.election.greatest or self._signer.holds(term, message.proof))
-        if not self._learn(sender, lambda: self.election.on_leading(sender, message, is_proven=is_proven), now):
+        is_proven = term is not None and (
+            term == self.election.greatest_term or self._signer.verify_term(term, message.proof)
+        )
+        if not self._observe_term(sender, lambda: self.election.on_leading(sender, message, is_proven=is_proven), now):
             return
         if term is not None and term.node_id == sender and self.election.is_stale(term):
             # Let the stale leader know why we do not follow it.
-            self._outbox.send(sender, msg.Denied(term, self.election.greatest, self.election.followed))
-        if self.election.followed is not None and self.election.followed != followed:
+            self._outbox.send(sender, msg.Denied(term, self.election.greatest_term, self.election.followed_term))
+        if self.election.followed_term is not None and self.election.followed_term != followed:
             self._drop_claim()
             self._last_leader = None
-            self._standby.follow(self.election.followed, now)
-        elif followed is not None and self.election.followed is None:
+            self._standby.follow(self.election.followed_term, now)
+        elif followed is not None and self.election.followed_term is None:
             self._standby.leave()
 
     @property
-    def _followed(self) -> msg.Term | None:
+    def _followed_term(self) -> msg.Term | None:
         """The term of the leader that we obey; our own while we lead."""
-        return self.leader.term if self.leader is not None else self.election.followed
+        return self.leader.term if self.leader is not None else self.election.followed_term
 
     def _own_status(self, now: float) -> tuple[msg.Term | None, bool]:
         """What we report to other nodes: the term that we follow, and whether we are willing to lead."""
-        return self._followed, self.election.is_ready(now) and not self.is_stopping
+        return self._followed_term, self.election.is_ready(now) and not self.is_stopping
 
     def _leading_message(self, now: float) -> msg.Leading:
         """The message that reports which leader we follow."""
         term, may_lead = self._own_status(now)
-        signature = self._signer.of(self.leader.term) if self.leader is not None else b""
+        signature = self._signer.sign_term(self.leader.term) if self.leader is not None else b""
         return msg.Leading(term, may_lead, signature, self.files_port)
 
     def broadcast_leading(self, now: float) -> None:
@@ -217,25 +219,25 @@ class Leadership:
         def learn() -> None:
             """Record the worker's term. Raises ValueError if the term is new to us and no leader has signed it."""
             if term is not None:
-                greatest = self.election.greatest
+                greatest = self.election.greatest_term
                 is_news = greatest is None or term.rank() > greatest.rank()  # Only a new term needs a signature.
-                if is_news and sender != self._node.node_id and not self._signer.holds(term, message.proof):
+                if is_news and sender != self._node.node_id and not self._signer.verify_term(term, message.proof):
                     raise ValueError(f"a worker has followed term {term.epoch}, but has no signature for it")
-                self.election.learn(term)
+                self.election.observe_term(term)
 
-        if not self._learn(sender, learn, now):
+        if not self._observe_term(sender, learn, now):
             return
         if self.leader is None or term not in (None, self.leader.term):  # The worker does not know our term yet.
             self._outbox.send(sender, self._leading_message(now))
             return
-        self.ask_leader(lambda leader, now: leader.on_register(sender, message, now), now)
+        self.call_leader(lambda leader, now: leader.on_register(sender, message, now), now)
 
-    def _learn(self, sender: int, learn: Callable[[], None], now: float) -> bool:
+    def _observe_term(self, sender: int, learn: Callable[[], None], now: float) -> bool:
         """Call `learn`, which records a term from a node. If the term is the greatest so far, store it and obey it.
 
         Returns False for an invalid term, which is logged once for each connection and has no other effect.
         """
-        before = self.election.greatest
+        before = self.election.greatest_term
         try:
             learn()
         except ValueError as error:
@@ -243,9 +245,9 @@ class Leadership:
                 self._refused_peers[sender] = None
                 self._log("error", "term refused", peer=sender, reason=str(error))
             return False
-        greatest = self.election.greatest
+        greatest = self.election.greatest_term
         if greatest is not None and greatest != before:
-            self._outbox.note(greatest)
+            self._outbox.write_greatest_term(greatest)
             if self.claim is not None and greatest.rank() > self.claim.term.rank():
                 self._drop_claim()
             if self.leader is not None and greatest.rank() > self.leader.term.rank():
@@ -254,7 +256,7 @@ class Leadership:
 
     # -- Claims --------------------------------------------------------------------------------------------------------
 
-    def consider(self, now: float) -> None:
+    def advance_election(self, now: float) -> None:
         """At the end of a turn, start a claim or a hand-over if one is due, and answer another scheduler's claim."""
         self._yield_to_newer_version(now)
         if self.leader is not None:
@@ -266,15 +268,15 @@ class Leadership:
         if self._unanswered_claim is not None and self._outbox.is_durable:
             candidate, claim = self._unanswered_claim
             self._unanswered_claim = None
-            self._sender.start(candidate, claim.term, VersionVector(claim.version_vector))
+            self._page_sender.start(candidate, claim.term, VersionVector(claim.version_vector))
 
     def _start_claim(self, now: float) -> None:
-        self.election.followed = None
+        self.election.followed_term = None
         self._standby.leave()
-        self.claim = Candidate(LeaderContext(self.election.next_term(), self._common), self._won)
+        self.claim = Candidate(LeaderContext(self.election.next_term(), self._common), self._on_won)
         self.claim.start([node.node_id for node in self.election.schedulers()])
 
-    def _won(self, leader: Leader, now: float) -> None:
+    def _on_won(self, leader: Leader, now: float) -> None:
         """Start leading, because our claim is complete."""
         self.claim = None
         self.leader = leader
@@ -303,7 +305,7 @@ class Leadership:
     def _resign(self) -> None:
         """Discard our uncommitted changes. Waiting clients get NoLeader; log lines and node events still go out."""
         dropped = self._outbox.resign()
-        self._common.metadata.take_back()
+        self._common.metadata.roll_back()
         for effect in dropped:
             if isinstance(effect, Reply):
                 self._outbox.at_once(Reply(effect.call, NoLeader()))
@@ -325,9 +327,9 @@ class Leadership:
         if message.term.node_id != sender:
             self._outbox.at_once(Disconnect(sender, "it claimed leadership for another node"))
             return
-        is_possible = self._learn(sender, lambda: self.election.learn(message.term), now)
-        if not is_possible or self.election.greatest != message.term:
-            self._outbox.send(sender, msg.Denied(message.term, self.election.greatest, self._followed))
+        is_possible = self._observe_term(sender, lambda: self.election.observe_term(message.term), now)
+        if not is_possible or self.election.greatest_term != message.term:
+            self._outbox.send(sender, msg.Denied(message.term, self.election.greatest_term, self._followed_term))
             return
         self.election.grant(message.term, now)
         self._standby.leave()
@@ -335,24 +337,24 @@ class Leadership:
 
     def on_page_taken(self, sender: int, message: msg.PageTaken, now: float) -> None:
         """The receiver has made one of our pages durable."""
-        if message.term == self.election.granted and sender == message.term.node_id:
+        if message.term == self.election.granted_term and sender == message.term.node_id:
             self.election.grant(message.term, now)
-        self._sender.taken(sender, message)
+        self._page_sender.on_page_taken(sender, message)
 
     def on_denied(self, sender: int, message: msg.Denied, now: float) -> None:
         """Our term was refused: a greater term exists, or the sender follows another leader."""
         greatest = message.greatest
-        if greatest is not None and not self._learn(sender, lambda: self.election.learn(greatest), now):
+        if greatest is not None and not self._observe_term(sender, lambda: self.election.observe_term(greatest), now):
             return
         if self.claim is not None and message.term == self.claim.term:
             self._drop_claim()
-        self.election.denied(now)
+        self.election.on_denied(now)
 
-    def obey(self, term: msg.Term, now: float) -> None:
+    def obey_term(self, term: msg.Term, now: float) -> None:
         """Obey the term that leads according to the shared database."""
-        self._learn(self._node.node_id, lambda: self.election.learn(term), now)
+        self._observe_term(self._node.node_id, lambda: self.election.observe_term(term), now)
 
-    def give_up(self, term: msg.Term, now: float) -> None:
+    def abandon_term(self, term: msg.Term, now: float) -> None:
         """Stop leading or claiming under `term`, because the shared database refuses its commits."""
         if self.leader is not None and self.leader.term == term:
             self._step_down("the database has forgotten this term", now)
@@ -408,7 +410,7 @@ class Leadership:
     def _notify_successor(self, leader: Leader, now: float) -> None:
         """Ask the successor to take over, once all our commits are durable and it has acknowledged them."""
         successor = self.quiesce.successor
-        if successor is not None and self._outbox.is_idle and leader.standbys.is_level(successor):
+        if successor is not None and self._outbox.is_idle and leader.standbys.is_caught_up(successor):
             self._outbox.send(successor, msg.HandOver(leader.term, leader.standbys.last_lsn))
             self.quiesce.begin(QuiesceReason.HANDING_OVER, now + HAND_OVER_S)
 
@@ -422,7 +424,7 @@ class Leadership:
             has_all = self._common.is_shared or self._outbox.version_vector.lsn_of(term) >= message.lsn
             if self._standby.term == term and has_all:
                 self._standby.on_leader_idle()
-                self._note_leader(self._connected.get(sender), now)
+                self._remember_lost_leader(self._connected.get(sender), now)
                 self._start_claim(now)
 
         self._outbox.after_durable(Continue(claim))
@@ -434,7 +436,7 @@ class Leadership:
         """
         was_asked = self.quiesce.why is QuiesceReason.HANDING_OVER
         if self.quiesce.successor is not None and self.leader is not None:
-            self.leader.standbys.put_off(self.quiesce.successor, now)
+            self.leader.standbys.postpone_hand_over(self.quiesce.successor, now)
         if was_asked and self.leader is not None and not self.is_stopping:
             self._step_down("the standby chosen as the next leader does not answer", now)
             self.election.next_term()  # Uses up the term that the successor may have taken.
@@ -443,7 +445,7 @@ class Leadership:
             self.quiesce.end(now)
 
     def next_deadline(self, now: float) -> float | None:
-        """When on_ticked has something to do, or `consider` may decide differently; monotonic."""
+        """When on_ticked has something to do, or `advance_election` may decide differently; monotonic."""
         return earliest(self.election.next_deadline(now), self.quiesce.until)
 
     def on_ticked(self, event: ev.Ticked, now: float) -> None:

@@ -35,7 +35,7 @@ class Adoption:
         if self._policy.is_at_limit(task.scheduling_class):
             return  # Another task has taken its place, and a limit may protect a licence or a database.
         self._lifecycle.reopen(task, self._context.utc(now))
-        worker.give(task)
+        worker.assign(task)
         fields: dict[str, object] = {"task": key.task_text, "worker": worker.name}
         self._context.outbox.after_durable(Log("info", "lost attempt adopted", fields))
 

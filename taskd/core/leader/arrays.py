@@ -67,7 +67,7 @@ class Arrays:
             return None
         return progress_of(tally.array.spec, tally.counts)
 
-    def text(self, array: bytes) -> str:
+    def progress_text(self, array: bytes) -> str:
         """How far an open array is, in words."""
         progress = self.progress(array)
         if progress is None:
@@ -89,11 +89,11 @@ class Arrays:
         assert spec.array is not None
         if tally.numbers is None:  # The rows are being counted.
             return entry_id(array, next(numbers_from(spec.array, 0)))
-        if not tally.open and self._room_for_entries(spec.owner):
-            coming = tally.next()
+        if not tally.unfinished and self._room_for_entries(spec.owner):
+            coming = tally.peek_unwritten()
             if coming is not None:
                 return entry_id(array, coming)
-        for number in sorted(tally.open):
+        for number in sorted(tally.unfinished):
             task = self._lifecycle.task_cache.tasks.get(entry_id(array, number))
             if task is None or task.state not in (RUNNING, CANCELLING):
                 return entry_id(array, number)
@@ -139,7 +139,7 @@ class Arrays:
             if state >= SUCCEEDED:
                 tally.counts[state] = count
         last = -1 if event.last is None else event.last
-        tally.needs(numbers_from(array.spec.array, last + 1), last)
+        tally.set_unwritten(numbers_from(array.spec.array, last + 1), last)
 
     # -- Each turn -----------------------------------------------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class Arrays:
                 del dirty[tally]  # The end of the read marks the array as dirty again.
             elif array is None:
                 del dirty[tally]
-                if not tally.open:
+                if not tally.unfinished:
                     self._array_counts.forget(tally)
             elif array.record.cancel_wanted or self._has_too_many_failures(tally, array):
                 del dirty[tally]
@@ -174,23 +174,23 @@ class Arrays:
         if tally.numbers is None:  # The array came from another scheduler.
             self._read_entry_counts(tally, array, self._restore_progress)
             return 0
-        unfinished = sum(len(other.open) for other in self._array_counts.sharing_limit(tally))
+        unfinished = sum(len(other.unfinished) for other in self._array_counts.sharing_limit(tally))
         room = (array_spec.at_once or WINDOW) - unfinished
-        if room < BATCH and tally.open and not array_spec.at_once:
+        if room < BATCH and tally.unfinished and not array_spec.at_once:
             room = 0  # Wait until a whole batch can be written.
         written = 0
         while written < min(room, count_max):
-            number = tally.next()
+            number = tally.peek_unwritten()
             if number is None or array.record.cancel_wanted:
                 break
-            tally.take(number)
+            tally.mark_written(number)
             self._write(tally, array, number, now)
             written += 1
         if array.record.cancel_wanted:
             return written  # An item could not be read. The array stays dirty, so that `end_turn` ends it early.
-        if tally.next() is None and not tally.open:
+        if tally.peek_unwritten() is None and not tally.unfinished:
             self._read_entry_counts(tally, array, self._on_final_count)
-        elif tally.next() is None or written >= room:
+        elif tally.peek_unwritten() is None or written >= room:
             del self._array_counts.dirty[tally]  # The array is marked as dirty again when its next entry ends.
         return written
 
@@ -227,7 +227,7 @@ class Arrays:
 
     def _on_final_count(self, tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
         """Finish the array if the final count shows a row for each entry. Otherwise find the gaps."""
-        if tally.open or array.record.cancel_wanted:
+        if tally.unfinished or array.record.cancel_wanted:
             return
         assert array.spec.array is not None
         tally.counts = [event.counts.get(state, 0) for state in range(len(tally.counts))]
@@ -243,7 +243,7 @@ class Arrays:
         missing: list[int] = []
         tally.is_reading = True
         tally.written_ahead.clear()
-        tally.needs(iter(()), -1)  # Entries that get a row during the read are noted in `written_ahead`.
+        tally.set_unwritten(iter(()), -1)  # Entries that get a row during the read are noted in `written_ahead`.
 
         def on_ids(event: IdsRead, now: float) -> None:
             """Compare one page of stored ids with the expected numbers.
@@ -259,7 +259,7 @@ class Arrays:
                     read_ids(event.after)
                     return
             tally.is_reading = False
-            tally.needs(chain(missing, expected), -1)  # The numbers after the last stored id are missing too.
+            tally.set_unwritten(chain(missing, expected), -1)  # The numbers after the last stored id are missing too.
             self._array_counts.dirty[tally] = None
 
         def read_ids(after: bytes) -> None:
@@ -271,7 +271,7 @@ class Arrays:
         """Cancel the unfinished entries in batches, because the array was cancelled or too many entries have failed."""
         self._lifecycle.cancel(array, self._context.utc(now))
         if tally.to_cancel is None:
-            tally.to_cancel = list(tally.open)
+            tally.to_cancel = list(tally.unfinished)
         if tally.to_cancel:
             part = tally.to_cancel[:BATCH]
             tally.to_cancel = tally.to_cancel[BATCH:]
@@ -282,7 +282,7 @@ class Arrays:
                 self._array_counts.dirty[tally] = None
 
             self._cancel([entry_id(array.id, number) for number in part], array.record.cancelled_by, cancelled, now)
-        elif not tally.open:
+        elif not tally.unfinished:
             self._finish(tally, array, now)
 
     def _has_too_many_failures(self, tally: ArrayCount, array: Task) -> bool:

@@ -22,33 +22,33 @@ class AtMostOnceGuard:
         self._context = context
         self._queue = queue
         self._standbys = standbys
-        self._until = 0.0
+        self._kept_until = 0.0
 
     def begin(self, until: float, *, is_behind: bool) -> None:
         """Start the term. `is_behind`: this scheduler may lack commits of the last leader that it knows of."""
-        self._until = until
+        self._kept_until = until
         if is_behind:
             self._keep_back()
 
     def on_attempts_reported(self, keys: Iterable[AttemptKey], now: float) -> None:
         """Check the attempts that a worker reports. An attempt from an unknown commit shows that rows are missing."""
-        if now >= self._until:
+        if now >= self._kept_until:
             return
         covers = self._context.outbox.version_vector.covers
         of_unknown_commits = (key for key in keys if not covers(key.commit_id))
-        if any(self._context.common.signer.genuine(of_unknown_commits)):
+        if any(self._context.common.signer.verified_keys(of_unknown_commits)):
             self._keep_back()
 
     def _keep_back(self) -> None:
-        self._queue.kept_until_utc = self._context.utc(self._until)
+        self._queue.kept_until_utc = self._context.utc(self._kept_until)
 
     @property
-    def due(self) -> float | None:
+    def next_deadline(self) -> float | None:
         """When the tasks are released, monotonic. None if no task is kept back."""
-        return self._until if self._queue.kept_until_utc is not None else None
+        return self._kept_until if self._queue.kept_until_utc is not None else None
 
     def end_turn(self, now: float) -> None:
         """Release the tasks if the time is over, or if all schedulers have been merged."""
-        if self._queue.kept_until_utc is not None and (now >= self._until or self._standbys.is_all_here(now)):
+        if self._queue.kept_until_utc is not None and (now >= self._kept_until or self._standbys.has_all_commits(now)):
             self._queue.kept_until_utc = None
-            self._queue.ask_all_again()
+            self._queue.mark_all_fresh()

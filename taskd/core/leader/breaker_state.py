@@ -36,7 +36,7 @@ class Breaker:
         self.successes = 0
         self.succeeded_class: SchedulingClass | None = None  # of the last success
         self.failed_tasks = 0  # tasks that have failed here with no retry left
-        self.goes_well = False  # It has succeeded, and has not had FAILURES_MAX failures in a row since.
+        self.is_healthy = False  # It has succeeded, and has not had FAILURES_MAX failures in a row since.
         # The failures since the last success:
         self.failures = 0
         self.first_failure_utc = 0.0  # when that attempt started, UTC by the worker's clock

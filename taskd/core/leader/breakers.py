@@ -47,7 +47,7 @@ class Breakers:
         self._departures = Departures(registry)
         self._works: dict[WorkKey, Work] = {}
         self._newly_open: list[tuple[Work, int]] = []
-        self.with_open: dict[WorkKey, Work] = {}  # the works that have an open breaker
+        self.tripped_works: dict[WorkKey, Work] = {}  # the works that have an open breaker
         self.has_changed = False  # whether a worker was let in again since placement last looked
         self.now = 0.0  # the time of the last tick
 
@@ -55,14 +55,14 @@ class Breakers:
 
     def failing(self, task: Task) -> frozenset[int]:
         """The workers that do not get this task now because of failures."""
-        work = self.with_open.get(work_of(task.id, task.spec)) if self.with_open else None
+        work = self.tripped_works.get(work_of(task.id, task.spec)) if self.tripped_works else None
         if work is None:
             return NOBODY
         return frozenset(node_id for node_id, it in work.open.items() if it.is_failing and not it.is_trial_due)
 
     def paused(self, task: Task) -> frozenset[int]:
         """The workers that do not get this task now because of an obstacle."""
-        work = self.with_open.get(self.obstacle_key(task)) if self.with_open else None
+        work = self.tripped_works.get(self.obstacle_key(task)) if self.tripped_works else None
         if work is None:
             return NOBODY
         return frozenset(node_id for node_id, it in work.open.items() if it.has_obstacle and not it.is_trial_due)
@@ -76,7 +76,7 @@ class Breakers:
             return task.spec.entry is None
         if worker.node_id in work.open:
             return False
-        return breaker.goes_well or work.is_hopeless
+        return breaker.is_healthy or work.is_hopeless
 
     def awaits_worker(self, task: Task) -> bool:
         """Whether this task should wait for a worker that has just left, and that may be healthy.
@@ -102,11 +102,11 @@ class Breakers:
 
         If a trial was due there, this task is the trial, and a longer pause begins.
         """
-        if not self.with_open:
+        if not self.tripped_works:
             return
         obstacle_key = self.obstacle_key(task)
         for key in (obstacle_key, work_of(task.id, task.spec)):
-            work = self.with_open.get(key)
+            work = self.tripped_works.get(key)
             breaker = work.open.get(worker.node_id) if work is not None else None
             if work is None or breaker is None or not breaker.is_trial_due:
                 continue
@@ -118,7 +118,7 @@ class Breakers:
             breaker.pause_s = min(2 * breaker.pause_s, work.longest_pause_s(breaker))
             breaker.next_trial_at = self.now + breaker.pause_s
 
-    def take_unwanted(self) -> Iterator[tuple[KnownWorker, list[Task]]]:
+    def take_tasks_to_recall(self) -> Iterator[tuple[KnownWorker, list[Task]]]:
         """Yield each worker whose breaker has opened since the last call, with the unstarted tasks to recall."""
         while self._newly_open:
             work, node_id = self._newly_open.pop()
@@ -143,15 +143,15 @@ class Breakers:
         )
         if predates_failures and (breaker.has_opened or not work.bad_inputs.count):
             return  # The attempt may have started before the worker broke.
-        breaker.goes_well = True
+        breaker.is_healthy = True
         work.bad_inputs.add_success(breaker.failures)
         breaker.forget_failures()
         work.forget_common_failures()
         if work.open:
             self._close_explained(work)
-            self._confirm(work, attempt)
+            self._confirm_faults(work, attempt)
 
-    def _confirm(self, work: Work, success: Attempt) -> None:
+    def _confirm_faults(self, work: Work, success: Attempt) -> None:
         """Count a success as evidence that the workers with open breakers are at fault, and not the work's inputs.
 
         It confirms a breaker if it was handed out after the failures, or if the sweep has never succeeded on that
@@ -187,7 +187,7 @@ class Breakers:
         breaker.trials.discard(task.id)
         breaker.successes_elsewhere = 0
         if breaker.failures >= FAILURES_MAX:
-            breaker.goes_well = False
+            breaker.is_healthy = False
         elif not work.open:
             return
         is_still_hopeless = work.is_hopeless and work.counted_at == self.now and not work.open
@@ -251,7 +251,7 @@ class Breakers:
             return True
         return (spec.argv[:1], spec.cwd, spec.secrets) != (array.spec.argv[:1], array.spec.cwd, array.spec.secrets)
 
-    def judge_alone(self, task: Task, now: float) -> None:
+    def track_separately(self, task: Task, now: float) -> None:
         """Make this task a work of its own, so that its obstacles pause only the task itself."""
         self._get_or_create(task.id, task, now)
 
@@ -270,7 +270,7 @@ class Breakers:
         If it was a trial after an obstacle, clear that and return True.
         """
         node_id = task.record.attempts[-1].worker
-        work = self.with_open.get(self.obstacle_key(task)) if self.with_open else None
+        work = self.tripped_works.get(self.obstacle_key(task)) if self.tripped_works else None
         if work is None or (breaker := work.open.get(node_id)) is None:
             return False
         if not breaker.has_obstacle or task.id not in breaker.trials:
@@ -280,7 +280,7 @@ class Breakers:
 
     def forget_obstacles(self, task: Task) -> None:
         """End the pauses for this task on all workers, because its obstacle is its own fault."""
-        if (work := self.with_open.get(self.obstacle_key(task))) is not None:
+        if (work := self.tripped_works.get(self.obstacle_key(task))) is not None:
             for node_id in list(work.open):
                 self._end_obstacle(work, node_id)
 
@@ -299,7 +299,7 @@ class Breakers:
         work.used_at = now
         node_id = task.record.attempts[-1].worker
         if node_id not in work.breakers:
-            work.breakers[node_id] = Breaker(self._registry.known(node_id))
+            work.breakers[node_id] = Breaker(self._registry.get_or_add(node_id))
         return work, work.breakers[node_id]
 
     def _open(self, work: Work, node_id: int, pause_s: float, now: float) -> None:
@@ -311,7 +311,7 @@ class Breakers:
         breaker.next_trial_at = now + pause_s
         breaker.is_trial_due = False
         breaker.trials.clear()
-        self.with_open[work.key] = work
+        self.tripped_works[work.key] = work
         if not work.is_hopeless:  # Otherwise the tasks that wait there would only fail elsewhere.
             self._newly_open.append((work, node_id))
 
@@ -322,13 +322,13 @@ class Breakers:
         if not breaker.is_failing and not breaker.has_obstacle:
             del work.open[node_id]
         if not work.open:
-            del self.with_open[work.key]
+            del self.tripped_works[work.key]
 
     # -- Trials --------------------------------------------------------------------------------------------------------
 
     def on_resumed(self, worker: KnownWorker) -> None:
         """Allow trials at once on a worker that has reconnected or was resumed, because it may have been repaired."""
-        for work in self.with_open.values():
+        for work in self.tripped_works.values():
             if worker.node_id in work.open:
                 self._allow_early_trial(work.open[worker.node_id])
 
@@ -339,7 +339,7 @@ class Breakers:
         """
         node_id = task.record.attempts[-1].worker
         for key in (task.id, work_of(task.id, task.spec)):
-            breaker = self.with_open[key].open.get(node_id) if key in self.with_open else None
+            breaker = self.tripped_works[key].open.get(node_id) if key in self.tripped_works else None
             if breaker is not None and task.id in breaker.trials:
                 breaker.trials.remove(task.id)
                 breaker.trial_count -= 1
@@ -358,16 +358,16 @@ class Breakers:
         self.now = now
         self._departures.tick(now)
         for key, work in list(self._works.items()):
-            if self._is_over(work):
+            if self._can_forget(work):
                 del self._works[key]
-                self.with_open.pop(key, None)
+                self.tripped_works.pop(key, None)
             elif work.kind == "calls" and work.common_failures and now >= work.used_at + QUIET_S:
                 work.forget_common_failures()
                 self._close_explained(work)
-        if not self.with_open:
+        if not self.tripped_works:
             return
         waiting = {(it.owner, it.type) for it in self._task_cache.queue.waiting()}
-        for work in self.with_open.values():
+        for work in self.tripped_works.values():
             for breaker in work.open.values():
                 if breaker.next_trial_at <= now and self._is_worth_a_trial(work, breaker, waiting):
                     breaker.is_trial_due = True
@@ -392,7 +392,7 @@ class Breakers:
             return False
         return tally.counts[ASSIGNED] + tally.counts[RUNNING] > 0
 
-    def _is_over(self, work: Work) -> bool:
+    def _can_forget(self, work: Work) -> bool:
         """Whether a work can be forgotten: a sweep when it has ended, and other works some time after their last
         result."""
         if work.kind == "calls":

@@ -20,12 +20,12 @@ class Departures:
 
     def __init__(self, registry: WorkerRegistry) -> None:
         self._registry = registry
-        self._known: dict[int, _Availability] = {}  # by node id
+        self._availabilities: dict[int, _Availability] = {}  # by node id
         self._now = 0.0  # the time of the last tick, monotonic
 
     def tick(self, now: float) -> None:
         self._now = now
-        self._known = {worker.node_id: self._availability_of(worker) for worker in self._registry}
+        self._availabilities = {worker.node_id: self._availability_of(worker) for worker in self._registry}
 
     def recent(self, type: str) -> Iterator[KnownWorker]:
         """The workers that take no tasks of this type, and that have left, were drained or have changed their types
@@ -38,7 +38,7 @@ class Departures:
     def _availability_of(self, worker: KnownWorker) -> _Availability:
         """The types that a worker takes now, and since when it has taken exactly these."""
         types = worker.types if worker.may_take else frozenset()
-        known = self._known.get(worker.node_id)
+        known = self._availabilities.get(worker.node_id)
         if known is not None and known.types == types:
             return known
         return _Availability(types, self._now)

@@ -67,25 +67,25 @@ class Dependencies:
         # Each element is (upstream id, allowed ends, dependent id), and stays until the dependent task has ended.
         self._conditions = PackedSet(2 * ID_BYTES + 1)
         # Each element is (dependent id, upstream id), and stays until the upstream task has ended.
-        self._open = PackedSet(2 * ID_BYTES)
-        self._ended: deque[_EndedUpstream] = deque()
+        self._unmet = PackedSet(2 * ID_BYTES)
+        self._ended_upstreams: deque[_EndedUpstream] = deque()
         # Upstream tasks whose state must be read, because they may have ended already.
-        self._unread: dict[bytes, None] = {}
+        self._upstreams_to_read: dict[bytes, None] = {}
         # Upstream tasks without a row here; another scheduler may still have the row.
-        self._unknown: dict[bytes, None] = {}
+        self._missing_upstreams: dict[bytes, None] = {}
         # By the id of an unfinished array: the ended upstream arrays of its sweep.
-        self._postponed: dict[bytes, dict[bytes, None]] = {}
+        self._awaiting_retry: dict[bytes, dict[bytes, None]] = {}
 
     @property
     def is_behind(self) -> bool:
         """Whether there is more to do in the next turn."""
-        return bool(self._ended)
+        return bool(self._ended_upstreams)
 
-    def text(self, task_id: bytes) -> str:
+    def wait_text(self, task_id: bytes) -> str:
         """What a task still waits for, in words."""
-        upstreams = [pair[ID_BYTES:] for pair in self._open.starting_with(task_id, NAMED_MAX + 1)]
+        upstreams = [pair[ID_BYTES:] for pair in self._unmet.starting_with(task_id, NAMED_MAX + 1)]
         more = " and others" if len(upstreams) > NAMED_MAX else ""
-        unknown = [upstream for upstream in upstreams if upstream in self._unknown]
+        unknown = [upstream for upstream in upstreams if upstream in self._missing_upstreams]
         if unknown:
             return f"another scheduler, which is offline, may know how {short(unknown[0])} ended"
         return f"it waits for the end of {', '.join(map(short, upstreams[:NAMED_MAX]))}{more}"
@@ -98,15 +98,15 @@ class Dependencies:
             self._conditions.starting_with(prefix, 1) for prefix in (array_prefix_of(task_id), array_prefix(task_id))
         )
 
-    def enter(self, task_id: bytes, state: int, after: Iterable[Condition]) -> None:
+    def register(self, task_id: bytes, state: int, after: Iterable[Condition]) -> None:
         """Register the conditions of an unfinished task."""
         for condition in after:
             self._conditions.add(_pack(condition, task_id))
             if state == WAITING:
-                self._open.add(task_id + condition.id)
-                self._unread[condition.id] = None
+                self._unmet.add(task_id + condition.id)
+                self._upstreams_to_read[condition.id] = None
             else:
-                self._open.discard(task_id + condition.id)
+                self._unmet.discard(task_id + condition.id)
         self._lifecycle.has_dependents = True
 
     def on_retried(self, array: bytes, now: float) -> None:
@@ -115,31 +115,31 @@ class Dependencies:
         def reopen(arrays: dict[bytes, TaskRow], now: float) -> None:
             for upstream in arrays:
                 for _, dependent in map(_unpack, self._conditions.starting_with(upstream, ENTRIES_MAX)):
-                    if self._open.starting_with(dependent, 1):
-                        self._open.add(dependent + upstream)
-                        self._unread[upstream] = None
+                    if self._unmet.starting_with(dependent, 1):
+                        self._unmet.add(dependent + upstream)
+                        self._upstreams_to_read[upstream] = None
 
-        if self._open:
+        if self._unmet:
             read_arrays(self._context, [array], reopen, now)
 
     def end_turn(self, now: float) -> None:
         """At the end of a turn: process new and ended tasks, and release or cancel their dependents."""
-        if self._unknown and self._standbys.is_all_here(now):
-            self._unread |= self._unknown
-            self._unknown.clear()
+        if self._missing_upstreams and self._standbys.has_all_commits(now):
+            self._upstreams_to_read |= self._missing_upstreams
+            self._missing_upstreams.clear()
         notifications_left = AT_ONCE
-        while self._lifecycle.news or (self._ended and notifications_left > 0):
-            changed = self._lifecycle.news
-            self._lifecycle.news = []
+        while self._lifecycle.dependency_changes or (self._ended_upstreams and notifications_left > 0):
+            changed = self._lifecycle.dependency_changes
+            self._lifecycle.dependency_changes = []
             for task in changed:
                 self._on_task_changed(task, now)
-            if self._ended and notifications_left > 0:
-                notifications_left -= self._notify_dependents(self._ended.popleft(), notifications_left, now)
-        unread = [task_id for task_id in self._unread if task_id not in self._lifecycle.tasks]
-        self._unread.clear()
+            if self._ended_upstreams and notifications_left > 0:
+                notifications_left -= self._notify_dependents(self._ended_upstreams.popleft(), notifications_left, now)
+        unread = [task_id for task_id in self._upstreams_to_read if task_id not in self._lifecycle.tasks]
+        self._upstreams_to_read.clear()
         if unread:
             self._context.after_commit(partial(self._read_states, unread))
-        self._lifecycle.has_dependents = bool(self._conditions or self._postponed) or self.is_behind
+        self._lifecycle.has_dependents = bool(self._conditions or self._awaiting_retry) or self.is_behind
 
     def _read_states(self, ids: list[bytes], now: float) -> None:
         self._context.read(lambda call: ReadStates(call, ids), partial(self._on_states_read, ids))
@@ -151,19 +151,19 @@ class Dependencies:
         """
         after = () if is_entry(task.id) else task.spec.after
         if task.id in self._lifecycle.tasks:
-            self.enter(task.id, task.state, after)
+            self.register(task.id, task.state, after)
             return
         for condition in after:
             self._conditions.discard(_pack(condition, task.id))
-            self._open.discard(task.id + condition.id)
+            self._unmet.discard(task.id + condition.id)
         if task.state < SUCCEEDED:
-            self._unread[task.id] = None  # Another scheduler has purged the task.
+            self._upstreams_to_read[task.id] = None  # Another scheduler has purged the task.
         elif self._conditions.starting_with(task.id, 1):
             self._on_upstream_ended(task.id, task.state, task.spec, now)
-        self._unread |= self._postponed.pop(task.id, {})
+        self._upstreams_to_read |= self._awaiting_retry.pop(task.id, {})
         if task.spec.array is not None:  # Some entries of the array may never have been written.
             conditions = self._conditions.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
-            self._unread.update((key[:ID_BYTES], None) for key in conditions)
+            self._upstreams_to_read.update((key[:ID_BYTES], None) for key in conditions)
 
     def _on_states_read(self, ids: list[bytes], event: StatesRead, now: float) -> None:
         """Process the states that were read for upstream tasks. The lifecycle reports later when the unfinished tasks
@@ -174,8 +174,11 @@ class Dependencies:
                 if state >= SUCCEEDED:
                     self._on_upstream_ended(task_id, state, None, now)
             elif self._context.outbox.is_outdated(task_id, None):
-                self._unread[task_id] = None
-            elif is_entry(task_id) and array_prefix_of(task_id) in self._lifecycle.task_cache.array_counts.expected:
+                self._upstreams_to_read[task_id] = None
+            elif (
+                is_entry(task_id)
+                and array_prefix_of(task_id) in self._lifecycle.task_cache.array_counts.unfinished_prefixes
+            ):
                 pass  # The entry is not written yet.
             else:
                 self._on_missing(task_id, now)
@@ -185,13 +188,13 @@ class Dependencies:
         if is_array(upstream):
             read_arrays(self._context, [upstream], partial(self._on_sweep_read, upstream), now)
         else:
-            self._ended.append(_EndedUpstream(upstream, state, spec))
+            self._ended_upstreams.append(_EndedUpstream(upstream, state, spec))
 
     def _on_sweep_read(self, upstream: bytes, rows: dict[bytes, TaskRow], now: float) -> None:
         """Wait for an unfinished retry in the sweep of an ended upstream array, or read how the sweep has ended."""
         sweep = Sweep(upstream, rows) if upstream in rows else None
         if sweep is not None and sweep.unfinished:
-            self._postponed.setdefault(sweep.unfinished[0].id, {})[upstream] = None
+            self._awaiting_retry.setdefault(sweep.unfinished[0].id, {})[upstream] = None
             self._lifecycle.has_dependents = True
         elif sweep is not None and sweep.has_all_arrays:
             read_end(self._context, sweep, partial(self._on_sweep_ended, upstream, sweep.first.spec))
@@ -206,23 +209,23 @@ class Dependencies:
         if state is None:
             self._on_missing(upstream, now)
         else:
-            self._ended.append(_EndedUpstream(upstream, state, spec))
+            self._ended_upstreams.append(_EndedUpstream(upstream, state, spec))
 
     def _on_missing(self, upstream: bytes, now: float) -> None:
         """Treat an upstream task without a row as purged, unless an absent scheduler may still have the row."""
-        if self._standbys.is_all_here(now):
-            self._ended.append(_EndedUpstream(upstream, PURGED, None))
+        if self._standbys.has_all_commits(now):
+            self._ended_upstreams.append(_EndedUpstream(upstream, PURGED, None))
         else:
-            self._unknown[upstream] = None
+            self._missing_upstreams[upstream] = None
 
     def _notify_dependents(self, ended: _EndedUpstream, count: int, now: float) -> int:
         """Notify the next `count` dependents of an upstream task that has ended. Returns how many were found."""
         upstream = ended.id
         keys = self._conditions.starting_with(upstream, count, ended.cursor)
         if len(keys) == count:
-            self._ended.appendleft(replace(ended, cursor=keys[-1]))
+            self._ended_upstreams.appendleft(replace(ended, cursor=keys[-1]))
         dependents = [
-            (condition, task_id) for condition, task_id in map(_unpack, keys) if task_id + upstream in self._open
+            (condition, task_id) for condition, task_id in map(_unpack, keys) if task_id + upstream in self._unmet
         ]
         has_succeeded = None if ended.state == PURGED else ended.state == SUCCEEDED
 
@@ -231,13 +234,13 @@ class Dependencies:
             now_utc = self._context.utc(now)
             for condition, dependent in dependents:
                 task = self._lifecycle.tasks.get(dependent)
-                if task is None or task.state is not WAITING or not self._open.discard(dependent + upstream):
+                if task is None or task.state is not WAITING or not self._unmet.discard(dependent + upstream):
                     continue  # The dependent task has ended meanwhile, or another leader has released it.
                 if not condition.holds(has_succeeded):
                     reason = f"{_name_for(task.spec.owner, upstream, ended.spec)} {_ENDINGS[ended.state]}"
                     self._lifecycle.finish(task, CANCELLED, now_utc, reason, "dependency")
-                elif not self._open.starting_with(dependent, 1):
-                    self._lifecycle.release(task, now_utc)
+                elif not self._unmet.starting_with(dependent, 1):
+                    self._lifecycle.on_dependencies_met(task, now_utc)
 
         self._ensure_loaded([dependent for _, dependent in dependents], notify, now)
         return len(keys)

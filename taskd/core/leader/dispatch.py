@@ -37,7 +37,7 @@ class Dispatch:
         """Run one round of placement, and recall the unstarted tasks that should no longer wait at their workers."""
         rules = self._rules
         rules.review(now_utc)
-        for worker, tasks in rules.breakers.take_unwanted():
+        for worker, tasks in rules.breakers.take_tasks_to_recall():
             self.recall(worker, tasks)
         self._place(now_utc)
         rules.review(now_utc)
@@ -85,7 +85,7 @@ class Dispatch:
         """Begin an attempt for each task that placement chooses, and send the attempts to their workers in batches."""
         runs: dict[int, list[Assignment]] = {}
         sizes: dict[int, int] = {}
-        begin = self._lifecycle.begin
+        begin = self._lifecycle.begin_attempt
         settings = self._context.settings
         placed = place(self._lifecycle.queue, self._registry, self._rules, settings.prefetch_s, settings.prefetch_max)
         for task, worker in placed:
@@ -102,7 +102,7 @@ class Dispatch:
             if sizes[node_id] > RUN_BYTES_MAX:
                 self._send_run(worker, runs.pop(node_id))
         for node_id, batch in runs.items():
-            self._send_run(self._registry.known(node_id), batch)
+            self._send_run(self._registry.get_or_add(node_id), batch)
         rates = self._registry.policy.rates
         if queues := rates.take_placed():
             self._context.after_commit(lambda now: rates.on_sent(queues, now))

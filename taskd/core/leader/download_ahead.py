@@ -64,7 +64,7 @@ class DownloadsAhead:
                 break
         return None
 
-    def take(self, first: Task, worker: KnownWorker) -> Task:
+    def take_task_for(self, first: Task, worker: KnownWorker) -> Task:
         """The task that this worker gets when it is the turn of `first`.
 
         If another worker has downloaded the input of `first`, this worker gets a nearby entry whose input it has

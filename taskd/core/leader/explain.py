@@ -86,7 +86,7 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay, StateElsewhere,
     MayStillRun. An open array has the reason of its first entry that waits, or else Entries."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
-        return WaitReason("Dependency", scheduler.leader.dependencies.text(task.id))
+        return WaitReason("Dependency", scheduler.leader.dependencies.wait_text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
         return _explain_array(scheduler, scheduler.leader.arrays, task)
     if task.state is TaskState.SCHEDULED:
@@ -128,7 +128,7 @@ def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> Wait
 
 def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitReason:
     """How far an open array is, and the reason of its first entry that waits."""
-    text = arrays.text(array.id)
+    text = arrays.progress_text(array.id)
     first = arrays.first_waiting(array.id)
     if first is None:
         return WaitReason("Entries", text)
@@ -501,7 +501,7 @@ def _explain_cap(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRe
 
 def _limit_text(name: str, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> str:
     """How many tasks hold the limit `name`, and which owner has most of them."""
-    holders = registry.holders()[name]
+    holders = registry.limit_holders()[name]
     ((main_owner, count),) = holders.most_common(1)
     total = holders.total()
     tasks = "1 task holds it" if total == 1 else f"{total} tasks hold it"
@@ -605,7 +605,7 @@ def _why_unable(worker: KnownWorker, scheduling_class: SchedulingClass, no_files
         return "has more CPUs or GPUs than one user may hold (user_max)"
     if not offer.slots and not offer.closed:
         return "has no slots"
-    return next((why for kind, why in WHY.items() if kind & worker.refuses & scheduling_class.kinds), "")
+    return next((why for kind, why in WHY.items() if kind & worker.refused_kinds & scheduling_class.kinds), "")
 
 
 def _explain_running(task: Task, worker: str) -> WaitReason:

@@ -42,11 +42,11 @@ class FailingWorkers:
 
     def listed(self) -> list[FailingWorker]:
         """The open breakers of connected workers, for works that go on."""
-        if not self._breakers.with_open:
+        if not self._breakers.tripped_works:
             return []
         waiting = {(it.owner, it.type) for it in self._task_cache.queue.waiting()}
         found = []
-        for work in self._breakers.with_open.values():
+        for work in self._breakers.tripped_works.values():
             if not self._is_active(work) or self._breakers.awaits_first_results(work):
                 continue
             for node_id, breaker in work.open.items():
@@ -68,7 +68,7 @@ class FailingWorkers:
 
     def names_for(self, array: bytes) -> str:
         """The workers that get only trials of this array; empty if there are none."""
-        work = self._breakers.with_open.get(array)
+        work = self._breakers.tripped_works.get(array)
         if work is None:
             return ""
         return self._names([node_id for node_id, breaker in work.open.items() if breaker.is_failing])
@@ -78,7 +78,7 @@ class FailingWorkers:
 
         Empty unless that is true of all failed entries, and this leader has seen all results.
         """
-        work = self._breakers.with_open.get(array)
+        work = self._breakers.tripped_works.get(array)
         if work is None or not succeeded or not failed:
             return ""
         broken = {node_id: it for node_id, it in work.open.items() if it.is_failing and not it.successes}

@@ -43,7 +43,7 @@ class HistoryReview:
         self._expired_before_utc = context.utc(now) - settings.history_age_max_s
         self._expired_commits = VersionVector(retention.commits_older_than(settings.history_age_max_s))
         self._marks_left = deque((HAS_FILES, WITHOUT_FILES))
-        self._before = b""  # where the next page with the first of these marks begins
+        self._cursor = b""  # where the next page with the first of these marks begins
         self._kept_rows = Counter[str]()  # by owner
         self._judged_arrays: set[bytes] = set()
         # The tasks and sweeps that lose their mark: for each of their rows, the commit that was judged.
@@ -58,7 +58,7 @@ class HistoryReview:
         if self._to_unmark:
             self._unmark_some(then, now)
             return
-        before = self._before
+        before = self._cursor
         notability = self._marks_left[0]
         self._context.read(lambda call: ReadNotable(call, notability, before), partial(self._on_page, then))
 
@@ -69,11 +69,11 @@ class HistoryReview:
         """
         rows = [row for row in page.rows if 0 < row.finished_s < self._counted_before_utc]
         array_ids = [row.id for row in rows if is_array(row.id)]
-        self._before = page.before or b""
+        self._cursor = page.before or b""
         if len(array_ids) > ROWS_AT_ONCE:
             del array_ids[ROWS_AT_ONCE:]
             rows = [row for row in rows if row.id >= array_ids[-1]]
-            self._before = array_ids[-1]
+            self._cursor = array_ids[-1]
         elif page.before is None:
             self._marks_left.popleft()
 

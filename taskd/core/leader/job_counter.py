@@ -18,7 +18,7 @@ def with_job_number(new: NewTask, common: SchedulerContext, now_utc: float) -> N
         return new
     count = int(common.metadata.watermark("", COUNTER))
     entry_count = count_of(new.spec.array) if new.spec.array is not None else 0
-    common.metadata.mark("", COUNTER, float(count + 1 + entry_count), now_utc)
+    common.metadata.raise_watermark("", COUNTER, float(count + 1 + entry_count), now_utc)
     spec = replace(new.spec, job_number=job_number(count, _scheduler_index(common)))
     return NewTask(new.id, spec, encode(spec))
 

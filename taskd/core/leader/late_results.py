@@ -44,45 +44,45 @@ class LateResults:
         self._ensure_loaded = ensure_loaded
         self._standbys = standbys
         self._retention = retention
-        self._acknowledged = acknowledged
+        self._to_acknowledge = acknowledged
         self._on_finished = on_finished
 
-    def take(self, sender: int, late: list[AttemptEnded], now: float) -> None:
+    def process(self, sender: int, late: list[AttemptEnded], now: float) -> None:
         """Process results, and acknowledge those whose commit is known, now or after a read. A result without a valid
         signature is ignored and never acknowledged, because another scheduler may know an older secret."""
-        genuine = set(self._context.common.signer.genuine(dict.fromkeys(ended.key for ended in late)))
+        genuine = set(self._context.common.signer.verified_keys(dict.fromkeys(ended.key for ended in late)))
         if forged := [ended.key for ended in late if ended.key not in genuine]:
             self._outbox.after_durable(Forged(sender, "Finished", forged[0], len(forged)))
-        is_all_here = self._standbys.is_all_here(now)
+        has_all_commits = self._standbys.has_all_commits(now)
         # For each result whose task is not in memory: whether we know the commit that created the attempt.
         not_in_memory: dict[AttemptEnded, bool] = {}
         for ended in [ended for ended in late if ended.key in genuine]:
             key = ended.key
             task = self._lifecycle.tasks.get(key.task_id)
-            is_commit_known = self._outbox.version_vector.covers(key.commit_id) or is_all_here
+            is_commit_known = self._outbox.version_vector.covers(key.commit_id) or has_all_commits
             if task is None:
                 not_in_memory[ended] = is_commit_known
             elif ended.outcome == Outcome.OK:
                 if task.key is not None:
                     self._cancel_open_attempt(task, task.key)
-                self._lifecycle.late_success(task, ended, sender, self._context.utc(now))
+                self._lifecycle.on_late_success(task, ended, sender, self._context.utc(now))
                 self._acknowledge(sender, key)
             elif is_commit_known:
-                self._lifecycle.note_late(task, ended, sender)
+                self._lifecycle.record_late_result(task, ended, sender)
                 self._acknowledge(sender, key)
         if not_in_memory:
             self._look_up(sender, not_in_memory, now)
 
     def _acknowledge(self, sender: int, key: AttemptKey) -> None:
         """Queue the acknowledgement of a late result, and stop tracking its attempt as one of an unknown leader."""
-        self._acknowledged[sender].append(key)
+        self._to_acknowledge[sender].append(key)
         self._stats.late_results += 1
         if (worker := self._registry.get(sender)) is not None:
-            worker.foreign.pop(key, None)
+            worker.foreign_attempts.pop(key, None)
 
     def _cancel_open_attempt(self, task: Task, key: AttemptKey) -> None:
         """Call off the open attempt of a task, because another attempt has succeeded."""
-        worker = self._registry.known(task.record.attempts[-1].worker)
+        worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.release(task)
         if worker.is_connected:
             self._outbox.send(worker.node_id, Cancel(self._context.term, (key,), is_given_up=True))
@@ -104,13 +104,13 @@ class LateResults:
                     continue
                 # Schedulers may have come or gone during the read, so the commit must be known before and after it.
                 is_covered = self._outbox.version_vector.covers(ended.key.commit_id)
-                is_known_still = is_covered or self._standbys.is_all_here(now)
+                is_known_still = is_covered or self._standbys.has_all_commits(now)
                 if not (is_known and is_known_still):
                     continue  # The worker will send the result again.
                 # A task that is purged, or is about to be, has no record to update.
                 if row is not None and not self._retention.may_be_purged(row):
                     task = ended_tasks.setdefault(task_id, Task.from_row(row))
-                    self._lifecycle.note_late(task, ended, sender)
+                    self._lifecycle.record_late_result(task, ended, sender)
                 self._acknowledge(sender, ended.key)
             if loaded:
                 self._on_finished(sender, Finished(tuple(loaded)), now)

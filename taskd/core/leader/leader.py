@@ -79,22 +79,22 @@ class Leader:
         # These parts exchange rows with other schedulers.
         self.worker_expiry = WorkerExpiry(context, self.registry)
         self._reconciler = Reconciler(context, self.lifecycle, self.registry)
-        self.merger = Merger(context, self.worker_expiry.follow, self._reconciler)
+        self.merger = Merger(context, self.worker_expiry.on_row_merged, self._reconciler)
         self.standbys = StandbyTracker(context, self.merger, self._on_merged)
         # These parts process results.
         self._retention = Retention(context)
         self.failing_workers = FailingWorkers(self.rules.breakers, self.task_cache, self.registry)
         self.arrays = Arrays(context, self.lifecycle, self.failing_workers, self._room_for_entries, self._cancel)
         # The attempts to acknowledge in this turn, by worker.
-        self._acknowledged: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)
-        self._late = LateResults(
+        self._to_acknowledge: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)
+        self._late_results = LateResults(
             context,
             self.lifecycle,
             self.registry,
             self.standbys,
             self._retention,
             self.ensure_loaded,
-            acknowledged=self._acknowledged,
+            acknowledged=self._to_acknowledge,
             on_finished=self.on_finished,
         )
         self._at_most_once = AtMostOnceGuard(context, self.task_cache.queue, self.standbys)
@@ -102,19 +102,20 @@ class Leader:
         self.dependencies = Dependencies(context, self.lifecycle, self.standbys, self.ensure_loaded)
         self._dispatch = Dispatch(context, self.lifecycle, self.registry, self.rules)
         self.preemption = Preemption(context, self.task_cache.queue, self.registry, self.rules)
-        self._awaited: dict[int, None] = {}  # workers whose report placement waits for
+        self._awaited_workers: dict[int, None] = {}  # workers whose report placement waits for
         self._registering: dict[int, msg.Register] = {}  # by worker: a report that waits for a read from disk
         self.schedules = Schedules(context)
         self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
         self._purger = Purger(
-            self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy, self.standbys.is_all_here
+            self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy, self.standbys.has_all_commits
         )
         self._being_retried: dict[int, set[bytes]] = {}  # by call: the tasks whose rows are being read for a retry
         # For each disconnected worker: when its open attempts count as lost.
-        self._grace: Deadlines[int] = Deadlines()
-        self._long_task_grace: Deadlines[int] = Deadlines()  # the later deadline for attempts that have run for long
+        self._grace_deadlines: Deadlines[int] = Deadlines()
+        # The later deadline for attempts that have run for long.
+        self._long_task_deadlines: Deadlines[int] = Deadlines()
         self._timers: Deadlines[str] = Deadlines()
-        self._reading_calls: dict[int, None] = {}  # client calls that wait for a read from disk
+        self._calls_awaiting_read: dict[int, None] = {}  # client calls that wait for a read from disk
 
     def ensure_loaded(
         self, ids: list[bytes], then: Callable[[dict[bytes, msg.TaskRow], float], None], now: float
@@ -135,10 +136,10 @@ class Leader:
     def load(self, backlog: Backlog, now: float) -> None:
         """Load the unfinished tasks. Open attempts wait for their workers to reconnect."""
         for task in self.lifecycle.load(backlog, self.context.utc(now)):
-            worker = self.registry.known(task.record.attempts[-1].worker)
-            worker.give(task)
+            worker = self.registry.get_or_add(task.record.attempts[-1].worker)
+            worker.assign(task)
         for dependent in backlog.dependents:
-            self.dependencies.enter(dependent.id, dependent.state, dependent.after)
+            self.dependencies.register(dependent.id, dependent.state, dependent.after)
 
     def begin(self, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
         """Start to lead, after everything is loaded. `others` are the connected schedulers. For `is_behind`, see
@@ -168,18 +169,18 @@ class Leader:
         """Stop, because another scheduler leads. Reads that are in progress are ignored."""
         self.context.is_over = True
         self.standbys.answer_waiting_calls(is_closing=True)
-        for call in self._reading_calls:
+        for call in self._calls_awaiting_read:
             self.outbox.at_once(Reply(call, NoLeader()))
 
     def _pause_placement_for(self, node_id: int, now: float) -> None:
         """Pause placement until this worker has reported its attempts and their results."""
-        if not self._awaited:
+        if not self._awaited_workers:
             self._timers.set("await", now + AWAIT_WORKERS_S)
-        self._awaited[node_id] = None
+        self._awaited_workers[node_id] = None
 
     def _resume_placement_for(self, node_id: int) -> None:
         """Let placement stop waiting for this worker's report."""
-        self._awaited.pop(node_id, None)
+        self._awaited_workers.pop(node_id, None)
 
     # -- Peers ---------------------------------------------------------------------------------------------------------
 
@@ -191,7 +192,7 @@ class Leader:
         worker = self.registry.get(event.node_id)
         if worker is None or not worker.is_connected:
             return
-        worker.leaves(self.context.utc(now), has_stopped=event.is_orderly)
+        worker.on_disconnected(self.context.utc(now), has_stopped=event.is_orderly)
         self.worker_expiry.remember(worker, now)
         kind = "node.stopped" if event.is_orderly else "node.lost"
         self.outbox.after_durable(AnnounceNode(kind, worker.node_id, event.reason))
@@ -207,9 +208,9 @@ class Leader:
         run for long."""
         for task in worker.assigned.values():
             task.unreachable_since_utc = task.unreachable_since_utc or self.context.utc(now)
-        self._grace.set(worker.node_id, now + grace_s)
-        if self._long_task_grace.get(worker.node_id) is None:
-            self._long_task_grace.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
+        self._grace_deadlines.set(worker.node_id, now + grace_s)
+        if self._long_task_deadlines.get(worker.node_id) is None:
+            self._long_task_deadlines.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
 
     def _is_worth_waiting(self, task: Task, now: float) -> bool:
         """Whether the disconnected worker of this task gets more time. A new attempt would waste the work of a task
@@ -223,7 +224,7 @@ class Leader:
         """End these tasks' attempts on this worker as lost. `reason` is for users, and `cause` for the metrics."""
         for task in list(tasks):
             worker.release(task)
-            self.lifecycle.lose(task, reason, cause, self.context.utc(now))
+            self.lifecycle.lose_attempt(task, reason, cause, self.context.utc(now))
 
     # -- Workers' messages ---------------------------------------------------------------------------------------------
 
@@ -257,11 +258,11 @@ class Leader:
         if node is None:
             return  # The worker disconnected while this message waited.
         self._resume_placement_for(sender)
-        worker = self.registry.known(sender)
-        worker.arrives(node, message.offer, self.context.utc(now))
+        worker = self.registry.get_or_add(sender)
+        worker.on_registered(node, message.offer, self.context.utc(now))
         worker.adoptable = frozenset(message.adoptable)
-        self._grace.clear(sender)
-        self._long_task_grace.clear(sender)
+        self._grace_deadlines.clear(sender)
+        self._long_task_deadlines.clear(sender)
         self.worker_expiry.remember(worker, now)
         self.outbox.send(sender, msg.Registered(term))
         if message.unacknowledged:
@@ -283,7 +284,7 @@ class Leader:
         self._at_most_once.on_attempts_reported(
             (*reported, message.newest) if message.newest is not None else reported, now
         )
-        foreign_task_ids = [key.task_id for key in worker.foreign]
+        foreign_task_ids = [key.task_id for key in worker.foreign_attempts]
         if foreign_task_ids:
             self._pause_placement_for(sender, now)
             self.ensure_loaded(foreign_task_ids, partial(self._reconcile_again, worker), now)
@@ -294,13 +295,13 @@ class Leader:
 
     def _reconcile(self, worker: KnownWorker, held: tuple[msg.AttemptKey, ...], now: float) -> None:
         """Reconcile the attempts that a worker holds, and cancel the unwanted attempts."""
-        unwanted = self._reconciler.sort_out(worker, held, now)
+        unwanted = self._reconciler.reconcile_attempts(worker, held, now)
         if not worker.is_connected:
             return
-        cancelled = tuple(key for key in unwanted if self.lifecycle.current(key) is not None)
+        cancelled = tuple(key for key in unwanted if self.lifecycle.task_of_open_attempt(key) is not None)
         if cancelled:
             self.outbox.send(worker.node_id, msg.Cancel(self.term, cancelled))
-        given_up = tuple(key for key in unwanted if self.lifecycle.current(key) is None)
+        given_up = tuple(key for key in unwanted if self.lifecycle.task_of_open_attempt(key) is None)
         if given_up:
             self.outbox.send(worker.node_id, msg.Cancel(self.term, given_up, is_given_up=True))
 
@@ -308,13 +309,13 @@ class Leader:
         """Reconcile the worker's unknown attempts again, now that their tasks are in memory."""
         if worker.is_connected:
             self._resume_placement_for(worker.node_id)
-            self._reconcile(worker, tuple(worker.foreign), now)
+            self._reconcile(worker, tuple(worker.foreign_attempts), now)
 
     def on_offering(self, sender: int, message: msg.Offering, now: float) -> None:
         """Apply a worker's new offer of slots and resources, or put it into the worker's pending registration."""
         worker = self._connected_worker(sender)
         if worker is not None:
-            worker.takes(message.offer)
+            worker.set_offer(message.offer)
         elif sender in self._registering:
             self._registering[sender] = replace(self._registering[sender], offer=message.offer)
 
@@ -340,12 +341,12 @@ class Leader:
         """
         now_utc = self.context.utc(now)
         for started in message.attempts:
-            task = self.lifecycle.current(started.key)
+            task = self.lifecycle.task_of_open_attempt(started.key)
             is_new = task is not None and task.state is TaskState.ASSIGNED and started.started_utc > 0
-            self.lifecycle.started(started, now_utc)
+            self.lifecycle.on_started(started, now_utc)
             if task is None:
                 continue
-            worker = self.registry.known(task.record.attempts[-1].worker)
+            worker = self.registry.get_or_add(task.record.attempts[-1].worker)
             if started.memory_bytes:
                 self.rules.memory.on_measured(task, started.memory_bytes)
             if started.progress is not None and started.progress.is_delivery:
@@ -362,27 +363,27 @@ class Leader:
         self._resume_placement_for(sender)
         now_utc = self.context.utc(now)
         worker.reported_utc = now_utc
-        acknowledged = self._acknowledged[sender]
+        acknowledged = self._to_acknowledge[sender]
         late: list[msg.AttemptEnded] = []
         for ended in map(bounded_end, message.attempts):
-            task = self.lifecycle.current(ended.key)
+            task = self.lifecycle.task_of_open_attempt(ended.key)
             if task is None:
                 late.append(ended)
                 continue
             # The attempt's worker is the sender, unless the worker came back under another node id.
-            self.registry.known(task.record.attempts[-1].worker).release(task)
-            judged = self.rules.memory.judge(task, worker, ended, now_utc) if task.spec.type == "command" else ended
+            self.registry.get_or_add(task.record.attempts[-1].worker).release(task)
+            judged = self.rules.memory.on_ended(task, worker, ended, now_utc) if task.spec.type == "command" else ended
             if judged.outcome == _SPAWN_FAILED:
                 judged = judge_missing_inputs(task, judged, self.context, self.standbys, now)
-            judged = self.rules.returns.judge(task, judged, now, now_utc)
-            self.lifecycle.ended(task, judged, now_utc)
+            judged = self.rules.returns.on_ended(task, judged, now, now_utc)
+            self.lifecycle.on_ended(task, judged, now_utc)
             self.rules.on_ended(task, now)
             if ended.started_utc:
                 worker.advanced_utc = now_utc
                 worker.last_end_utc = max(worker.last_end_utc, ended.ended_utc)
             acknowledged.append(ended.key)
         if late:
-            self._late.take(sender, late, now)
+            self._late_results.process(sender, late, now)
 
     def _connected_worker(self, node_id: int) -> KnownWorker | None:
         worker = self.registry.get(node_id)
@@ -392,7 +393,7 @@ class Leader:
 
     def on_submitted(self, event: ev.Submitted, now: float) -> None:
         """Take all tasks of a submission, or none."""
-        if event.run is not None and not self.schedules.wants(event.run):
+        if event.run is not None and not self.schedules.should_start(event.run):
             self.outbox.after_durable(Reply(event.call, Conflict("the schedule has changed")))
             return
         try:
@@ -409,7 +410,7 @@ class Leader:
             return
         retried = [new.spec.retry_of for new in event.tasks if new.spec.retry_of]
         if retried:  # The original tasks are read first, because they record their retry in the same commit.
-            self._reading_calls[event.call] = None
+            self._calls_awaiting_read[event.call] = None
             self._being_retried[event.call] = set(retried)
             self.admission.reserve(event)
             ids = [*retried, *(new.id for new in event.tasks)]
@@ -428,7 +429,7 @@ class Leader:
 
         The submission is rejected if it retries an array that already has another retry.
         """
-        del self._reading_calls[event.call]
+        del self._calls_awaiting_read[event.call]
         del self._being_retried[event.call]
         self.admission.release(event)
         for new in event.tasks:
@@ -450,7 +451,7 @@ class Leader:
             if row is not None and (is_array(row.id) or not self._retention.may_be_purged(row)):
                 task = Task.from_row(row)
             if task is not None:
-                self.lifecycle.note_retry(task, new.id)
+                self.lifecycle.link_retry(task, new.id)
                 if is_array(task.id):
                     self.dependencies.on_retried(task.id, now)
 
@@ -465,7 +466,7 @@ class Leader:
             if not is_accepted:
                 known.append(new.id)
         if event.run is not None:
-            self.schedules.started(event.run, now)
+            self.schedules.on_started(event.run, now)
         self.outbox.after_durable(Reply(event.call, known, promises=True))
 
     def on_cancel_requested(self, event: ev.CancelRequested, now: float) -> None:
@@ -473,10 +474,10 @@ class Leader:
 
         If the user has cancelled all of them before, their workers are also told to stop waiting for them.
         """
-        self._reading_calls[event.call] = None
+        self._calls_awaiting_read[event.call] = None
 
         def cancelled(found: list[bytes], now: float) -> None:
-            del self._reading_calls[event.call]
+            del self._calls_awaiting_read[event.call]
             self.outbox.after_durable(Reply(event.call, found))
 
         tasks = [task for task in map(self.lifecycle.tasks.get, event.ids) if task is not None]
@@ -508,9 +509,9 @@ class Leader:
         for node_id, tasks in by_worker.items():
             if self._connected_worker(node_id) is not None:
                 self.outbox.send(node_id, msg.Cancel(self.term, tuple(tasks), is_repeated=True))
-            elif self._long_task_grace.get(node_id) is not None and self._grace.get(node_id) is None:
+            elif self._long_task_deadlines.get(node_id) is not None and self._grace_deadlines.get(node_id) is None:
                 self._declare_lost(
-                    self.registry.known(node_id), tasks.values(), "its worker is gone", "worker_lost", now
+                    self.registry.get_or_add(node_id), tasks.values(), "its worker is gone", "worker_lost", now
                 )
 
     def _cancel(self, ids: list[bytes], user: str, then: Callable[[list[bytes], float], None], now: float) -> None:
@@ -533,9 +534,9 @@ class Leader:
         for node_id, keys in by_worker.items():
             if self._connected_worker(node_id) is not None:
                 self.outbox.send(node_id, msg.Cancel(self.term, tuple(keys)))
-            elif self._long_task_grace.get(node_id) is not None and self._grace.get(node_id) is None:
+            elif self._long_task_deadlines.get(node_id) is not None and self._grace_deadlines.get(node_id) is None:
                 # The worker is away, in its longer grace period. Check again whether its tasks are worth the wait.
-                self._grace.set(node_id, now)
+                self._grace_deadlines.set(node_id, now)
         return found
 
     def on_requeue_requested(self, event: ev.RequeueRequested, now: float) -> None:
@@ -554,7 +555,7 @@ class Leader:
         """Send each message to the worker of its attempt, if the attempt is open and the worker is connected."""
         reached = []
         for message in messages:
-            task = self.lifecycle.current(message.key)
+            task = self.lifecycle.task_of_open_attempt(message.key)
             worker = self._connected_worker(task.record.attempts[-1].worker) if task is not None else None
             if worker is not None:
                 self.outbox.send(worker.node_id, message)
@@ -609,7 +610,7 @@ class Leader:
         if self.policy.queues == before:
             return
         self.lifecycle.queue.unpark(list(self.lifecycle.queue.parked))
-        self.lifecycle.queue.ask_all_again()
+        self.lifecycle.queue.mark_all_fresh()
         paused = {name for name, queue in self.policy.queues.items() if queue.may_stop_tasks}
         if not paused:
             return
@@ -620,7 +621,7 @@ class Leader:
         """Apply the new settings, and let placement reconsider all waiting tasks."""
         self.policy.configure(self.context.settings)
         self.lifecycle.queue.unpark(list(self.lifecycle.queue.parked))
-        self.lifecycle.queue.ask_all_again()
+        self.lifecycle.queue.mark_all_fresh()
 
     # -- What other leaders have decided -------------------------------------------------------------------------------
 
@@ -636,8 +637,8 @@ class Leader:
         """A merge is complete: reconcile the attempts that the other scheduler gave to workers."""
         self._remember_schedulers(now)  # The other scheduler may have forgotten some of us.
         for worker in self.registry:
-            self._reconcile(worker, tuple(worker.foreign), now)
-            if worker.assigned and not worker.is_connected and self._grace.get(worker.node_id) is None:
+            self._reconcile(worker, tuple(worker.foreign_attempts), now)
+            if worker.assigned and not worker.is_connected and self._grace_deadlines.get(worker.node_id) is None:
                 self._start_grace_period(worker, self.context.settings.restart_grace_s, now)
 
     def _remember_schedulers(self, now: float) -> None:
@@ -649,10 +650,10 @@ class Leader:
 
     def end_turn(self, now: float) -> None:
         """At the end of a turn: acknowledge results, run the timers that are due, and hand out tasks."""
-        for node_id, keys in self._acknowledged.items():
+        for node_id, keys in self._to_acknowledge.items():
             if keys:
                 self.outbox.send(node_id, msg.Acknowledged(self.term, tuple(keys)))
-        self._acknowledged.clear()
+        self._to_acknowledge.clear()
         # Timers run before placement, because a task that has just expired must not start.
         now_utc = self.context.utc(now)
         has_overdue_timers = self.lifecycle.tick(now_utc)
@@ -665,28 +666,28 @@ class Leader:
         if self.policy.queues:
             self.lifecycle.queue.unpark([("rate", queue) for queue in self.policy.rates.take_due(now)])
         self.schedules.end_turn(now)
-        self.rules.reservations.review()  # A holder may have been cancelled, or a worker lost.
+        self.rules.reservations.release_outdated()  # A holder may have been cancelled, or a worker lost.
         queue = self.lifecycle.queue
-        may_hand_out = not (self.is_stopping or self._awaited or has_overdue_timers)
+        may_hand_out = not (self.is_stopping or self._awaited_workers or has_overdue_timers)
         self.is_handing_out = may_hand_out
         while True:
-            if may_hand_out and (self.registry.grown or queue.fresh):
+            if may_hand_out and (self.registry.with_new_capacity or queue.fresh):
                 self._dispatch.hand_out(now_utc)
             self.task_cache.end_turn(now)
             # Placement can move spilled tasks to the head of a queue, or end a reservation. Then it runs again.
-            if not (may_hand_out and (self.registry.grown or queue.fresh)):
+            if not (may_hand_out and (self.registry.with_new_capacity or queue.fresh)):
                 break
 
     # -- Time ----------------------------------------------------------------------------------------------------------
 
     def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
         """When tick has something to do, monotonic."""
-        timers_utc = earliest(self.task_cache.timers.next(), self.schedules.next())
+        timers_utc = earliest(self.task_cache.timers.next(), self.schedules.next_due_utc())
         return earliest(
-            self._grace.next(),
-            self._long_task_grace.next(),
+            self._grace_deadlines.next(),
+            self._long_task_deadlines.next(),
             self._timers.next(),
-            self._at_most_once.due,
+            self._at_most_once.next_deadline,
             self.policy.rates.next_deadline() if self.policy.queues else None,
             now if self.dependencies.is_behind else None,
             None if timers_utc is None else timers_utc - utc_offset_s,
@@ -696,7 +697,7 @@ class Leader:
         """Run the periodic jobs that are due, and declare attempts lost whose worker has stayed away for too long."""
         for timer in self._timers.pop_due(now):
             if timer == "await":
-                self._awaited.clear()
+                self._awaited_workers.clear()
             elif timer == "review":
                 self._timers.set("review", now + REVIEW_S)
                 if self.is_handing_out:
@@ -711,7 +712,7 @@ class Leader:
                 self.worker_expiry.prune(now)
             else:
                 self._purge(now)
-        for node_id in (*self._grace.pop_due(now), *self._long_task_grace.pop_due(now)):
+        for node_id in (*self._grace_deadlines.pop_due(now), *self._long_task_deadlines.pop_due(now)):
             self._on_grace_expired(node_id, now)
 
     def _on_grace_expired(self, node_id: int, now: float) -> None:
@@ -720,9 +721,9 @@ class Leader:
         if worker is None:
             return  # The worker was forgotten.
         if node_id in self._registering:  # The worker is back, and only waits for our disk.
-            self._grace.set(node_id, now + REVIEW_S)
+            self._grace_deadlines.set(node_id, now + REVIEW_S)
             return
-        spares_long_tasks = self._long_task_grace.get(node_id) is not None
+        spares_long_tasks = self._long_task_deadlines.get(node_id) is not None
         lost = list(worker.assigned.values())
         if spares_long_tasks:
             lost = [task for task in lost if not self._is_worth_waiting(task, now)]
@@ -741,7 +742,7 @@ class Leader:
         If more is left to do, the next step follows in a second.
         """
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
-        self._retention.count(now)
+        self._retention.advance_leader_time(now)
         self._purger.step(lambda now: self._timers.set("purge", now + 1.0), now)
 
     def _is_in_use(self, task_id: bytes) -> bool:
@@ -753,9 +754,9 @@ class Leader:
     def gives_up_utc(self, task: Task) -> float | None:
         """When the open attempt of this task counts as lost, UTC. Only for a task whose worker is away."""
         node_id = task.record.attempts[-1].worker
-        due = self._grace.get(node_id)
+        due = self._grace_deadlines.get(node_id)
         if due is None or self._is_worth_waiting(task, due):
-            due = self._long_task_grace.get(node_id)
+            due = self._long_task_deadlines.get(node_id)
         return None if due is None else self.context.utc(due)
 
     def _log(self, level: str, event: str, **fields: object) -> None:

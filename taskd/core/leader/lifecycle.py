@@ -75,7 +75,7 @@ class TaskLifecycle:
         self._crash_limit = context.settings.crash_limit
         self._copy_problems: dict[AttemptKey, str] = {}  # see CopyStatus
         # For dependencies.py: new tasks that wait for other tasks and, while any task waits, all tasks that end.
-        self.news: list[Task] = []
+        self.dependency_changes: list[Task] = []
         self.has_dependents = False
 
     # -- From the outside ----------------------------------------------------------------------------------------------
@@ -85,7 +85,7 @@ class TaskLifecycle:
         tasks = self.task_cache.load(backlog)
         for task in tasks:
             if task.spec.after:
-                self.note(task)
+                self.report_to_dependencies(task)
             self._finish_if_cancelled(task, now_utc)
         return [task for task in tasks if task.key is not None]
 
@@ -96,24 +96,24 @@ class TaskLifecycle:
         if task is None:
             task = fresh
         else:
-            self.task_cache.take_out(task)
+            self.task_cache.remove(task)
             task.update_from(fresh)
         if is_new:
             self._outbox.insert(task)
         else:
             self._outbox.update(task)
         if task.spec.after or self.has_dependents:
-            self.note(task)
+            self.report_to_dependencies(task)
         if task.state < SUCCEEDED:
             self.task_cache.add(task)
             self._finish_if_cancelled(task, now_utc)
         elif task.spec.entry is not None and is_entry(task.id):
-            self.task_cache.array_counts.enter(task.id, task.state)
+            self.task_cache.array_counts.add_entry(task.id, task.state)
         return task
 
-    def note(self, task: Task) -> None:
+    def report_to_dependencies(self, task: Task) -> None:
         """Report a task to dependencies.py: it waits for other tasks, or they may wait for it."""
-        self.news.append(task)
+        self.dependency_changes.append(task)
         self.has_dependents = True
 
     def _finish_if_cancelled(self, task: Task, now_utc: float) -> None:
@@ -146,10 +146,10 @@ class TaskLifecycle:
         if spec.array is None:
             self._stats.count_submitted(spec.type, spec.queue)
         if state is WAITING:
-            self.note(task)
+            self.report_to_dependencies(task)
         return True
 
-    def release(self, task: Task, now_utc: float) -> None:
+    def on_dependencies_met(self, task: Task, now_utc: float) -> None:
         """The dependencies of this task are met. It now waits for its start time, or for a worker."""
         if task.spec.not_before_utc > now_utc:
             task.record.due_utc = task.spec.not_before_utc
@@ -158,7 +158,7 @@ class TaskLifecycle:
         else:
             self._requeue(task, now_utc)
 
-    def note_retry(self, task: Task, retry_id: bytes) -> None:
+    def link_retry(self, task: Task, retry_id: bytes) -> None:
         """Record that the task `retry_id` repeats this finished task, or some entries of this array."""
         task.retried_as = max(task.retried_as, retry_id)
         if task.notability and retry_id in self.tasks:  # Otherwise a failure would outlive the success of its retry.
@@ -187,7 +187,7 @@ class TaskLifecycle:
 
     # -- Attempts ------------------------------------------------------------------------------------------------------
 
-    def begin(self, task: Task, worker: int, now_utc: float) -> AttemptKey:
+    def begin_attempt(self, task: Task, worker: int, now_utc: float) -> AttemptKey:
         """Create the next attempt of a task that was just taken from the queue, for this worker."""
         outbox = self._outbox
         attempts = task.record.attempts
@@ -196,7 +196,7 @@ class TaskLifecycle:
             self._stats.wait.observe(now_utc - task.changed_s)
         term = outbox.term
         lsn = outbox.lsn
-        signature = self._signer.of_attempt(task.id, number, term, lsn)
+        signature = self._signer.sign_attempt(task.id, number, term, lsn)
         attempts.append(Attempt(number, term, lsn, worker, now_utc, signature=signature))
         key = AttemptKey(task.id, number, term, lsn, signature)
         task.key = key
@@ -205,16 +205,16 @@ class TaskLifecycle:
         outbox.update(task)
         return key
 
-    def current(self, key: AttemptKey) -> Task | None:
+    def task_of_open_attempt(self, key: AttemptKey) -> Task | None:
         """The task whose open attempt has this key. None if the attempt has ended or is unknown."""
         task = self.tasks.get(key.task_id)
         return task if task is not None and task.key == key else None
 
-    def started(self, started: AttemptStarted, now_utc: float) -> None:
+    def on_started(self, started: AttemptStarted, now_utc: float) -> None:
         """Record a worker's report about an open attempt: its copies, its progress, and its start."""
-        task = self.current(started.key)
+        task = self.task_of_open_attempt(started.key)
         if task is not None and started.copies is not None and task.spec.resumes:
-            self._note_copies(task, started.key, started.copies)
+            self._record_copies(task, started.key, started.copies)
         if task is not None and started.progress not in (None, task.progress):
             line = started.progress.line
             if line != (task.progress or NO_PROGRESS).line:
@@ -227,7 +227,7 @@ class TaskLifecycle:
         self.task_cache.move(task, RUNNING, now_utc)
         self._outbox.update(task)
 
-    def _note_copies(self, task: Task, key: AttemptKey, status: CopyStatus) -> None:
+    def _record_copies(self, task: Task, key: AttemptKey, status: CopyStatus) -> None:
         """Store the copies that a worker reports for an attempt, and remember why copying fails, if it does."""
         if record_copies(task.record.attempts[-1], status):
             self._outbox.amend(task)
@@ -242,9 +242,9 @@ class TaskLifecycle:
 
     def with_copy_problems(self) -> list[Task]:
         """The running tasks whose directory cannot be copied at the moment."""
-        return [task for key in self._copy_problems if (task := self.current(key)) is not None]
+        return [task for key in self._copy_problems if (task := self.task_of_open_attempt(key)) is not None]
 
-    def ended(self, task: Task, ended: AttemptEnded, now_utc: float) -> None:
+    def on_ended(self, task: Task, ended: AttemptEnded, now_utc: float) -> None:
         """The open attempt of a task has ended: decide what follows."""
         outcome = _OUTCOMES[ended.outcome]
         attempt = task.record.attempts[-1]
@@ -263,15 +263,15 @@ class TaskLifecycle:
             self._stats.duration.observe(duration_s)
             assert task.scheduling_class is not None
             if not task.record.cancel_wanted:  # Otherwise this is not how long such a task takes.
-                task.scheduling_class.ran(duration_s)
+                task.scheduling_class.record_duration(duration_s)
         if outcome is _LOST:
             # The worker's journal shows that the attempt started, but not when. This is the earliest possible time.
             attempt.started_utc = attempt.started_utc or attempt.dispatched_utc
             if is_lost_with_shared_process(ended.report):
                 self.task_cache.isolate(task)
-            self.lose(task, _why_lost(attempt), "worker_restarted", now_utc)
+            self.lose_attempt(task, _why_lost(attempt), "worker_restarted", now_utc)
             return
-        self._close(task, attempt, outcome)
+        self._close_attempt(task, attempt, outcome)
         if outcome is _OK:
             self.finish(task, SUCCEEDED, now_utc)
         elif task.record.cancel_wanted:
@@ -288,12 +288,12 @@ class TaskLifecycle:
         else:
             self._retry_or_fail(task, outcome, now_utc)
 
-    def lose(self, task: Task, reason: str, cause: str, now_utc: float) -> None:
+    def lose_attempt(self, task: Task, reason: str, cause: str, now_utc: float) -> None:
         """Close the open attempt as lost. The task runs again, unless `on_lost` or the crash limit forbids that."""
         attempt = task.record.attempts[-1]
         attempt.reason = reason
         attempt.ended_utc = attempt.ended_utc or now_utc
-        self._close(task, attempt, _LOST)
+        self._close_attempt(task, attempt, _LOST)
         self._stats.lost[cause] += 1
         if task.record.cancel_wanted:
             self.finish(task, CANCELLED, now_utc, reason)
@@ -311,7 +311,7 @@ class TaskLifecycle:
 
     # -- Attempts that are not the open one ----------------------------------------------------------------------------
 
-    def resume(self, task: Task, key: AttemptKey, worker: int, now_utc: float) -> None:
+    def adopt_attempt(self, task: Task, key: AttemptKey, worker: int, now_utc: float) -> None:
         """Make `key` the open attempt of a queued task. Another leader handed it out, and that row has not reached
         us."""
         self.queue.remove(task)
@@ -335,13 +335,13 @@ class TaskLifecycle:
             self.task_cache.move(task, RUNNING, now_utc)
         self._outbox.update(task)
 
-    def late_success(self, task: Task, ended: AttemptEnded, worker: int, now_utc: float) -> None:
+    def on_late_success(self, task: Task, ended: AttemptEnded, worker: int, now_utc: float) -> None:
         """Finish a task, because an attempt that was given up or unknown has succeeded."""
         attempt = task.record.open_attempt
         if attempt is not None:
             attempt.reason = "another attempt succeeded first"
             attempt.ended_utc = now_utc
-            self._close(task, attempt, _LOST)
+            self._close_attempt(task, attempt, _LOST)
         late = task.attempt(ended.key) or Attempt.of(ended.key, worker, 0.0)
         _write_result(late, ended)
         # The last attempt in the list is the task's result.
@@ -349,7 +349,7 @@ class TaskLifecycle:
         _add_late_copy(task, late)
         self.finish(task, SUCCEEDED, now_utc)
 
-    def note_late(self, task: Task, ended: AttemptEnded, worker: int) -> None:
+    def record_late_result(self, task: Task, ended: AttemptEnded, worker: int) -> None:
         """Record the result of an attempt that no longer decides the task's state."""
         attempts = task.record.attempts
         late = task.attempt(ended.key)
@@ -384,7 +384,7 @@ class TaskLifecycle:
         self.task_cache.move(task, RETRYING, now_utc)
         self._outbox.update(task)
 
-    def _close(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
+    def _close_attempt(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
         """Give the open attempt its outcome, clear what the task kept for it, and trim old attempts from the record."""
         attempt.outcome = outcome
         # The time until a loss is noticed is not run time.
@@ -429,7 +429,7 @@ class TaskLifecycle:
         if notability := notability_of(spec, task.record, now_utc):
             self._mark_notable(task, notability)
         if self.has_dependents:
-            self.news.append(task)
+            self.dependency_changes.append(task)
 
     def _mark_notable(self, task: Task, notability: int) -> None:
         """Raise the notability of a task, which keeps it listed for longer.

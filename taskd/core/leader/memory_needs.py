@@ -39,25 +39,26 @@ class SweepNeed(Struct):
     """What is known about the entries of one array."""
 
     # The greatest size that an entry has reported since the last success, and before each of the recent successes.
-    recent: deque[int] = field(default_factory=lambda: deque([0], RECENT_SUCCESSES + 1))
-    killed: int = 0  # the greatest size of a killed entry, with its margin
+    recent_peaks: deque[int] = field(default_factory=lambda: deque([0], RECENT_SUCCESSES + 1))
+    killed_bytes: int = 0  # the greatest size of a killed entry, with its margin
     killed_utc: float = 0.0  # when that was last set
-    succeeded: int = 0  # the greatest peak of an entry that has succeeded
-    measured: dict[bytes, Task] = {}  # by id: running entries that have reported a size. A lost one has the size 0.
+    succeeded_bytes: int = 0  # the greatest peak of an entry that has succeeded
+    # By id: running entries that have reported a size. A lost one has the size 0.
+    measured_entries: dict[bytes, Task] = {}
 
     def on_success(self, peak: int) -> None:
-        """Record the peak memory of an entry that has succeeded, and start a new period in `recent`.
+        """Record the peak memory of an entry that has succeeded, and start a new period in `recent_peaks`.
 
         The period starts with the second largest size among the running entries, because the largest may be an outlier.
         """
-        self.killed = 0
-        self.succeeded = max(self.succeeded, peak)
-        sizes = [it.measured_bytes for it in self.measured.values()]
-        self.recent.append(heapq.nlargest(2, [*sizes, 0, 0])[1])
+        self.killed_bytes = 0
+        self.succeeded_bytes = max(self.succeeded_bytes, peak)
+        sizes = [it.measured_bytes for it in self.measured_entries.values()]
+        self.recent_peaks.append(heapq.nlargest(2, [*sizes, 0, 0])[1])
 
     def covers(self, size: int) -> bool:
         """Whether an entry has succeeded that was about this large, or larger. Then this size needs no margin."""
-        return self.succeeded > SAME_SIZE * size
+        return self.succeeded_bytes > SAME_SIZE * size
 
 
 class MemoryNeeds:
@@ -75,7 +76,7 @@ class MemoryNeeds:
         """What a task without a reservation is expected to need; 0 if nothing is known, or if it is small."""
         own = max(self._need_after_kill(task), task.measured_bytes)
         sweep = self._sweep_of(task)
-        return own if sweep is None else max(own, sweep.killed, *sweep.recent)
+        return own if sweep is None else max(own, sweep.killed_bytes, *sweep.recent_peaks)
 
     def _need_after_kill(self, task: Task) -> int:
         """The memory to keep free for a task that was killed for lack of memory; 0 if it never was.
@@ -90,7 +91,7 @@ class MemoryNeeds:
         if sweep is None:
             return room
         peak = max((decode_report(attempt.report).memory_peak_bytes for attempt in task.record.attempts), default=0)
-        return min(room, sweep.succeeded) if sweep.covers(peak) else room
+        return min(room, sweep.succeeded_bytes) if sweep.covers(peak) else room
 
     def need(self, task: Task, worker: KnownWorker) -> int:
         """The reservation or the estimate of a task, but no more than the worker has."""
@@ -132,7 +133,7 @@ class MemoryNeeds:
                 return False
         return True
 
-    def too_small(self, task: Task, barred: Container[int]) -> list[int]:
+    def too_small_workers(self, task: Task, barred: Container[int]) -> list[int]:
         """The node ids of the workers that are too small for a task that was killed. The largest one never is."""
         if not task.record.memory_bytes:
             return []
@@ -158,9 +159,9 @@ class MemoryNeeds:
     def on_measured(self, task: Task, size: int) -> None:
         """Record the memory use that a worker reports for a running task."""
         if size != task.measured_bytes:  # A worker repeats the size with each report of progress.
-            self._learn(task, size)
+            self._record_size(task, size)
 
-    def _learn(self, task: Task, size: int) -> None:
+    def _record_size(self, task: Task, size: int) -> None:
         """Record the measured size of a task, unless the task is small or has reserved its memory."""
         if size < NOTABLE_MEMORY_BYTES or task.spec.memory_bytes:
             task.measured_bytes = 0
@@ -168,10 +169,10 @@ class MemoryNeeds:
         task.measured_bytes = size
         if task.spec.entry is not None:
             sweep = self.sweeps.setdefault(task.spec.entry.array, SweepNeed())
-            sweep.recent[-1] = max(sweep.recent[-1], size)
-            sweep.measured[task.id] = task
+            sweep.recent_peaks[-1] = max(sweep.recent_peaks[-1], size)
+            sweep.measured_entries[task.id] = task
 
-    def judge(self, task: Task, worker: KnownWorker, ended: AttemptEnded, now_utc: float) -> AttemptEnded:
+    def on_ended(self, task: Task, worker: KnownWorker, ended: AttemptEnded, now_utc: float) -> AttemptEnded:
         """Learn from the peak memory of a command that has ended, and return the end to record.
 
         If the kernel has killed the command on a full machine, and another attempt can have more memory, the outcome
@@ -179,10 +180,10 @@ class MemoryNeeds:
         """
         report = decode_report(ended.report)
         peak_bytes = report.memory_peak_bytes
-        self._learn(task, peak_bytes)
+        self._record_size(task, peak_bytes)
         sweep = self._sweep_of(task)
         if sweep is not None:
-            sweep.measured.pop(task.id, None)
+            sweep.measured_entries.pop(task.id, None)
             if ended.outcome == Outcome.OK:
                 sweep.on_success(peak_bytes)
         if ended.outcome != Outcome.OOM or report.error is None or report.error.type != MEMORY_FULL:
@@ -191,7 +192,7 @@ class MemoryNeeds:
         # The kernel has killed the command because the machine was full.
         next_need_bytes = _with_margin(peak_bytes, worker.memory_bytes)
         if sweep is not None and not sweep.covers(peak_bytes):
-            sweep.killed = max(sweep.killed, next_need_bytes)
+            sweep.killed_bytes = max(sweep.killed_bytes, next_need_bytes)
             sweep.killed_utc = now_utc
         has_other_tasks = worker.at_work or worker.deliveries
         was_alone = not has_other_tasks and worker.last_end_utc <= max(ended.started_utc, ended.ended_utc - COMPANY_S)
@@ -228,7 +229,7 @@ class MemoryNeeds:
             if self._array_counts.get(array) is None:
                 del self.sweeps[array]
             elif abs(now_utc - sweep.killed_utc) >= MARGIN_S:
-                sweep.killed = 0
+                sweep.killed_bytes = 0
 
 
 def _with_margin(size: int, worker_bytes: int) -> int:

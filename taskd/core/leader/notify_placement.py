@@ -44,5 +44,5 @@ def _place_first(
     task = queue.pop(class_queue)
     avoided = avoided_by(task, now_utc)  # Another worker may be able to reach the address.
     best = min(free, key=lambda worker: (worker.node_id in avoided, worker.notifying, worker.node_id))
-    best.give(task)
+    best.assign(task)
     return task, best

@@ -61,7 +61,7 @@ def place(
     _unpark_for_new_offers(queue, registry)
     rules.reservations.begin_round()
     yield from place_notifications(queue, registry, rules.now_utc)
-    grown = [worker for worker in registry.take_grown() if worker.may_take]
+    grown = [worker for worker in registry.take_with_new_capacity() if worker.may_take]
     if grown:
         queue.prefetch_load_max = inf  # All class queues are asked again.
     if queue.fresh or (queue.stuck and grown):
@@ -118,20 +118,24 @@ class _Round:
         self._rules = rules
         self._prefetch_s = prefetch_s
         self._prefetch_max = prefetch_max
-        self._grown = _Group(grown)
-        self._everyone = _Group([worker for worker in registry if worker.may_take] if queue.fresh else [])
+        self._with_new_capacity = _Group(grown)
+        self._all_workers = _Group([worker for worker in registry if worker.may_take] if queue.fresh else [])
         # Stuck class queues take part if a worker has gained capacity. They also do if a fresh one may reserve a
         # worker, because it must not reserve one for which an earlier class queue waits.
         may_reserve = any(class_queue.scheduling_class.needs for class_queue in queue.fresh)
-        groups = dict.fromkeys(queue.stuck, self._grown) if self._grown.workers or may_reserve else {}
-        groups |= dict.fromkeys(queue.fresh, self._everyone)
+        groups = (
+            dict.fromkeys(queue.stuck, self._with_new_capacity)
+            if self._with_new_capacity.workers or may_reserve
+            else {}
+        )
+        groups |= dict.fromkeys(queue.fresh, self._all_workers)
         owners = {class_queue.scheduling_class.owner for class_queue in groups}
         self._has_rival_owners = self._policy.is_fair and len(owners) > 1
         self._turns = [self._turn_of(class_queue, group) for class_queue, group in groups.items()]
         heapify(self._turns)
         self._highest_limit = max((turn.load_limit for turn in self._turns), default=0.0)
         # The workers that had free slots when `prefetch_load_max` last fell. No skipped task waits for those slots.
-        self._unclaimed = _with_free_slots(self._everyone.workers)
+        self._unclaimed = _with_free_slots(self._all_workers.workers)
 
     def run(self) -> Iterator[tuple[Task, KnownWorker]]:
         """Yield each placed task with its worker. Each iteration takes one step for the class queue that is first."""
@@ -200,7 +204,7 @@ class _Round:
         limit_before = self._queue.prefetch_load_max
         self._queue.found_no_room(turn.class_queue, limit)
         if self._queue.prefetch_load_max < limit_before:
-            self._unclaimed = _with_free_slots(self._everyone.workers or self._grown.workers)
+            self._unclaimed = _with_free_slots(self._all_workers.workers or self._with_new_capacity.workers)
         self._rules.reservations.on_no_room(turn.class_queue, min(limit, limit_before), turn.group.workers)
         heappop(self._turns)
 
@@ -214,7 +218,7 @@ class _Round:
                 self._park(turn, NO_WORKER)
             return
         self._skip(turn)
-        if min(self._grown.load_at_least(), self._everyone.load_at_least()) > self._highest_limit:
+        if min(self._with_new_capacity.load_at_least(), self._all_workers.load_at_least()) > self._highest_limit:
             # No worker has room for anything.
             for other in self._turns:
                 self._queue.found_no_room(other.class_queue, other.load_limit)
@@ -254,17 +258,17 @@ class _Round:
         if self._keeps_slot_from_earlier(turn, worker):
             heappop(turn.candidates)
             return None
-        return self._give(task, turn, best)
+        return self._assign(task, turn, best)
 
-    def _give(self, first: Task, turn: _Turn, best: _Candidate) -> Task:
+    def _assign(self, first: Task, turn: _Turn, best: _Candidate) -> Task:
         """Hand out the first task of a class queue, or a task of the same sweep whose input the worker already has."""
         worker = best.worker
-        task = self._rules.downloads.take(first, worker)
+        task = self._rules.downloads.take_task_for(first, worker)
         if task is first:
             self._queue.pop(turn.class_queue)
         else:
             self._queue.remove(task)
-        worker.give(task)
+        worker.assign(task)
         if not best.is_busy:
             worker.advanced_utc = self._rules.now_utc
         self._policy.rates.on_placed(task.spec.queue)
@@ -280,7 +284,7 @@ class _Round:
             return False
         for other in self._queue.stuck:
             needs_whole_slot = worker.could_run(other.scheduling_class) and not worker.parts_of(other.scheduling_class)
-            if needs_whole_slot and other.is_ready and self._turn_of(other, self._grown) < turn:
+            if needs_whole_slot and other.is_ready and self._turn_of(other, self._with_new_capacity) < turn:
                 return True
         return False
 
@@ -295,8 +299,8 @@ class _Round:
             return False
         self._advance(turn)
         if len(side_queue) == 1:  # The side queue is new, and takes its turn in this round.
-            self._everyone = _Group([worker for worker in self._registry if worker.may_take])
-            heappush(self._turns, self._turn_of(side_queue, self._everyone))
+            self._all_workers = _Group([worker for worker in self._registry if worker.may_take])
+            heappush(self._turns, self._turn_of(side_queue, self._all_workers))
         return True
 
 
@@ -338,7 +342,7 @@ class _Group:
 
 def _unpark_for_new_offers(queue: ReadyQueue, registry: WorkerRegistry) -> None:
     """Unpark the class queues that had no suitable worker, if a new or changed worker could run them."""
-    for worker in registry.grown.values():
+    for worker in registry.with_new_capacity.values():
         if worker.has_new_offer:
             worker.has_new_offer = False
             queue.unpark_for(worker.could_run)

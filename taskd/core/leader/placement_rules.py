@@ -51,7 +51,7 @@ class PlacementRules:
         self.breakers = Breakers(task_cache, registry)
         self.returns = Returns(task_cache, registry, self.breakers)
         self.memory = MemoryNeeds(registry, task_cache.array_counts)
-        self.reservations = Reservations(task_cache.queue, registry, self.parents, self.memory, self._barred)
+        self.reservations = Reservations(task_cache.queue, registry, self.parents, self.memory, self._barred_workers)
         self.downloads = DownloadsAhead(task_cache)
         self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity from which a rule kept a task away
         self.now_utc = 0.0  # the time of the last round or tick
@@ -59,7 +59,7 @@ class PlacementRules:
     def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
         """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's scheduling
         class."""
-        if rule := self._barred(task, (worker,)).get(worker.node_id):
+        if rule := self._barred_workers(task, (worker,)).get(worker.node_id):
             return rule
         if not self.memory.fits(task, worker) and not self._has_only_parents(task, worker):
             return PlacementRule.MEMORY
@@ -67,7 +67,7 @@ class PlacementRules:
             return PlacementRule.RESERVATION
         return None
 
-    def _barred(self, task: Task, workers: Iterable[KnownWorker]) -> dict[int, PlacementRule]:
+    def _barred_workers(self, task: Task, workers: Iterable[KnownWorker]) -> dict[int, PlacementRule]:
         """Which of these workers would not get the task even if they were empty, and why, by node id. The result may
         name other workers too."""
         if (awaited := self.awaited_by(task)) is not None:
@@ -77,7 +77,7 @@ class PlacementRules:
         for node_id in self.breakers.paused(task):
             if barred.get(node_id) is not PlacementRule.MISS:
                 barred[node_id] = PlacementRule.OBSTACLE
-        for node_id in self.memory.too_small(task, barred):
+        for node_id in self.memory.too_small_workers(task, barred):
             barred[node_id] = PlacementRule.MEMORY
         if may_still_run(task, self._registry, self.now_utc):
             barred |= {it.node_id: PlacementRule.RETURN for it in self._registry if has_just_come(it, self.now_utc)}
@@ -96,7 +96,7 @@ class PlacementRules:
         worker = self._registry.get(node_id) if node_id else None
         if worker is None or not worker.is_connected or not worker.could_run_later(task.scheduling_class):
             return None
-        return None if node_id in self.memory.too_small(task, {}) else worker
+        return None if node_id in self.memory.too_small_workers(task, {}) else worker
 
     def _not_preferred(self, task: Task) -> dict[int, PlacementRule]:
         """The workers that this task should keep away from if it has a choice, each with the rule, by node id.
@@ -141,7 +141,7 @@ class PlacementRules:
         entry = task.spec.entry
         estimate = self.memory.estimate(task)
         array = b""
-        if entry is not None and (estimate or entry.array in self.breakers.with_open):
+        if entry is not None and (estimate or entry.array in self.breakers.tripped_works):
             array = entry.array
         history = self._history_of(task)
         if not (array or history or estimate or task.spec.parent):
@@ -156,7 +156,7 @@ class PlacementRules:
         if not task.record.attempts:
             return None
         avoided = avoided_by(task, self.now_utc)
-        if task.id not in self.breakers.with_open:
+        if task.id not in self.breakers.tripped_works:
             return History(avoided) if avoided else None
         return History(avoided, self.returns.missed_by(task), self.breakers.paused(task), self.breakers.failing(task))
 
@@ -178,7 +178,7 @@ class PlacementRules:
         Called before and after each round of placement.
         """
         self.now_utc = now_utc
-        self.reservations.review()
+        self.reservations.release_outdated()
         if self.reservations.has_changed or self.breakers.has_changed:
             self.reservations.has_changed = False
             self.breakers.has_changed = False
@@ -202,5 +202,5 @@ class PlacementRules:
 
     def _offer_again(self) -> None:
         """Let the next round of placement try again the workers from which a rule has kept a task away."""
-        self._registry.grown.update(self.kept_free)
+        self._registry.with_new_capacity.update(self.kept_free)
         self.kept_free.clear()

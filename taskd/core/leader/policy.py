@@ -1,7 +1,7 @@
 """Which tasks go next: the settings of queues, limits that tasks name, and a fair share for each owner.
 
-Usage is never stored. It follows from the open attempts: `count` is called when a worker gets an attempt and when the
-attempt ends. So the numbers are correct at once after a change of leaders and during a merge.
+Usage is never stored. It follows from the open attempts: `count_attempt` runs when a worker gets an attempt and when
+the attempt ends. So the numbers are correct at once after a change of leaders and during a merge.
 
 A *cap* is anything that can stop tasks although workers have room: a queue's settings, a named limit, or `user_max`,
 the most that one user may hold of a resource.
@@ -49,17 +49,18 @@ class SchedulingPolicy:
         self.is_fair = True  # whether the owner who uses least goes first
         self.user_max: dict[str, int] = {}  # by resource, in thousandths
         self._has_preemption = False
-        self._open: dict[str, Counter[SchedulingClass]] = {}  # the open attempts, by owner
+        self._open_attempts: dict[str, Counter[SchedulingClass]] = {}  # the open attempts, by owner
         self.queues: dict[str, QueueSettings] = {}
         self.rates = RateLimits()
         self._in_use: Counter[Cap] = Counter()
-        self._uncounted: dict[SchedulingClass, int] = {}  # changes that `_apply_pending_counts` has not applied yet
-        self._released: dict[SchedulingClass, None] = {}
+        # Changes that `_apply_pending_counts` has not applied yet.
+        self._pending_counts: dict[SchedulingClass, int] = {}
+        self._released_classes: dict[SchedulingClass, None] = {}
         # The resources that all workers offer together; empty if they must be counted again.
         self.totals: dict[str, int] = {}
         self.worker_count = 0  # the connected workers, when the totals were last counted
-        self._owners: dict[str, Counter[str]] = {}
-        self._whole_workers = Counter[str]()  # the open attempts of exclusive tasks, by owner
+        self._usage_by_owner: dict[str, Counter[str]] = {}
+        self._exclusive_attempts = Counter[str]()  # the open attempts of exclusive tasks, by owner
 
     def configure(self, settings: SchedulerSettings) -> None:
         self.is_fair = settings.fair_share
@@ -69,21 +70,21 @@ class SchedulingPolicy:
     def load(self, rows: Iterable[MetadataRow], now: float) -> None:
         """Replace the settings of all queues."""
         self.queues = {row.name: _decode(row.value) for row in rows}
-        self.rates.change({name: queue.rate for name, queue in self.queues.items() if queue.rate}, now)
+        self.rates.set_rates({name: queue.rate for name, queue in self.queues.items() if queue.rate}, now)
 
     # -- What is in use ------------------------------------------------------------------------------------------------
 
-    def count(self, scheduling_class: SchedulingClass, sign: int) -> None:
+    def count_attempt(self, scheduling_class: SchedulingClass, sign: int) -> None:
         """Count an attempt that a worker got (`sign` 1), or that has left its worker (-1)."""
         # Every task passes here twice, so the sums are updated later, when they are read.
-        self._uncounted[scheduling_class] = self._uncounted.get(scheduling_class, 0) + sign
+        self._pending_counts[scheduling_class] = self._pending_counts.get(scheduling_class, 0) + sign
         if sign < 0:
-            self._released[scheduling_class] = None
+            self._released_classes[scheduling_class] = None
 
     def count_delivery(self, scheduling_class: SchedulingClass, sign: int) -> None:
         """As `count`, for an attempt that only delivers its files. It holds its queue and limits, and no resources."""
         self._count_caps(scheduling_class, sign)
-        self._released[scheduling_class] = None
+        self._released_classes[scheduling_class] = None
 
     def _count_caps(self, scheduling_class: SchedulingClass, count: int) -> None:
         """Add `count` open attempts, which may be negative, to the queue and the limits of this class."""
@@ -94,10 +95,10 @@ class SchedulingPolicy:
 
     def take_freed(self) -> set[Cap]:
         """The queues and limits that have lost an open attempt since the last call of this method."""
-        freed = {cap for scheduling_class in self._released for cap in scheduling_class.caps}
+        freed = {cap for scheduling_class in self._released_classes for cap in scheduling_class.caps}
         if self.user_max:
-            freed.update(("user", scheduling_class.owner) for scheduling_class in self._released)
-        self._released.clear()
+            freed.update(("user", scheduling_class.owner) for scheduling_class in self._released_classes)
+        self._released_classes.clear()
         return freed
 
     @property
@@ -108,41 +109,41 @@ class SchedulingPolicy:
 
     def _apply_pending_counts(self) -> None:
         """Apply the changes that `count` has collected to the usage of each cap and each owner."""
-        if not self._uncounted:
+        if not self._pending_counts:
             return
-        uncounted = self._uncounted
-        self._uncounted = {}
+        uncounted = self._pending_counts
+        self._pending_counts = {}
         for scheduling_class, count in uncounted.items():
             self._count_caps(scheduling_class, count)
-            used = self._owners.setdefault(scheduling_class.owner, Counter())
+            used = self._usage_by_owner.setdefault(scheduling_class.owner, Counter())
             _add_usage(used, scheduling_class, count)
-            classes = self._open.setdefault(scheduling_class.owner, Counter())
+            classes = self._open_attempts.setdefault(scheduling_class.owner, Counter())
             classes[scheduling_class] += count
             if not classes[scheduling_class]:
                 del classes[scheduling_class]
             if scheduling_class.is_exclusive:
-                self._whole_workers[scheduling_class.owner] += count
+                self._exclusive_attempts[scheduling_class.owner] += count
             if not classes:
-                del self._open[scheduling_class.owner]
-                del self._owners[scheduling_class.owner]
-                del self._whole_workers[scheduling_class.owner]
+                del self._open_attempts[scheduling_class.owner]
+                del self._usage_by_owner[scheduling_class.owner]
+                del self._exclusive_attempts[scheduling_class.owner]
 
     @property
     def by_owner(self) -> dict[str, Counter[str]]:
         """What the open attempts of each owner take: slots, and resources."""
         self._apply_pending_counts()
-        return self._owners
+        return self._usage_by_owner
 
     def share(self, owner: str) -> float:
         """The largest fraction of any resource, of the slots or of the workers, that this owner's open attempts use.
         Dominant resource fairness calls this the dominant share."""
         used = self.by_owner.get(owner)
-        return 0.0 if used is None else self._dominant_share(used, self._whole_workers[owner])
+        return 0.0 if used is None else self._dominant_share(used, self._exclusive_attempts[owner])
 
     def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
         """As `share`, if so many more attempts of these classes were open. Classes of other owners are ignored."""
         used = Counter(self.by_owner.get(owner))
-        whole_workers = self._whole_workers[owner]
+        whole_workers = self._exclusive_attempts[owner]
         for scheduling_class, count in changes.items():
             if scheduling_class.owner == owner:
                 _add_usage(used, scheduling_class, count)
@@ -198,7 +199,7 @@ class SchedulingPolicy:
     def beyond_user_max(self, scheduling_class: SchedulingClass, *, even_alone: bool = False) -> str:
         """The resource of which its owner would hold too much with one more such task; empty if there is none."""
         self._apply_pending_counts()
-        held = () if even_alone else self._open.get(scheduling_class.owner, Counter()).items()
+        held = () if even_alone else self._open_attempts.get(scheduling_class.owner, Counter()).items()
         for name, most in self.user_max.items():
             wanted = self._amount_for_user_max(scheduling_class, name)
             if wanted and wanted + sum(count * self._amount_for_user_max(other, name) for other, count in held) > most:

@@ -38,9 +38,9 @@ class Preemption:
         self._policy = registry.policy
         self._rules = rules
         self._stopping: list[Task] = []
-        self._told: set[AttemptKey] = set()
+        self._stops_sent: set[AttemptKey] = set()
         # A search takes milliseconds, so a tick makes only one. Owners take turns, and so do their class queues.
-        self._searches = 0
+        self._search_count = 0
         self._last_search: dict[str | ClassQueue, int] = {}
 
     def tick(self, now_utc: float) -> None:
@@ -56,7 +56,7 @@ class Preemption:
                 self._mark_for_stop(tasks, f"it gave way, because the hours of {worker.name} were over")
         if stoppable and self._context.settings.preemption and self._policy.is_fair:
             self._make_room(stoppable, now_utc)
-        self._tell_workers()
+        self._send_stops()
 
     def _resuming_tasks(self) -> dict[KnownWorker, list[Task]]:
         """The tasks that hold a slot and could resume after a stop, for each connected worker that has any."""
@@ -72,7 +72,7 @@ class Preemption:
     def on_registered(self, worker: KnownWorker) -> None:
         """Have the stop requests for this worker sent again, because they may have been lost with its last
         connection."""
-        self._told.difference_update(task.key for task in worker.assigned.values())
+        self._stops_sent.difference_update(task.key for task in worker.assigned.values())
 
     def why_not_yet(self, task: Task, holders: Sequence[Task], now_utc: float) -> str:
         """Explain why the running tasks `holders` do not give way to this task: preemption is off, or they are too
@@ -107,7 +107,7 @@ class Preemption:
         return task.changed_s + self._context.settings.preemption_exempt_s * 2.0**stops
 
     def _mark_for_stop(self, tasks: list[Task], reason: str) -> None:
-        """Record in the rows of these tasks that they must give way. `_tell_workers` sends the requests."""
+        """Record in the rows of these tasks that they must give way. `_send_stops` sends the requests."""
         for task in tasks:
             task.record.attempts[-1].stopped_because = reason
             self._context.outbox.amend(task)
@@ -116,13 +116,13 @@ class Preemption:
             )
         self._stopping += tasks
 
-    def _tell_workers(self) -> None:
+    def _send_stops(self) -> None:
         """Send Preempt for each attempt that must give way, unless it was already sent."""
         workers = {task.key: task.record.attempts[-1].worker for task in self._stopping if task.key is not None}
         for key, node_id in workers.items():
-            if key not in self._told:
+            if key not in self._stops_sent:
                 self._context.outbox.send(node_id, Preempt(self._context.term, key))
-        self._told = set(workers)
+        self._stops_sent = set(workers)
 
     # -- For a task that waits -----------------------------------------------------------------------------------------
 
@@ -164,9 +164,9 @@ class Preemption:
 
         chosen = min(starved, key=turn_of, default=None)
         if chosen is not None:
-            self._searches += 1
-            last[chosen] = self._searches
-            last[chosen.scheduling_class.owner] = self._searches
+            self._search_count += 1
+            last[chosen] = self._search_count
+            last[chosen.scheduling_class.owner] = self._search_count
         self._last_search = last
         return chosen
 
@@ -199,7 +199,7 @@ class Preemption:
         is_stopping_any = len(staying) < len(worker.at_work)
         if not allowed and not is_stopping_any:
             return None
-        shortfall = self._lack(task, worker, staying)
+        shortfall = self._shortfall(task, worker, staying)
         held_by = {candidate: self._amounts(candidate, worker) for candidate in allowed}
 
         def order(candidate: Task) -> tuple[float, float]:
@@ -220,7 +220,7 @@ class Preemption:
                 freed -= held_by[victim]
         return victims if shortfall <= freed else None
 
-    def _lack(self, task: Task, worker: KnownWorker, others: list[Task]) -> Counter[str]:
+    def _shortfall(self, task: Task, worker: KnownWorker, others: list[Task]) -> Counter[str]:
         """What the task would lack next to these others. Empty if it would start."""
         wanted = self._amounts(task, worker)
         taken = sum((self._amounts(other, worker) for other in worker.one_for_each_slot(others)), Counter[str]())

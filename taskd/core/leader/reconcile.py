@@ -30,19 +30,23 @@ class Reconciler:
 
     # -- Attempts that a worker holds ----------------------------------------------------------------------------------
 
-    def sort_out(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> list[AttemptKey]:
+    def reconcile_attempts(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> list[AttemptKey]:
         """Return the unwanted attempts among those that a worker holds. An attempt of a queued task becomes its open
-        attempt. Attempts whose rows are missing are kept in `worker.foreign`. Attempts without a valid signature are
-        ignored."""
+        attempt. Attempts whose rows are missing are kept in `worker.foreign_attempts`. Attempts without a valid
+        signature are ignored."""
         unwanted = []
         forged = []
-        worker.foreign = {}
+        worker.foreign_attempts = {}
         keys = dict.fromkeys(held)
-        genuine = set(self._context.common.signer.genuine(key for key in keys if self._lifecycle.current(key) is None))
+        genuine = set(
+            self._context.common.signer.verified_keys(
+                key for key in keys if self._lifecycle.task_of_open_attempt(key) is None
+            )
+        )
         for key in keys:
             if worker.is_connected and key in worker.adoptable:
                 self._adoption.on_command_found(worker, key, now)
-            if self._lifecycle.current(key) is not None:
+            if self._lifecycle.task_of_open_attempt(key) is not None:
                 if self.tasks[key.task_id].state is TaskState.CANCELLING:
                     unwanted.append(key)
             elif key not in genuine:
@@ -54,17 +58,17 @@ class Reconciler:
                 if task is not None and task.attempt(key) is not None:
                     unwanted.append(key)  # The attempt was given up in the merge with its leader.
                 elif task is not None and task.state is TaskState.QUEUED and not task.record.cancel_wanted:
-                    self._lifecycle.resume(task, key, worker.node_id, self._context.utc(now))
-                    worker.give(task)
+                    self._lifecycle.adopt_attempt(task, key, worker.node_id, self._context.utc(now))
+                    worker.assign(task)
                 else:
-                    worker.foreign[key] = None
+                    worker.foreign_attempts[key] = None
         if forged:
             self._outbox.after_durable(Forged(worker.node_id, "Register", forged[0], len(forged)))
         return unwanted
 
     # -- Rows that another scheduler gives us --------------------------------------------------------------------------
 
-    def current(self, task_id: bytes) -> TaskRow | None:
+    def row_in_memory(self, task_id: bytes) -> TaskRow | None:
         """A task as a row, if it is in memory."""
         task = self.tasks.get(task_id)
         return task.row(self._outbox.commit_id) if task is not None else None
@@ -74,10 +78,10 @@ class Reconciler:
         now_utc = self._context.utc(now)
         if mine is not None:
             if row.job_number != mine.job_number:  # An update would leave the spec as it is.
-                self._outbox.take([row.at(self._outbox.commit_id)])
+                self._outbox.write_received_rows([row.at(self._outbox.commit_id)])
             self._lifecycle.task_cache.load_back(mine)
             if mine.finished_s and is_entry(mine.id):
-                self._lifecycle.task_cache.array_counts.leave(mine.id, TaskState(mine.state))
+                self._lifecycle.task_cache.array_counts.remove_entry(mine.id, TaskState(mine.state))
         before = self._release_from_worker(row.id)
         key_before = before.key if before is not None else None
         progress = before.progress if before is not None else None
@@ -89,15 +93,15 @@ class Reconciler:
         if progress is not None and key_before is not None and task.key == key_before:
             task.progress = progress
             if progress.is_delivery:
-                self._registry.known(task.record.attempts[-1].worker).begin_delivery(task)
+                self._registry.get_or_add(task.record.attempts[-1].worker).begin_delivery(task)
 
-    def drop(self, row: TaskRow) -> None:
+    def forget_purged(self, row: TaskRow) -> None:
         """Forget a task that another scheduler has purged after our last change of it."""
         self._lifecycle.task_cache.load_back(row)
         task = self._release_from_worker(row.id)
         if task is not None:
-            self._lifecycle.task_cache.take_out(task)
-            self._lifecycle.note(task)
+            self._lifecycle.task_cache.remove(task)
+            self._lifecycle.report_to_dependencies(task)
 
     def _adopt_if_still_running(self, task: Task, key_before: AttemptKey | None, now: float) -> None:
         """Reopen a command that the other leader has declared lost, if its worker is connected to us and still has it.
@@ -109,7 +113,7 @@ class Reconciler:
         worker = self._registry.get(attempt.worker)
         if worker is None or not worker.is_connected:
             return
-        has_waited_for_its_row = key in worker.foreign and key in worker.adoptable
+        has_waited_for_its_row = key in worker.foreign_attempts and key in worker.adoptable
         if key == key_before or has_waited_for_its_row:
             self._adoption.on_command_found(worker, key, now)
 
@@ -117,7 +121,7 @@ class Reconciler:
         """Release a task from its worker, and return the task. None if it is not in memory."""
         task = self.tasks.get(task_id)
         if task is not None and task.key is not None:
-            self._registry.known(task.record.attempts[-1].worker).release(task)
+            self._registry.get_or_add(task.record.attempts[-1].worker).release(task)
         return task
 
     def _assign_or_lose(self, task: Task, key: AttemptKey, now_utc: float, *, was_open_here: bool) -> None:
@@ -125,9 +129,9 @@ class Reconciler:
 
         An attempt that `was_open_here` before the merge is not lost, because it may still be on its way to the worker.
         """
-        worker = self._registry.known(task.record.attempts[-1].worker)
-        worker.give(task)
-        if worker.is_connected and key not in worker.foreign and not was_open_here:
+        worker = self._registry.get_or_add(task.record.attempts[-1].worker)
+        worker.assign(task)
+        if worker.is_connected and key not in worker.foreign_attempts and not was_open_here:
             # The worker has reported all its attempts, and this attempt was not among them.
             worker.release(task)
-            self._lifecycle.lose(task, "its worker has lost it", "worker_forgot", now_utc)
+            self._lifecycle.lose_attempt(task, "its worker has lost it", "worker_forgot", now_utc)

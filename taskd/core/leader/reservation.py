@@ -81,10 +81,10 @@ class Reservations:
         self._registry = registry
         self._parents = parents
         self._memory = memory
-        self._barred = barred
+        self._barred_workers = barred
         # The state of the current round of placement:
-        self._earlier: list[SchedulingClass] = []  # the classes that have had their turn and did not fit
-        self._claimed: set[KnownWorker] = set()  # workers that are known to be able to run one of these classes
+        self._skipped_classes: list[SchedulingClass] = []  # the classes that have had their turn and did not fit
+        self._claimed_workers: set[KnownWorker] = set()  # workers that are known to be able to run one of these classes
 
     def worker_for(self, task: Task) -> KnownWorker | None:
         """The worker that is emptied for this task, if any."""
@@ -116,7 +116,7 @@ class Reservations:
         worker = reservation.worker
         if any(ancestor.id in worker.assigned for ancestor in self._parents.ancestors(task)):
             return True
-        return reservation.may_be_awaited(task) and self._able(task, self._registry) == [worker]
+        return reservation.may_be_awaited(task) and self._able_workers(task, self._registry) == [worker]
 
     def _outranks(self, task: Task, holder: Task) -> bool:
         """Whether a task goes first whatever the shares of owners are. Shares change while a worker is emptied, so
@@ -137,13 +137,13 @@ class Reservations:
             del self.by_worker[reservation.worker]
             self.has_changed = True
 
-    def review(self) -> None:
+    def release_outdated(self) -> None:
         """End each reservation whose holder is gone or may not start, or whose worker cannot take the holder."""
         for class_queue, reservation in list(self.by_class_queue.items()):
             holder = reservation.holder
             if holder is None or not self._may_start(class_queue) or not self._candidates(holder, [reservation.worker]):
                 self.release(class_queue)
-                self._queue.ask_all_again()
+                self._queue.mark_all_fresh()
             else:
                 reservation.review_suspects()
 
@@ -194,7 +194,7 @@ class Reservations:
         reservation = self._set_reservation(class_queue, worker)
         reservation.is_pinned = True
         reservation.limit = 1.0
-        self._registry.grown[worker.node_id] = worker
+        self._registry.with_new_capacity[worker.node_id] = worker
 
     def pinned_holders(self) -> list[Task]:
         """The tasks for which others give way."""
@@ -203,16 +203,16 @@ class Reservations:
     def unpin_idle(self) -> None:
         """End each pinned reservation whose holder has not started, although all preempted tasks have left."""
         for worker, reservation in list(self.by_worker.items()):
-            was_tried = reservation.is_pinned and worker.node_id not in self._registry.grown
+            was_tried = reservation.is_pinned and worker.node_id not in self._registry.with_new_capacity
             if was_tried and not any(task.stopped_because for task in worker.assigned.values()):
                 self.release(reservation.class_queue)
-                self._queue.ask_all_again()
+                self._queue.mark_all_fresh()
 
     # -- One round of placement ----------------------------------------------------------------------------------------
 
     def begin_round(self) -> None:
-        self._earlier.clear()
-        self._claimed.clear()
+        self._skipped_classes.clear()
+        self._claimed_workers.clear()
 
     def on_no_room(self, class_queue: ClassQueue, limit: float, asked: list[KnownWorker]) -> None:
         """Reserve a worker for the first task of this queue if it needs one, or move its reservation to a better
@@ -232,15 +232,17 @@ class Reservations:
             if not self._registry.is_large(scheduling_class):
                 # A small task that only lacks a slot gets the next slot that becomes free.
                 asked = [worker for worker in asked if worker.slots_taken < worker.offer.slots]
-            able = [worker for worker in asked if worker not in self._claimed and worker.could_run(scheduling_class)]
+            able = [
+                worker for worker in asked if worker not in self._claimed_workers and worker.could_run(scheduling_class)
+            ]
             self._reserve(class_queue, limit, [worker for worker in able if not self._is_claimed(worker)])
-        self._earlier.append(scheduling_class)
+        self._skipped_classes.append(scheduling_class)
 
     def _is_claimed(self, worker: KnownWorker) -> bool:
         """Whether a task whose turn comes earlier waits for this worker."""
-        if any(map(worker.could_run, self._earlier)):
-            self._claimed.add(worker)
-        return worker in self._claimed
+        if any(map(worker.could_run, self._skipped_classes)):
+            self._claimed_workers.add(worker)
+        return worker in self._claimed_workers
 
     def _reserve(self, class_queue: ClassQueue, limit: float, workers: list[KnownWorker]) -> None:
         """Reserve the least loaded suitable worker for the first task of this queue.
@@ -281,16 +283,16 @@ class Reservations:
         holder = reservation.holder if reservation is not None else None
         return holder is None or holder is task or self._outranks(task, holder)
 
-    def _able(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
+    def _able_workers(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
         """The workers that could run the task when they are empty."""
         assert task.scheduling_class is not None
         able = [worker for worker in workers if worker.may_take and worker.could_run(task.scheduling_class)]
-        barred = self._barred(task, able)
+        barred = self._barred_workers(task, able)
         return [worker for worker in able if worker.node_id not in barred]
 
     def _candidates(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
         """The workers that could be emptied for the task."""
-        able = self._able(task, workers)
+        able = self._able_workers(task, workers)
         if self._parents.ancestors(task):  # A parent may not end before this task has ended.
             return [worker for worker in able if not self._is_held_by_parents(worker, task)]
         return able

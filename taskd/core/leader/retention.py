@@ -24,24 +24,26 @@ class Retention:
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
         self._ages = context.common.ages
-        self._count_s = 0.0  # the count at the monotonic time `_counted_at`
+        self._leader_time_s = 0.0  # the count at the monotonic time `_counted_at`
         self._counted_at = 0.0
         self._released = VersionVector()  # all commits that `old_commits` has returned
 
     def begin(self, now: float) -> None:
         """Continue the stored count. The time in which nobody led is not counted, because only a clock knows it."""
-        self._count_s = self._ages.count_s
+        self._leader_time_s = self._ages.leader_time_s
         self._counted_at = now
 
-    def count(self, now: float) -> None:
+    def advance_leader_time(self, now: float) -> None:
         """Add the time since the last call to the count, and stamp the commits that are durable."""
-        if self._ages.count_s != self._count_s:
+        if self._ages.leader_time_s != self._leader_time_s:
             self.begin(now)  # A merge has brought the count of another leader, which may be only a moment old.
             return
-        self._count_s += now - self._counted_at
+        self._leader_time_s += now - self._counted_at
         self._counted_at = now
         stamps = Stamps(self._commit_stamps(), self._scheduler_stamps())
-        self._context.common.metadata.mark("", COUNT, self._count_s, self._context.utc(now), encode(stamps))
+        self._context.common.metadata.raise_watermark(
+            "", COUNT, self._leader_time_s, self._context.utc(now), encode(stamps)
+        )
 
     def old_commits(self) -> tuple[CommitId, ...]:
         """For each term, the last commit that is older than `finished_age_max`. Their tasks may be purged from now."""
@@ -67,11 +69,11 @@ class Retention:
         terms = {commit_id.term for commit_id in durable}
         stamps = self._thinned([it for it in self._ages.stamps.commits if it.commit_id.term in terms], age_max_s)
         last_stamps = {stamp.commit_id.term: stamp for stamp in stamps}
-        due_count_s = self._count_s - age_max_s / STAMPS_PER_AGE
+        due_count_s = self._leader_time_s - age_max_s / STAMPS_PER_AGE
         for commit_id in durable:
             last = last_stamps.get(commit_id.term)
             if last is None or (last.commit_id.lsn < commit_id.lsn and last.count_s <= due_count_s):
-                stamps.append(Stamp(self._count_s, commit_id))
+                stamps.append(Stamp(self._leader_time_s, commit_id))
         return tuple(stamps[-STAMPS_MAX:])
 
     def _thinned(self, stamps: list[Stamp], age_max_s: float) -> list[Stamp]:
@@ -81,10 +83,10 @@ class Retention:
         keeps its last stamp of each hundredth of that year, and one from before the year.
         """
         year_s = self._context.settings.history_age_max_s
-        young = [stamp for stamp in stamps if stamp.count_s > self._count_s - age_max_s]
+        young = [stamp for stamp in stamps if stamp.count_s > self._leader_time_s - age_max_s]
         last_of_period = {}
         for stamp in stamps[: len(stamps) - len(young)]:
-            is_within_year = stamp.count_s > self._count_s - year_s
+            is_within_year = stamp.count_s > self._leader_time_s - year_s
             period = stamp.count_s // (year_s / STAMPS_PER_AGE) if is_within_year else None
             last_of_period[stamp.commit_id.term, period] = stamp
         return sorted(last_of_period.values(), key=lambda stamp: stamp.count_s) + young
@@ -100,5 +102,5 @@ class Retention:
             if "scheduler" in row.roles:
                 stamp = known.get(row.node_id)
                 is_unchanged = stamp is not None and stamp[0] == row.seen_utc
-                stamps[row.node_id] = known[row.node_id] if is_unchanged else (row.seen_utc, self._count_s)
+                stamps[row.node_id] = known[row.node_id] if is_unchanged else (row.seen_utc, self._leader_time_s)
         return stamps

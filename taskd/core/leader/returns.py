@@ -85,7 +85,7 @@ class Returns:
 
     # -- Results -------------------------------------------------------------------------------------------------------
 
-    def judge(self, task: Task, ended: AttemptEnded, now: float, now_utc: float) -> AttemptEnded:
+    def on_ended(self, task: Task, ended: AttemptEnded, now: float, now_utc: float) -> AttemptEnded:
         """Note the end of a task's open attempt, and return the end to record. That differs if the worker lacks
         something that another worker may have."""
         if ended.outcome == _OK:
@@ -112,7 +112,7 @@ class Returns:
         if any(attempt.outcome is Outcome.RETURNED for attempt in task.record.attempts):
             # The task was returned before, so it may be the cause. It gets a breaker of its own, because as the
             # oldest task it would otherwise take every trial of its work.
-            self._breakers.judge_alone(task, now)
+            self._breakers.track_separately(task, now)
             self._breakers.on_obstacle(task, now)
         streak = self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
         streak.is_proven |= error.type in (NOT_MOUNTED, INPUTS_MISSING)
@@ -126,14 +126,14 @@ class Returns:
         if self._breakers.obstacle_key(task) != task.id:
             self._breakers.on_obstacle(task, now)
             self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
-            self._breakers.judge_alone(task, now)
+            self._breakers.track_separately(task, now)
         self._breakers.on_obstacle(task, now)
 
     def _judge_miss(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> Outcome:
         """Record a miss, and return the attempt's outcome: SPAWN_FAILED for a typing error, otherwise RETURNED."""
         node_id = task.record.attempts[-1].worker
         if task.spec.entry is None:
-            self._breakers.judge_alone(task, now)
+            self._breakers.track_separately(task, now)
         key = self._breakers.obstacle_key(task)
         search = self._searches.setdefault(key, _Search(now))
         search.used_at = now
@@ -241,7 +241,7 @@ class Returns:
         self._now = now
         self._now_utc = now_utc
         self._began_utc = self._began_utc or now_utc
-        if self._searches or self._breakers.with_open:
+        if self._searches or self._breakers.tripped_works:
             for worker in self._registry:
                 for task in worker.assigned.values():
                     if _has_run_for_a_while(task, now_utc):

@@ -43,23 +43,23 @@ class Schedules:
         self._context = context
         self._metadata = context.common.metadata
         self._next_cron_time = context.common.next_after
-        self._known: dict[Key, tuple[MetadataRow, Schedule]] = {}
+        self._by_key: dict[Key, tuple[MetadataRow, Schedule]] = {}
         self._version = -1  # the version of the metadata from which the schedules were loaded
         self._due: Deadlines[Key] = Deadlines()  # when each schedule is due next, UTC
         self._asked_utc: dict[Key, float] = {}  # when the shell was first asked for a run that is still not submitted
 
-    def next(self) -> float | None:
+    def next_due_utc(self) -> float | None:
         """When the next run is due, UTC."""
         return self._due.next()
 
     def stuck(self, now_utc: float) -> list[StuckSchedule]:
         """The stuck schedules, which a user must fix, sorted by owner and name."""
-        reasons = {key: self._why_stuck(key, now_utc) for key in sorted(self._known)}
+        reasons = {key: self._why_stuck(key, now_utc) for key in sorted(self._by_key)}
         return [StuckSchedule(*key, reason) for key, reason in reasons.items() if reason]
 
     def _why_stuck(self, key: Key, now_utc: float) -> str:
         """Why a schedule does not run although it should, for users. Empty if nothing is wrong."""
-        row, schedule = self._known[key]
+        row, schedule = self._by_key[key]
         if schedule.paused_because:
             return f"it was paused, because {schedule.paused_because}"
         if schedule.paused:
@@ -78,18 +78,18 @@ class Schedules:
         """Reload the schedules, which a client or a merge has changed."""
         self._version = self._metadata.version
         rows = {(row.owner, row.name): row for row in self._metadata.of("schedule")}
-        for key in self._known.keys() - rows.keys():
-            del self._known[key]
+        for key in self._by_key.keys() - rows.keys():
+            del self._by_key[key]
             self._due.clear(key)
             self._asked_utc.pop(key, None)
         for key, row in rows.items():
-            if key not in self._known or self._known[key][0] is not row:
-                self._known[key] = row, decode_schedule(row.value)
+            if key not in self._by_key or self._by_key[key][0] is not row:
+                self._by_key[key] = row, decode_schedule(row.value)
                 self._due.set(key, now_utc)  # `end_turn` then computes the real time.
 
     def _set_timer(self, key: Key) -> None:
         """Set the timer to the first run that has neither started nor been left out."""
-        row, schedule = self._known[key]
+        row, schedule = self._by_key[key]
         after_utc = max(schedule.since_utc, self._metadata.watermark(row.owner, watermark_name("dealt", row)))
         due_utc = None if schedule.paused else schedule.next_after(after_utc, self._next_cron_time)
         if due_utc is None:
@@ -116,7 +116,7 @@ class Schedules:
 
         Of several missed runs only the last one starts, or none if the schedule says so.
         """
-        row, schedule = self._known[key]
+        row, schedule = self._by_key[key]
         now_utc = self._context.utc(now)
         if at_utc < now_utc - MISSED_S:
             at_utc = self._last_run_utc(now_utc, at_utc, schedule)
@@ -143,23 +143,23 @@ class Schedules:
 
     # -- The outcome of a run ------------------------------------------------------------------------------------------
 
-    def wants(self, run: ScheduledRun) -> bool:
+    def should_start(self, run: ScheduledRun) -> bool:
         """Whether a run is still to be started: its schedule may have changed, or the run was started already."""
-        known = self._known.get((run.owner, run.name))
+        known = self._by_key.get((run.owner, run.name))
         is_current = known is not None and known[0].commit_id == run.commit_id
         return is_current and not (
             run.is_due and self._metadata.watermark(run.owner, watermark_name("dealt", run)) >= run.at_utc
         )
 
-    def started(self, run: ScheduledRun, now: float) -> None:
+    def on_started(self, run: ScheduledRun, now: float) -> None:
         """Record that a run has started, in the same commit as its tasks."""
-        self._metadata.mark(run.owner, watermark_name("ran", run), run.at_utc, self._context.utc(now))
+        self._metadata.raise_watermark(run.owner, watermark_name("ran", run), run.at_utc, self._context.utc(now))
         if run.is_due:
             self._mark_dealt(run, now)
 
     def leave_out(self, run: ScheduledRun, kind: Literal["skipped", "failed"], reason: str, now: float) -> None:
         """Record and announce that a run was skipped or could not be submitted, unless the run is outdated."""
-        if self.wants(run):
+        if self.should_start(run):
             self._mark_dealt(run, now, reason)
             node_id = self._context.common.node.node_id
             text = f"{run.name} of {run.owner}: {reason}"
@@ -171,6 +171,8 @@ class Schedules:
         `reason` says why a run was left out.
         """
         value = reason[:REASON_CHARS_MAX].encode()
-        self._metadata.mark(run.owner, watermark_name("dealt", run), run.at_utc, self._context.utc(now), value)
+        self._metadata.raise_watermark(
+            run.owner, watermark_name("dealt", run), run.at_utc, self._context.utc(now), value
+        )
         self._asked_utc.pop((run.owner, run.name), None)
         self._set_timer((run.owner, run.name))

@@ -220,7 +220,7 @@ def _returned_repeatedly(leader: Leader) -> Iterator[StalledTask]:
 def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
     """Yield tasks that have been queued for long, although a worker has room and no rule or limit stops them."""
     # Placement will ask these workers in a moment in any case.
-    pending = leader.registry.grown.keys() | leader.rules.kept_free.keys()
+    pending = leader.registry.with_new_capacity.keys() | leader.rules.kept_free.keys()
     free = [worker for worker in workers if worker.slots_taken < worker.offer.slots and worker.node_id not in pending]
     if not free:
         return
@@ -247,7 +247,7 @@ def _overdue_heads(leader: Leader, now_utc: float) -> Iterator[_QueueHead]:
             continue
         if queue.is_kept_back(scheduling_class) or leader.policy.stopped_by(scheduling_class) is not None:
             continue
-        if head.class_queue.parked_by is not None and leader.registry.grown:
+        if head.class_queue.parked_by is not None and leader.registry.with_new_capacity:
             continue  # An attempt has just ended, or a worker has just arrived.
         yield head
 
@@ -257,7 +257,7 @@ def _not_started(workers: list[KnownWorker], now_utc: float) -> Iterator[Stalled
     for worker in workers:
         if now_utc - max(worker.reported_utc, worker.seen_utc) < QUIET_S:
             continue
-        if worker.foreign:
+        if worker.foreign_attempts:
             continue  # Attempts of another leader may fill the slots. They are a problem of their own.
         # The oldest assigned task, because a worker starts tasks in order.
         task = next(iter(worker.not_begun), None)

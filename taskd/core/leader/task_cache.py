@@ -56,7 +56,7 @@ class TaskCache:
         self._waiting_on_disk = PackedSet(ID_BYTES)
         self._context = context
         self._is_evicting = False
-        self._pages_coming = 0  # page reads in progress
+        self._page_read_count = 0  # page reads in progress
 
     def __len__(self) -> int:
         """How many tasks are unfinished."""
@@ -88,7 +88,7 @@ class TaskCache:
         self.counts.add(state, spec, len(timed_ids) // TIMED_ID_BYTES)
         if is_entry(due_of(timed_ids[:TIMED_ID_BYTES])[1]):
             for start in range(0, len(timed_ids), TIMED_ID_BYTES):
-                self.array_counts.enter(due_of(timed_ids[start : start + TIMED_ID_BYTES])[1], state)
+                self.array_counts.add_entry(due_of(timed_ids[start : start + TIMED_ID_BYTES])[1], state)
 
     # -- In memory -----------------------------------------------------------------------------------------------------
 
@@ -97,9 +97,9 @@ class TaskCache:
         self.tasks[task.id] = task
         self.counts.add(task.state, task.spec)
         if task.spec.entry is not None and is_entry(task.id):
-            self.array_counts.enter(task.id, task.state)
+            self.array_counts.add_entry(task.id, task.state)
         elif task.spec.array is not None:
-            self.array_counts.expected.add(array_prefix_of(task.id))
+            self.array_counts.unfinished_prefixes.add(array_prefix_of(task.id))
         self._index(task)
         if task.key is not None:
             task.scheduling_class = self.queue.class_of(task.spec)
@@ -132,10 +132,10 @@ class TaskCache:
         if task.spec.deadline_utc:
             self.timers.clear(Due.TOO_LATE, task.id)
 
-    def take_out(self, task: Task) -> None:
+    def remove(self, task: Task) -> None:
         """Forget a task."""
         if task.spec.entry is not None and is_entry(task.id):
-            self.array_counts.leave(task.id, task.state)
+            self.array_counts.remove_entry(task.id, task.state)
         elif task.spec.array is not None:
             self.array_counts.close(task)
         if task.state is QUEUED:
@@ -182,10 +182,10 @@ class TaskCache:
             self._is_evicting = True
             self._context.after_commit(self._evict)
         # The number of reads is bounded, however many class queues there are.
-        while self.queue.to_refill and self._pages_coming < PAGES_AT_ONCE:
+        while self.queue.to_refill and self._page_read_count < PAGES_AT_ONCE:
             pages = self.queue.next_pages(PAGE_TASKS)
             if pages:  # Otherwise the next tasks of those class queues were still in memory.
-                self._pages_coming += 1
+                self._page_read_count += 1
                 task_ids = [task_id for _, page in pages for _, task_id in map(due_of, page)]
                 self._read(task_ids, partial(self._on_pages_read, pages))
         if self.timers.has_far and (due := self.timers.take_far(self._context.utc(now))):
@@ -226,7 +226,7 @@ class TaskCache:
             self.tasks[task.id] = task
             self._index(task)
 
-    def looked_up(self, row: TaskRow) -> Task:
+    def decode_uncached(self, row: TaskRow) -> Task:
         """Decode a task that is only on disk, without adding it to the cache."""
         task = Task.from_row(row)
         task.scheduling_class = self.queue.class_of(task.spec)
@@ -234,11 +234,11 @@ class TaskCache:
 
     def _on_pages_read(self, pages: list[tuple[ClassQueue, list[bytes]]], event: RowsRead, now: float) -> None:
         """Put the tasks that were read from disk into memory, and into the heads of their class queues."""
-        self._pages_coming -= 1
+        self._page_read_count -= 1
         tasks = {row.id: Task.from_row(row) for row in event.rows}
         for class_queue, page in pages:
             found = [tasks[task_id] for _, task_id in map(due_of, page) if task_id in tasks]
-            for task in self.queue.arrived(class_queue, page, found):
+            for task in self.queue.on_page_read(class_queue, page, found):
                 self.tasks[task.id] = task
                 self._set_deadline(task)
 
@@ -247,4 +247,4 @@ class TaskCache:
         for row in event.rows:
             self.load_back(row)
         for kind, task_id in due:
-            self.timers.came(kind, task_id)
+            self.timers.finish_read(kind, task_id)

@@ -70,7 +70,7 @@ class WorkerExpiry:
             return NotFound(f"no node has the id {node_id}")
         if node_id == self._context.term.node_id or node_id in self._connected:
             return Conflict("the node is connected: stop taskd there first")
-        if worker is not None and (count := len(worker.assigned) + len(worker.foreign)):
+        if worker is not None and (count := len(worker.assigned) + len(worker.foreign_attempts)):
             return Conflict(
                 f"the node still has {count} unfinished tasks: try again when they are declared lost, or cancel them"
             )
@@ -88,7 +88,7 @@ class WorkerExpiry:
             worker = self._registry.get(node.node_id)
             if worker is None or "worker" in node.roles:
                 continue
-            if not worker.assigned and not worker.foreign:
+            if not worker.assigned and not worker.foreign_attempts:
                 self._registry.remove(node.node_id)
 
     def prune(self, now: float) -> None:
@@ -114,7 +114,7 @@ class WorkerExpiry:
                 expired.append(worker.node_id)
         self._forget(expired, now)
 
-    def follow(self, node_id: int) -> None:
+    def on_row_merged(self, node_id: int) -> None:
         """Update the registry after a merge has changed or removed the row of this node.
 
         If the other leader has forgotten a worker that is connected or has tasks here, its row is written again.

@@ -52,14 +52,14 @@ class KnownWorker:
         # Whether the offer has changed since placement last checked the scheduling classes that no worker could run.
         self.has_new_offer = False
         self.types: frozenset[str] = frozenset()
-        self.refuses = 0  # the kinds of tasks that it refuses (see tasks/worker_refusals.py)
+        self.refused_kinds = 0  # the kinds of tasks that it refuses (see tasks/worker_refusals.py)
         self.assigned: dict[bytes, Task] = {}  # the tasks that the worker has, in the order in which it got them
         self.deliveries: dict[bytes, Task] = {}  # those whose command has ended. They take no slot and no resources.
         self.notifying = 0  # how many of the assigned tasks have the type `notify`
         self.slot_parts: dict[str, int] = {}  # by type of a concurrent handler: the parts of a slot for one call
         self._concurrent_calls = 0  # how many of the assigned tasks share slots
         self._concurrent_parts = 0
-        self.foreign: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
+        self.foreign_attempts: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
         self.adoptable: frozenset[AttemptKey] = frozenset()  # from its last Register
         self.used: dict[str, int] = {}
         self.runs_sent = 0  # Run messages sent since the worker registered
@@ -71,13 +71,13 @@ class KnownWorker:
         self.has_stopped = False  # whether the worker disconnected in an orderly way
         self.excused_until_utc = 0.0  # from the last offer, which a later leader does not know
         self.usage: Usage | None = None  # the measured usage of the worker's machine; only for display
-        self._share = 0  # one slot's share of the cpus; a task that asks for no cpus takes this amount
+        self._cpus_per_slot = 0  # one slot's share of the cpus; a task that asks for no cpus takes this amount
         self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that the worker had when its cpus last shrank
         self._registry = registry
-        self._grown = registry.grown
+        self._with_new_capacity = registry.with_new_capacity
         self._policy = registry.policy
 
-    def arrives(self, info: NodeInfo, offer: Offer, now_utc: float) -> None:
+    def on_registered(self, info: NodeInfo, offer: Offer, now_utc: float) -> None:
         """Note that the worker has registered, on a new or an existing connection."""
         self.info = info
         self.name = info.name
@@ -85,9 +85,9 @@ class KnownWorker:
         self.runs_sent = 0
         self.seen_utc = now_utc
         self.has_stopped = False
-        self.takes(offer)
+        self.set_offer(offer)
 
-    def leaves(self, now_utc: float, *, has_stopped: bool) -> None:
+    def on_disconnected(self, now_utc: float, *, has_stopped: bool) -> None:
         """Note that the connection has closed. The worker's attempts stay counted until they are declared lost."""
         self.is_connected = False
         self.seen_utc = now_utc
@@ -98,23 +98,23 @@ class KnownWorker:
     def drain(self, reason: str | None) -> None:
         """Give the worker no new tasks, for this reason. None resumes the worker."""
         self.drain_reason = reason
-        self._grown[self.node_id] = self
+        self._with_new_capacity[self.node_id] = self
 
-    def takes(self, offer: Offer) -> None:
+    def set_offer(self, offer: Offer) -> None:
         """Apply a new offer. The worker's attempts are counted again, because a slot's share may have changed."""
         cpus_before = self.offer.capacity.get("cpus", 0)
-        share_before = self._share
+        share_before = self._cpus_per_slot
         offer = bounded(offer)
         self.offer = offer
         self.excused_until_utc = offer.excused_until_utc
         self.has_new_offer = True
         self._policy.totals = {}
-        self._grown[self.node_id] = self
-        self.refuses = refused_by(offer.labels, trusts_workers=self._registry.trusts_workers)
+        self._with_new_capacity[self.node_id] = self
+        self.refused_kinds = refused_by(offer.labels, trusts_workers=self._registry.trusts_workers)
         self.types = frozenset(offer.types) | {handler.type for handler in offer.handlers}
         if not offer.closed:  # The tasks of a closed worker keep their share.
-            self._share = offer.capacity.get("cpus", 0) // max(offer.slots, 1)
-        if self._share < share_before or offer.capacity.get("cpus", 0) < cpus_before:
+            self._cpus_per_slot = offer.capacity.get("cpus", 0) // max(offer.slots, 1)
+        if self._cpus_per_slot < share_before or offer.capacity.get("cpus", 0) < cpus_before:
             self._with_more_cpus = set(self.assigned)
         self.used.clear()
         self.slot_parts = parts_by_type(offer)
@@ -122,7 +122,7 @@ class KnownWorker:
         self._concurrent_parts = 0
         for task in self.without_deliveries():
             assert task.scheduling_class is not None
-            self._count(task.scheduling_class, 1)
+            self._count_resources(task.scheduling_class, 1)
 
     def could_run(self, scheduling_class: SchedulingClass) -> bool:
         """Whether the worker could run tasks of this class when it is idle and open."""
@@ -160,7 +160,7 @@ class KnownWorker:
         """Whether the worker runs this type, and neither its own settings nor `user_max` forbid these tasks."""
         if scheduling_class.type not in self.types:
             return False
-        if scheduling_class.kinds & self.refuses:
+        if scheduling_class.kinds & self.refused_kinds:
             return False
         return not (scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class))
 
@@ -182,7 +182,7 @@ class KnownWorker:
     @property
     def slot_cpus(self) -> int:
         """The cpus of a task that asks for none, in thousandths; 0 until the worker has offered slots."""
-        return self._share
+        return self._cpus_per_slot
 
     @property
     def slots_taken(self) -> int:
@@ -265,8 +265,8 @@ class KnownWorker:
         if self._concurrent_calls and self._fits_held_slots(scheduling_class):
             return self.slots_taken / offer.slots
         load = (self.slots_taken + 1) / offer.slots
-        if scheduling_class.takes_share and self._share:
-            cpus = (used.get("cpus", 0) + self._share) / offer.capacity["cpus"]
+        if scheduling_class.takes_share and self._cpus_per_slot:
+            cpus = (used.get("cpus", 0) + self._cpus_per_slot) / offer.capacity["cpus"]
             load = cpus if cpus > load else load  # Several times quicker than max(), and every task comes here twice.
         for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
             load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
@@ -311,7 +311,7 @@ class KnownWorker:
 
     def amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
         """All resources that a task of this class takes on this worker."""
-        return {"cpus": self._share, **dict(self.needs_of(scheduling_class))}
+        return {"cpus": self._cpus_per_slot, **dict(self.needs_of(scheduling_class))}
 
     def needs_of(self, scheduling_class: SchedulingClass) -> Needs:
         """The resources that a task of this class takes on this worker, apart from a slot's share of the cpus."""
@@ -329,15 +329,15 @@ class KnownWorker:
         class."""
         return load <= limit and len(self.assigned) < ATTEMPTS_MAX
 
-    def give(self, task: Task) -> None:
+    def assign(self, task: Task) -> None:
         """Count an attempt as given to this worker."""
         assert task.scheduling_class is not None
         self.assigned[task.id] = task
         if task.record.memory_bytes == WHOLE_MACHINE:
             self.sole_task = task
         self.notifying += task.scheduling_class.is_notify
-        self._count(task.scheduling_class, 1)
-        self._policy.count(task.scheduling_class, 1)
+        self._count_resources(task.scheduling_class, 1)
+        self._policy.count_attempt(task.scheduling_class, 1)
 
     def begin_delivery(self, task: Task) -> None:
         """Free the slot and the resources of an attempt whose command has ended."""
@@ -353,7 +353,7 @@ class KnownWorker:
         if self.assigned.pop(task.id, None) is None:
             return
         assert task.scheduling_class is not None
-        self._grown[self.node_id] = self
+        self._with_new_capacity[self.node_id] = self
         if task.id in self.deliveries:
             del self.deliveries[task.id]
             self._policy.count_delivery(task.scheduling_class, -1)
@@ -362,10 +362,10 @@ class KnownWorker:
             self.sole_task = None
         task.scheduling_class.has_slow_results = False
         self.notifying -= task.scheduling_class.is_notify
-        self._count(task.scheduling_class, -1)
-        self._policy.count(task.scheduling_class, -1)
+        self._count_resources(task.scheduling_class, -1)
+        self._policy.count_attempt(task.scheduling_class, -1)
 
-    def _count(self, scheduling_class: SchedulingClass, sign: int) -> None:
+    def _count_resources(self, scheduling_class: SchedulingClass, sign: int) -> None:
         """Add (`sign` 1) or remove (-1) the resources of one task in `used`.
 
         Concurrent calls take CPUs by whole slots.
@@ -375,9 +375,10 @@ class KnownWorker:
             slots_before = slots_for(self._concurrent_parts)
             self._concurrent_calls += sign
             self._concurrent_parts += sign * parts
-            used["cpus"] = used.get("cpus", 0) + (slots_for(self._concurrent_parts) - slots_before) * self._share
+            added_slots = slots_for(self._concurrent_parts) - slots_before
+            used["cpus"] = used.get("cpus", 0) + added_slots * self._cpus_per_slot
         elif scheduling_class.takes_share:
-            used["cpus"] = used.get("cpus", 0) + sign * self._share
+            used["cpus"] = used.get("cpus", 0) + sign * self._cpus_per_slot
         for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
             used[name] = used.get(name, 0) + sign * amount
 
@@ -410,7 +411,8 @@ class WorkerRegistry:
         self.policy = policy or SchedulingPolicy()
         self.trusts_workers = trusts_workers  # whether workers are believed about who submitted a task
         self._workers: dict[int, KnownWorker] = {}
-        self.grown: dict[int, KnownWorker] = {}  # workers that may have gained capacity since the last round
+        # Workers that may have gained capacity since the last round.
+        self.with_new_capacity: dict[int, KnownWorker] = {}
         self._slot_shares: dict[str, int] = {}  # by resource: the smallest share of one slot on any worker
 
     def __iter__(self) -> Iterator[KnownWorker]:
@@ -427,7 +429,7 @@ class WorkerRegistry:
         worker = self._workers.get(node_id)
         return worker.name if worker is not None else str(node_id)
 
-    def known(self, node_id: int, name: str = "") -> KnownWorker:
+    def get_or_add(self, node_id: int, name: str = "") -> KnownWorker:
         """The worker with this node id. An unknown worker is added."""
         worker = self._workers.get(node_id)
         if worker is None:
@@ -461,7 +463,7 @@ class WorkerRegistry:
             return True
         return any(amount > self._slot_shares.get(name, amount) for name, amount in scheduling_class.needs)
 
-    def holders(self) -> dict[str, Counter[str]]:
+    def limit_holders(self) -> dict[str, Counter[str]]:
         """For each limit, how many open attempts each owner has."""
         found: dict[str, Counter[str]] = defaultdict(Counter)
         for worker in self:
@@ -470,20 +472,20 @@ class WorkerRegistry:
                     found[name][task.spec.owner] += 1
         return found
 
-    def take_grown(self) -> list[KnownWorker]:
+    def take_with_new_capacity(self) -> list[KnownWorker]:
         """The workers that may have more capacity than when this was last called."""
-        grown = list(self.grown.values())
-        self.grown.clear()
+        grown = list(self.with_new_capacity.values())
+        self.with_new_capacity.clear()
         return grown
 
     def remove(self, node_id: int) -> None:
         """Forget a worker that is away and has no tasks."""
         self._workers.pop(node_id, None)
-        self.grown.pop(node_id, None)
+        self.with_new_capacity.pop(node_id, None)
 
     def load_row(self, row: NodeRow) -> None:
         """Remember a worker from before the restart."""
-        worker = self.known(row.node_id, row.name)
+        worker = self.get_or_add(row.node_id, row.name)
         worker.drain(row.drain_reason)  # Another leader may have resumed the worker, so placement must look again.
         worker.seen_utc = row.seen_utc
         worker.has_stopped = row.has_stopped

@@ -23,18 +23,18 @@ class Flaps:
     """
 
     def __init__(self) -> None:
-        self._times: dict[int, list[float]] = {}
+        self._disconnect_times: dict[int, list[float]] = {}
 
-    def note(self, node_id: int, now: float) -> None:
+    def record_disconnect(self, node_id: int, now: float) -> None:
         """Record that a peer has disconnected without a goodbye."""
-        times = [time for time in self._times.pop(node_id, ()) if time > now - KEPT_S]
-        self._times[node_id] = [*times, now][-TIMES_MAX:]
-        if len(self._times) > PEERS_MAX:
-            del self._times[next(iter(self._times))]
+        times = [time for time in self._disconnect_times.pop(node_id, ()) if time > now - KEPT_S]
+        self._disconnect_times[node_id] = [*times, now][-TIMES_MAX:]
+        if len(self._disconnect_times) > PEERS_MAX:
+            del self._disconnect_times[next(iter(self._disconnect_times))]
 
     def is_flapping(self, node_id: int, now: float) -> bool:
         """Whether a peer is lost again and again. This ends STEADY_S after its last loss."""
-        times = self._times.get(node_id, [])[-FLAPPING_LOSSES:]
+        times = self._disconnect_times.get(node_id, [])[-FLAPPING_LOSSES:]
         if len(times) < FLAPPING_LOSSES:
             return False
         return all(later - earlier < STEADY_S for earlier, later in pairwise([*times, now]))
@@ -45,5 +45,5 @@ class Flaps:
         The wait is `base_s`, doubled for each further loss within an hour. The limit is ten minutes or `base_s`,
         whichever is longer.
         """
-        repeated_losses = sum(1 for time in self._times.get(node_id, ()) if time > well_since - KEPT_S) - 1
+        repeated_losses = sum(1 for time in self._disconnect_times.get(node_id, ()) if time > well_since - KEPT_S) - 1
         return min(base_s * 2.0 ** min(max(repeated_losses, 0), 30), max(WAIT_MAX_S, base_s))

@@ -57,7 +57,7 @@ class Merger:
         """Whether pages of another scheduler are still to come."""
         return bool(self._sources)
 
-    def expect(self, sender: int, term: Term, on_done: Callable[[float], None]) -> None:
+    def expect_pages(self, sender: int, term: Term, on_done: Callable[[float], None]) -> None:
         """Accept pages of `term` from `sender`, and call `on_done` when the last page is durable."""
         self._sources[sender] = _Source(sender, term, on_done)
 
@@ -68,7 +68,7 @@ class Merger:
             self.leaves_unreplicated = True
             self._pages = deque((other, page) for other, page in self._pages if other is not source)
 
-    def page(self, sender: int, page: Page, now: float) -> None:
+    def on_page(self, sender: int, page: Page, now: float) -> None:
         """Queue a page that has arrived. An unexpected page is ignored."""
         source = self._sources.get(sender)
         if source is not None and (source.term, source.number) == (page.term, page.number):
@@ -94,7 +94,7 @@ class Merger:
         theirs = VersionVector(page.version_vector)
         reconciler = self._reconciler
         for row in page.rows:
-            in_memory = reconciler.current(row.id) if reconciler is not None else None
+            in_memory = reconciler.row_in_memory(row.id) if reconciler is not None else None
             self._merge(row, in_memory or found.get(row.id), theirs, now)
         source.metadata.update((row.key, row) for row in page.metadata)
         if reconciler is None and page.rows:
@@ -159,7 +159,7 @@ class Merger:
                     changed.append(row.id)
                     continue
                 if reconciler is not None:
-                    reconciler.drop(row)
+                    reconciler.forget_purged(row)
                 outbox.purge([row.id])
             if changed:
                 self._context.after_commit(lambda now: read_unlisted_rows(changed))
@@ -176,7 +176,7 @@ class Merger:
         """Acknowledge a page that has been merged, and continue with the next page."""
         if page.is_last:
             self._merge_metadata(source.metadata, VersionVector(page.version_vector))
-            self._outbox.see(page.version_vector)
+            self._outbox.advance_version_vector(page.version_vector)
         self._outbox.send(source.node_id, PageTaken(page.term, page.number))
         if page.is_last:
             self._context.after_commit(partial(self._on_last_page_durable, source))
@@ -236,7 +236,7 @@ class Merger:
         if self._reconciler is not None:
             self._reconciler.adopt(row, mine, now)
         else:
-            self._outbox.take([row])
+            self._outbox.write_received_rows([row])
 
     def _announce_superseded(self, loser: TaskRow, winner: TaskRow) -> None:
         before = TaskState(loser.state)

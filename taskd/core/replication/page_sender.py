@@ -42,7 +42,7 @@ class PageSender:
         last_purge = self._outbox.last_purge
         must_send_ids = last_purge is not None and not theirs.covers(last_purge)
         ours = self._outbox.version_vector
-        ids = None if self._outbox.has_unreplicated else self._outbox.recent_changes.beyond(theirs, ours)
+        ids = None if self._outbox.has_unreplicated else self._outbox.recent_changes.changed_between(theirs, ours)
         metadata = list(self._outbox.durable_metadata.values())
         stream = self._streams[receiver] = _Stream(
             receiver, term, theirs, ours.commit_ids(), metadata, must_send_ids, ids
@@ -53,22 +53,22 @@ class PageSender:
         """Stop the stream, because the receiver has disconnected or no longer needs the pages."""
         self._streams.pop(receiver, None)
 
-    def taken(self, receiver: int, message: PageTaken) -> None:
+    def on_page_taken(self, receiver: int, message: PageTaken) -> None:
         """Send the next page, because the previous page is durable at the receiver.
 
         A duplicate acknowledgement is ignored. It can come from an earlier connection, whose pages had the same
         numbers. Otherwise two reads would be in progress, and the second would overwrite the rows of the first.
         """
         stream = self._streams.get(receiver)
-        if stream is None or not stream.is_sent or (stream.term, stream.number) != (message.term, message.number):
+        if stream is None or not stream.is_sent or (stream.term, stream.page_number) != (message.term, message.number):
             return
         stream.is_sent = False
         self._advance(stream)
 
-    def given(self, receiver: int) -> int:
+    def sent_count(self, receiver: int) -> int:
         """The number of tasks sent to `receiver` so far; 0 if it has no stream."""
         stream = self._streams.get(receiver)
-        return stream.given if stream is not None else 0
+        return stream.sent_count if stream is not None else 0
 
     # -- One stream ----------------------------------------------------------------------------------------------------
 
@@ -83,8 +83,8 @@ class PageSender:
             ids = stream.ids[:PAGE_ROWS]
             stream.ids = stream.ids[PAGE_ROWS:]
             self._read(stream, lambda call: ReadRows(call, ids), self._on_rows)
-        elif stream.ids is None and stream.after is not None:
-            after = stream.after
+        elif stream.ids is None and stream.cursor is not None:
+            after = stream.cursor
             version_vector = stream.theirs.commit_ids()
             self._read(stream, lambda call: ReadLacking(call, version_vector, after), self._on_rows)
         elif stream.must_send_ids:
@@ -103,11 +103,11 @@ class PageSender:
             if self._streams.get(stream.receiver) is stream:
                 then(stream, event)
 
-        self._reads.ask(make, answered)
+        self._reads.request(make, answered)
 
     def _on_rows(self, stream: _Stream, event: RowsRead) -> None:
         stream.rows = list(event.rows)
-        stream.after = event.after
+        stream.cursor = event.after
         self._advance(stream)
 
     def _on_ids(self, stream: _Stream, event: IdsRead) -> None:
@@ -129,12 +129,12 @@ class PageSender:
         after: bytes = b"",
         until: bytes = b"",
     ) -> None:
-        stream.number += 1
+        stream.page_number += 1
         stream.is_sent = True
-        stream.given += len(rows)
+        stream.sent_count += len(rows)
         page = Page(
             stream.term,
-            stream.number,
+            stream.page_number,
             rows,
             stream.ours,
             is_last=is_last,
@@ -156,11 +156,11 @@ class _Stream(Struct, eq=False):
     metadata: list[MetadataRow]  # as of `ours`; the rows that are still to be sent, after all tasks
     must_send_ids: bool
     ids: list[bytes] | None  # tasks still to be read; None: scan the table
-    number: int = 0
-    is_sent: bool = False  # page `number` was sent and is not yet acknowledged
-    given: int = 0  # the number of tasks sent
+    page_number: int = 0
+    is_sent: bool = False  # page `page_number` was sent and is not yet acknowledged
+    sent_count: int = 0  # the number of tasks sent
     rows: list[TaskRow] = []  # rows that were read but not sent yet
-    after: bytes | None = b""  # where the table scan continues; None at the end
+    cursor: bytes | None = b""  # where the table scan continues; None at the end
     ids_sent_up_to: bytes = b""
 
     def take_rows(self) -> tuple[TaskRow, ...]:

@@ -37,7 +37,7 @@ class Standby:
         self.term: msg.Term | None = None  # the term of the leader that we follow
         self.in_sync_since: float | None = None  # since when we are in sync with the last leader that we followed
         self._outbox = outbox
-        self._sender = sender
+        self._page_sender = sender
         self._metadata = metadata
         self._page_number = 1  # the number of the next expected page
         self._streamed_lsn = 0  # the last commit of the leader's term that arrived completely
@@ -87,7 +87,7 @@ class Standby:
     def leave(self) -> None:
         """Stop following the leader."""
         if self.term is not None:
-            self._sender.stop(self.term.node_id)
+            self._page_sender.stop(self.term.node_id)
         self.term = None
         self.stage = Stage.IDLE
 
@@ -125,14 +125,14 @@ class Standby:
 
     # -- What we have and the leader lacks -----------------------------------------------------------------------------
 
-    def wanted(self, sender: int, message: msg.Wanted) -> None:
+    def on_wanted(self, sender: int, message: msg.Wanted) -> None:
         """Start sending the leader the rows that it lacks, at its request."""
         if self._is_of_leader(sender, message.term):
-            self._sender.start(sender, message.term, VersionVector(message.version_vector))
+            self._page_sender.start(sender, message.term, VersionVector(message.version_vector))
 
     # -- What the leader has -------------------------------------------------------------------------------------------
 
-    def page(self, sender: int, page: msg.Page, now: float) -> None:
+    def on_page(self, sender: int, page: msg.Page, now: float) -> None:
         """Store and acknowledge a page of rows that we missed. With the last page, we are in sync."""
         if not self._is_of_leader(sender, page.term) or self.stage is Stage.IN_SYNC:
             return
@@ -142,7 +142,7 @@ class Standby:
         self._page_number += 1
         outbox = self._outbox
         purged = self._purged_meanwhile
-        outbox.take(row for row in page.rows if row.id not in purged)
+        outbox.write_received_rows(row for row in page.rows if row.id not in purged)
         self._metadata_of_pages.update((row.key, row) for row in page.metadata)
         pages_lsn = VersionVector(page.version_vector).lsn_of(page.term)
         if page.present is not None:
@@ -152,18 +152,18 @@ class Standby:
         if not page.is_last:
             if page.rows:
                 outbox.expect_unreplicated(has_unreplicated=True)
-            self._answer(msg.PageTaken(page.term, page.number))
+            self._send_when_durable(msg.PageTaken(page.term, page.number))
             return
         self._write_metadata(pages_lsn)
-        outbox.see(page.version_vector)
+        outbox.advance_version_vector(page.version_vector)
         self._streamed_lsn = max(self._streamed_lsn, pages_lsn)
-        outbox.see([*self._covered_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
+        outbox.advance_version_vector([*self._covered_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
         self._covered_meanwhile = []
         self._purged_meanwhile = set()
         outbox.expect_unreplicated(has_unreplicated=self._is_in_parts)
         self.stage = Stage.IN_SYNC
         self.in_sync_since = now
-        self._answer(msg.Replicated(page.term, self._streamed_lsn))
+        self._send_when_durable(msg.Replicated(page.term, self._streamed_lsn))
         outbox.after_durable(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
 
     def _write_metadata(self, pages_lsn: int) -> None:
@@ -180,7 +180,7 @@ class Standby:
         self._metadata_of_pages = {}
         self._metadata_meanwhile = {}
 
-    def replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
+    def on_replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
         """Store a commit of the leader, or a part of a commit."""
         if not self._is_of_leader(sender, message.term):
             return
@@ -192,7 +192,7 @@ class Standby:
                 self._attach()
             return
         if message.rows:
-            outbox.take(message.rows)
+            outbox.write_received_rows(message.rows)
             outbox.after_durable(AnnounceRows(list(message.rows)))
         self._metadata_of_parts += message.metadata
         commit_id = msg.CommitId(message.term, message.lsn)
@@ -212,14 +212,14 @@ class Standby:
         self._metadata_of_parts = []
         if self.stage is Stage.IN_SYNC:
             self._metadata.apply(metadata)
-            outbox.see(self._unconfirmed)
+            outbox.advance_version_vector(self._unconfirmed)
             outbox.expect_unreplicated(has_unreplicated=False)
-            self._answer(msg.Replicated(message.term, message.lsn))
+            self._send_when_durable(msg.Replicated(message.term, message.lsn))
         else:
             self._covered_meanwhile += message.version_vector
             self._metadata_meanwhile.update((row.key, (message.lsn, row)) for row in metadata)
 
-    def _answer(self, message: msg.PageTaken | msg.Replicated) -> None:
+    def _send_when_durable(self, message: msg.PageTaken | msg.Replicated) -> None:
         """Send `message` when everything so far is durable, unless we follow another leader by then."""
 
         def durable(now: float) -> None:

@@ -77,7 +77,7 @@ class StandbyTracker:
         self._context = context
         self._term = context.term
         self._outbox = context.outbox
-        self._sender = context.common.sender
+        self._page_sender = context.common.sender
         self._merger = merger
         self._nodes = context.common.nodes
         self._merged = merged
@@ -89,7 +89,7 @@ class StandbyTracker:
         self._progress_at = 0.0  # when a standby last acknowledged a commit, or had nothing to acknowledge
         self._stop_waiting_at: float | None = None  # From this time on, replies no longer wait for a standby.
         self._is_replicated = False  # "durability.replicated" was announced, and still applies
-        self._awaiting: deque[tuple[int, int]] = deque()  # calls that wait for all standbys, each with an lsn
+        self._waiting_calls: deque[tuple[int, int]] = deque()  # calls that wait for all standbys, each with an lsn
 
     def expect(self, node_ids: Iterable[int], now: float) -> None:
         """Let replies wait a moment for these connected schedulers, which are about to follow us.
@@ -112,7 +112,7 @@ class StandbyTracker:
     def attach(self, node: msg.NodeInfo, message: msg.Attach, now: float) -> None:
         """A scheduler follows us: first merge the rows that we lack, then send the rows that it lacks."""
         node_id = node.node_id
-        self._sender.stop(node_id)
+        self._page_sender.stop(node_id)
         self._merger.forget(node_id)
         self.last_joined_lsn = self._outbox.lsn
         if self._outbox.is_shared:
@@ -123,7 +123,7 @@ class StandbyTracker:
         if all(map(self._outbox.version_vector.covers, message.version_vector)) and not message.has_unreplicated:
             self._catch_up(node_id, now)
             return
-        self._merger.expect(node_id, self._term, lambda now: self._on_merged(node_id, now))
+        self._merger.expect_pages(node_id, self._term, lambda now: self._on_merged(node_id, now))
         self._outbox.send(node_id, msg.Wanted(self._term, self._outbox.version_vector.commit_ids()))
 
     def _on_merged(self, node_id: int, now: float) -> None:
@@ -144,9 +144,9 @@ class StandbyTracker:
             standby.unconfirmed.append(_UnconfirmedCommits(self.last_lsn, self._in_flight.version_vector))
             for part in _parts(self._term, self._in_flight, self.last_lsn):
                 self._outbox.send(node_id, part)
-        self._sender.start(node_id, self._term, standby.version_vector)
+        self._page_sender.start(node_id, self._term, standby.version_vector)
 
-    def gone(self, node_id: int, now: float, *, is_orderly: bool) -> None:
+    def on_peer_down(self, node_id: int, now: float, *, is_orderly: bool) -> None:
         """Remove a scheduler that has disconnected, and store how far it had come.
 
         If it was the last standby and did not leave in an orderly way, replies wait a moment for it to return.
@@ -157,7 +157,7 @@ class StandbyTracker:
             if not self._expected and not self._is_replicated:
                 self._check_copies(now, 0.0)  # No other standby is expected, so stop waiting at once.
             return
-        self._sender.stop(node_id)
+        self._page_sender.stop(node_id)
         self._merger.forget(node_id)
         if standby.stage in (StandbyStage.IN_SYNC, StandbyStage.STALLED):
             held_until = now if standby.behind_since is None else standby.behind_since
@@ -174,13 +174,13 @@ class StandbyTracker:
         """Store when a standby was last in sync, and which commits it has acknowledged."""
         self._nodes.write_scheduler(standby.info, self._context.utc(in_sync_at), standby.confirmed.commit_ids())
 
-    def has(self, node_id: int, commit_id: msg.CommitId) -> bool:
+    def has_acknowledged(self, node_id: int, commit_id: msg.CommitId) -> bool:
         """Whether an attached standby has acknowledged a commit, of any term."""
         standby = self._standbys.get(node_id)
         return standby is not None and standby.confirmed.covers(commit_id)
 
     @property
-    def is_promising(self) -> bool:
+    def expects_copy(self) -> bool:
         """Whether a task accepted now will have a copy: a standby is in sync, or is expected early in our term."""
         if self._outbox.is_shared:
             return self._outbox.is_store_copied
@@ -195,11 +195,11 @@ class StandbyTracker:
         """Schedulers that were recently part of the cluster and are not in sync now."""
         return self._nodes.away(self._context.utc(now), (self._term.node_id, *self.in_sync))
 
-    def is_all_here(self, now: float) -> bool:
+    def has_all_commits(self, now: float) -> bool:
         """Whether we have everything that any scheduler knows."""
         return not self._merger.is_busy and not self.away(now)
 
-    def is_level(self, node_id: int) -> bool:
+    def is_caught_up(self, node_id: int) -> bool:
         """Whether a standby holds everything that was decided so far."""
         standby = self._standbys.get(node_id)
         return standby is not None and standby.stage is StandbyStage.IN_SYNC and standby.acknowledged >= self.last_lsn
@@ -210,7 +210,9 @@ class StandbyTracker:
             is_catching_up = standby.stage is StandbyStage.CATCHING_UP
             lag_commits = 0 if is_catching_up else max(0, self.last_lsn - standby.acknowledged)
             lag_s = 0.0 if standby.behind_since is None else now - standby.behind_since
-            views.append(StandbyView(node_id, standby.stage.value, lag_commits, lag_s, self._sender.given(node_id)))
+            views.append(
+                StandbyView(node_id, standby.stage.value, lag_commits, lag_s, self._page_sender.sent_count(node_id))
+            )
         return views
 
     # -- The stream ----------------------------------------------------------------------------------------------------
@@ -237,11 +239,11 @@ class StandbyTracker:
             if standby.behind_since is None:
                 standby.behind_since = now
 
-    def committed(self) -> None:
+    def on_committed(self) -> None:
         """The commit in flight is durable, so pages that are read from now on contain it."""
         self._in_flight = None
 
-    def replicated(self, sender: int, message: msg.Replicated, now: float) -> None:
+    def on_replicated(self, sender: int, message: msg.Replicated, now: float) -> None:
         """A standby has acknowledged the commits up to an lsn. Release the effects that waited for them."""
         standby = self._standbys.get(sender)
         if standby is None or message.term != self._term or standby.stage is StandbyStage.MERGING:
@@ -251,9 +253,9 @@ class StandbyTracker:
         while standby.unconfirmed and standby.unconfirmed[0].lsn <= message.lsn:
             for commit_id in standby.unconfirmed.popleft().commit_ids:
                 standby.confirmed.advance(commit_id)
-        is_level = standby.acknowledged >= self.last_lsn
-        standby.behind_since = None if is_level else now
-        if standby.stage is StandbyStage.CATCHING_UP or (standby.stage is StandbyStage.STALLED and is_level):
+        is_caught_up = standby.acknowledged >= self.last_lsn
+        standby.behind_since = None if is_caught_up else now
+        if standby.stage is StandbyStage.CATCHING_UP or (standby.stage is StandbyStage.STALLED and is_caught_up):
             is_new = standby.stage is StandbyStage.CATCHING_UP
             standby.stage = StandbyStage.IN_SYNC
             standby.since = now
@@ -265,7 +267,7 @@ class StandbyTracker:
         if standby.stage is not StandbyStage.IN_SYNC:
             return
         self._progress_at = now
-        self._outbox.at_once(*self._outbox.copied(message.lsn))
+        self._outbox.at_once(*self._outbox.on_copied(message.lsn))
 
     @property
     def lsn_everywhere(self) -> int:
@@ -275,16 +277,16 @@ class StandbyTracker:
 
     def await_copies(self, call: int) -> None:
         """Answer this call when each standby that is in sync has all commits that were streamed so far."""
-        self._awaiting.append((call, self.last_lsn))
+        self._waiting_calls.append((call, self.last_lsn))
 
     def answer_waiting_calls(self, *, is_closing: bool = False) -> None:
         """Reply to the calls of `await_copies` whose commits have reached the standbys; to all if the term is
         ending."""
-        while self._awaiting:
-            call, lsn = self._awaiting[0]
+        while self._waiting_calls:
+            call, lsn = self._waiting_calls[0]
             if not is_closing and lsn > self.lsn_everywhere:
                 break
-            self._awaiting.popleft()
+            self._waiting_calls.popleft()
             self._outbox.at_once(Reply(call, None))
 
     # -- Durability ----------------------------------------------------------------------------------------------------
@@ -362,7 +364,7 @@ class StandbyTracker:
         wait_s = self._context.common.flaps.wait_s(node_id, standby.since, self._context.settings.hand_over_after_s)
         return max(standby.since + wait_s, standby.may_lead_at)
 
-    def put_off(self, node_id: int, now: float) -> None:
+    def postpone_hand_over(self, node_id: int, now: float) -> None:
         """Postpone the next hand-over to this standby, because a hand-over has failed."""
         if node_id in self._standbys:
             self._standbys[node_id].may_lead_at = now + PUT_OFF_S

@@ -53,12 +53,12 @@ class ClassQueue:
     """The ready tasks of one scheduling class, in the order of their turn."""
 
     __slots__ = (
-        "_coming",
+        "_being_read",
+        "_head_bound",
+        "_head_tasks",
         "_heap",
-        "_limit",
         "_on_disk",
         "_spilled",
-        "_waiting",
         "_window",
         "had_worker",
         "parked_by",
@@ -73,16 +73,16 @@ class ClassQueue:
         self.had_worker = False  # whether a worker has been found that could run its tasks
         self._window = window
         self._heap: list[Rank] = []
-        self._waiting: dict[bytes, Task] = {}  # the tasks of the head, by timed id
-        self._limit: Rank | None = None  # no task outside the head ranks before this
-        self._coming: dict[bytes, int] = {}  # for each timed id whose task is being read: the negated priority
+        self._head_tasks: dict[bytes, Task] = {}  # the tasks of the head, by timed id
+        self._head_bound: Rank | None = None  # no task outside the head ranks before this
+        self._being_read: dict[bytes, int] = {}  # for each timed id whose task is being read: the negated priority
         self._spilled: dict[bytes, Task] = {}  # tasks outside the head that are still in memory, by timed id
         # The timed ids of tasks that are only on disk, by negated priority; no set is empty.
         self._on_disk: dict[int, PackedSet] = {}
 
     def __len__(self) -> int:
-        in_memory = len(self._waiting) + len(self._spilled)
-        return in_memory + len(self._coming) + sum(map(len, self._on_disk.values()))
+        in_memory = len(self._head_tasks) + len(self._spilled)
+        return in_memory + len(self._being_read) + sum(map(len, self._on_disk.values()))
 
     @property
     def has_estimate(self) -> bool:
@@ -92,12 +92,12 @@ class ClassQueue:
     @property
     def is_ready(self) -> bool:
         """Whether a task can be taken now."""
-        return bool(self._waiting)
+        return bool(self._head_tasks)
 
     @property
     def needs_refill(self) -> bool:
         """Whether the head is short, and more tasks wait outside it."""
-        return self._limit is not None and not self._coming and len(self._waiting) <= self._window // 4
+        return self._head_bound is not None and not self._being_read and len(self._head_tasks) <= self._window // 4
 
     @property
     def has_spilled(self) -> bool:
@@ -109,7 +109,7 @@ class ClassQueue:
         heap = self._heap
         while heap:
             _, timed_id = heap[0]
-            if timed_id in self._waiting:
+            if timed_id in self._head_tasks:
                 return heap[0]
             heappop(heap)  # The task was removed in the meantime.
         return None
@@ -119,7 +119,7 @@ class ClassQueue:
         heap = self._heap
         while heap:  # As in `head`, without the call: every task passes here.
             _, timed_id = heap[0]
-            task = self._waiting.get(timed_id)
+            task = self._head_tasks.get(timed_id)
             if task is not None:
                 return task
             heappop(heap)
@@ -127,13 +127,13 @@ class ClassQueue:
 
     def in_memory(self) -> list[Task]:
         """The tasks of the head, in no order."""
-        return list(self._waiting.values())
+        return list(self._head_tasks.values())
 
     def pop(self) -> Task:
         """Remove and return the task that goes first. The queue must have a ready task."""
         while True:
             _, timed_id = heappop(self._heap)
-            task = self._waiting.pop(timed_id, None)
+            task = self._head_tasks.pop(timed_id, None)
             if task is not None:  # Otherwise the task was removed in the meantime.
                 return task
 
@@ -141,12 +141,12 @@ class ClassQueue:
         """Add a task: to the head, or to the spilled tasks if its turn comes after a task outside the head."""
         rank = rank_of(task)
         _, timed_id = rank
-        if self._limit is not None and rank > self._limit:
+        if self._head_bound is not None and rank > self._head_bound:
             self._spilled[timed_id] = task
             return
         heappush(self._heap, rank)
-        self._waiting[timed_id] = task
-        if len(self._waiting) > self._window:
+        self._head_tasks[timed_id] = task
+        if len(self._head_tasks) > self._window:
             self._spill()
 
     def remove(self, task: Task) -> None:
@@ -154,22 +154,22 @@ class ClassQueue:
         _, timed_id = rank_of(task)
         if self._spilled.pop(timed_id, None) is not None:
             return
-        del self._waiting[timed_id]
+        del self._head_tasks[timed_id]
         # The task's heap item stays until it reaches the top, or until such items outnumber the others.
-        if len(self._heap) > GARBAGE_MIN + 2 * len(self._waiting):
-            self._heap = [rank for rank in self._heap if rank[1] in self._waiting]
+        if len(self._heap) > GARBAGE_MIN + 2 * len(self._head_tasks):
+            self._heap = [rank for rank in self._heap if rank[1] in self._head_tasks]
             heapify(self._heap)
 
     # -- Outside the head ----------------------------------------------------------------------------------------------
 
     def _spill(self) -> None:
         """Spill the second half of the head."""
-        ranks = sorted({rank for rank in self._heap if rank[1] in self._waiting})
+        ranks = sorted({rank for rank in self._heap if rank[1] in self._head_tasks})
         keep = max(1, self._window // 2)
         self._heap = ranks[:keep]
         for _, timed_id in ranks[keep:]:
-            self._spilled[timed_id] = self._waiting.pop(timed_id)
-        self._limit = ranks[keep]
+            self._spilled[timed_id] = self._head_tasks.pop(timed_id)
+        self._head_bound = ranks[keep]
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
         """Remove spilled tasks that are on disk from memory; return them."""
@@ -184,8 +184,8 @@ class ClassQueue:
         packed = self._on_disk_set(-priority)
         packed.extend(timed_ids)
         first = packed.first()
-        if first is not None and (self._limit is None or (-priority, first) < self._limit):
-            self._limit = (-priority, first)
+        if first is not None and (self._head_bound is None or (-priority, first) < self._head_bound):
+            self._head_bound = (-priority, first)
 
     def _on_disk_set(self, minus_priority: int) -> PackedSet:
         """The set of the timed ids on disk that have this negated priority. It is created if it is missing."""
@@ -200,8 +200,8 @@ class ClassQueue:
         Returns whether it was only on disk.
         """
         timed_id = timed_id_of(spec.submitted_s, task_id)
-        if self._coming.pop(timed_id, None) is not None:
-            if not self._coming:
+        if self._being_read.pop(timed_id, None) is not None:
+            if not self._being_read:
                 self._unspill()
             return True
         packed = self._on_disk.get(-spec.priority)
@@ -213,32 +213,32 @@ class ClassQueue:
 
     def next_page(self, count_max: int) -> list[bytes]:
         """Choose the next tasks to read from disk, and return their timed ids. The caller passes the tasks to
-        `arrived`.
+        `on_page_read`.
 
         If the next tasks are spilled, and so still in memory, they move to the head at once and the result is empty.
         """
         bound = self._first_spilled() if self._spilled else None
-        self._coming = take_first(self._on_disk, min(max(1, self._window // 2), count_max), bound)
-        if not self._coming:
+        self._being_read = take_first(self._on_disk, min(max(1, self._window // 2), count_max), bound)
+        if not self._being_read:
             self._unspill()
             return []
-        first, minus_priority = next(iter(self._coming.items()))
-        self._limit = (minus_priority, first)
-        return list(self._coming)
+        first, minus_priority = next(iter(self._being_read.items()))
+        self._head_bound = (minus_priority, first)
+        return list(self._being_read)
 
-    def arrived(self, page: list[bytes], tasks: list[Task]) -> list[Task]:
+    def on_page_read(self, page: list[bytes], tasks: list[Task]) -> list[Task]:
         """Take in a page read from disk; return the tasks that are still needed."""
         needed = []
         for task in tasks:
             rank = rank_of(task)
             _, timed_id = rank
-            if self._coming.pop(timed_id, None) is not None:
+            if self._being_read.pop(timed_id, None) is not None:
                 heappush(self._heap, rank)
-                self._waiting[timed_id] = task
+                self._head_tasks[timed_id] = task
                 needed.append(task)
         for timed_id in page:
-            self._coming.pop(timed_id, None)
-        if not self._coming:
+            self._being_read.pop(timed_id, None)
+        if not self._being_read:
             self._unspill()
         return needed
 
@@ -251,7 +251,7 @@ class ClassQueue:
         return min(map(rank_of, self._spilled.values()))
 
     def _unspill(self) -> None:
-        """Move spilled tasks back to the head, as far as they rank before all tasks on disk, and update `_limit`.
+        """Move spilled tasks back to the head, as far as they rank before all tasks on disk, and update `_head_bound`.
 
         Must not be called while a page is being read.
         """
@@ -261,12 +261,12 @@ class ClassQueue:
             if bound is not None and rank > bound:
                 break
             _, timed_id = rank
-            self._waiting[timed_id] = self._spilled.pop(timed_id)
+            self._head_tasks[timed_id] = self._spilled.pop(timed_id)
             heappush(self._heap, rank)
         if self._spilled:
             spilled = self._first_spilled()
             bound = spilled if bound is None else min(bound, spilled)
-        self._limit = bound
+        self._head_bound = bound
 
     # -- Queries -------------------------------------------------------------------------------------------------------
 
@@ -274,9 +274,9 @@ class ClassQueue:
         """How many waiting tasks go before this rank. Takes time in proportion to the tasks in memory."""
         # The heap still has the ranks of removed tasks, and may have a rank twice.
         earlier = {other for other in self._heap if other < rank}
-        count = sum(1 for _, timed_id in earlier if timed_id in self._waiting)
+        count = sum(1 for _, timed_id in earlier if timed_id in self._head_tasks)
         count += sum(1 for task in self._spilled.values() if rank_of(task) < rank)
-        count += sum(1 for timed_id, minus_priority in self._coming.items() if (minus_priority, timed_id) < rank)
+        count += sum(1 for timed_id, minus_priority in self._being_read.items() if (minus_priority, timed_id) < rank)
         own_minus_priority, own_timed_id = rank
         for minus_priority, packed in self._on_disk.items():
             if minus_priority < own_minus_priority:
@@ -288,7 +288,7 @@ class ClassQueue:
     def ready_since_utc(self) -> float | None:
         """Since when the task that has waited longest is ready, UTC. For tasks that are only on disk, this is the time
         of their submission."""
-        times = [task.changed_s for task in chain(self._waiting.values(), self._spilled.values())]
+        times = [task.changed_s for task in chain(self._head_tasks.values(), self._spilled.values())]
         for packed in self._on_disk.values():
             if oldest := packed.first():
                 submitted_utc, _ = due_of(oldest)

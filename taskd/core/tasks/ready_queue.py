@@ -187,7 +187,7 @@ class ReadyQueue:
         return True
 
     def next_pages(self, count_max: int) -> list[tuple[ClassQueue, list[bytes]]]:
-        """The timed ids of the tasks to read next, by class queue, for `arrived`. At most `count_max` in all; the
+        """The timed ids of the tasks to read next, by class queue, for `on_page_read`. At most `count_max` in all; the
         remaining queues stay in `to_refill`."""
         pages = []
         while self.to_refill and count_max:
@@ -200,11 +200,11 @@ class ReadyQueue:
             self._update_sets(class_queue)
         return pages
 
-    def arrived(self, class_queue: ClassQueue, page: list[bytes], tasks: list[Task]) -> list[Task]:
+    def on_page_read(self, class_queue: ClassQueue, page: list[bytes], tasks: list[Task]) -> list[Task]:
         """Take in a page read from disk; return the tasks that are still needed."""
         for task in tasks:
             task.scheduling_class = class_queue.scheduling_class
-        came = class_queue.arrived(page, tasks)
+        came = class_queue.on_page_read(page, tasks)
         self._update_sets(class_queue)
         return came
 
@@ -260,7 +260,7 @@ class ReadyQueue:
         """Whether tasks of this class are kept back, because they may have run and must not run twice."""
         return self.kept_until_utc is not None and scheduling_class.runs_once
 
-    def ask_all_again(self) -> None:
+    def mark_all_fresh(self) -> None:
         """Make all stuck class queues fresh, because the conditions of placement have changed."""
         self.fresh |= self.stuck
         self.stuck.clear()

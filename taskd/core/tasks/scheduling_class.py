@@ -102,6 +102,6 @@ class SchedulingClass:
         self.has_slow_results = False  # The last task that left its slot still had files to deliver.
         self.mean_s: float | None = None  # the recent mean duration of tasks of this class; None while unknown
 
-    def ran(self, duration_s: float) -> None:
+    def record_duration(self, duration_s: float) -> None:
         """Add a task's duration to the moving mean. The first duration sets the mean."""
         self.mean_s = duration_s if self.mean_s is None else self.mean_s + (duration_s - self.mean_s) * 0.1

@@ -29,13 +29,13 @@ class TaskTimers:
         self._window = window
         self._near: dict[Due, Deadlines[bytes]] = {kind: Deadlines() for kind in Due}
         self._far: dict[Due, PackedSet] = {kind: PackedSet(TIMED_ID_BYTES) for kind in Due}
-        self._coming: dict[tuple[Due, bytes], None] = {}
+        self._being_read: dict[tuple[Due, bytes], None] = {}
 
     @property
     def has_far(self) -> bool:
         """Whether any timer belongs to a task that is only on disk."""
         far = self._far
-        return bool(far[READY]) or bool(far[TOO_LATE]) or bool(self._coming)
+        return bool(far[READY]) or bool(far[TOO_LATE]) or bool(self._being_read)
 
     # -- Of tasks in memory --------------------------------------------------------------------------------------------
 
@@ -50,7 +50,7 @@ class TaskTimers:
         """When something is due next, UTC."""
         near = self._near
         due_utc = earliest(near[READY].next(), near[TOO_LATE].next())
-        if self.has_far and not self._coming:
+        if self.has_far and not self._being_read:
             for far in self._far.values():
                 if first := far.first():
                     far_due_utc, _ = due_of(first)
@@ -104,25 +104,25 @@ class TaskTimers:
 
     def load_back(self, kind: Due, task_id: bytes, due_utc: float) -> bool:
         """Remove the far timer of a task that is loaded into memory. Returns whether the timer existed."""
-        return self.came(kind, task_id) or self._far[kind].discard(timed_id_of(due_utc, task_id))
+        return self.finish_read(kind, task_id) or self._far[kind].discard(timed_id_of(due_utc, task_id))
 
     def take_far(self, now_utc: float) -> list[tuple[Due, bytes]]:
         """Mark a page of due far timers as coming, and return them so that their tasks can be read.
 
         Returns nothing while the previous page is still being read.
         """
-        if self._coming:
+        if self._being_read:
             return []
         later = timed_id_of(now_utc, b"\xff" * ID_BYTES)  # `later` sorts after all timed ids with the time `now_utc`.
         for kind, far in self._far.items():
             count = min(far.count_below(later), max(1, self._window // 2), PAGE_TASKS)
             for _, task_id in map(due_of, far.take(count)):
-                self._coming[kind, task_id] = None
-        return list(self._coming)
+                self._being_read[kind, task_id] = None
+        return list(self._being_read)
 
-    def came(self, kind: Due, task_id: bytes) -> bool:
+    def finish_read(self, kind: Due, task_id: bytes) -> bool:
         """Note that the read for a timer's task has finished. Returns whether the task was being read."""
-        if (kind, task_id) not in self._coming:
+        if (kind, task_id) not in self._being_read:
             return False
-        del self._coming[kind, task_id]
+        del self._being_read[kind, task_id]
         return True

@@ -27,7 +27,7 @@ class OutcomeBatch:
     def add(self, ended: list[AttemptEnded]) -> None:
         self._unreported += ended
 
-    def hurry(self, now: float) -> None:
+    def make_due(self, now: float) -> None:
         """Make the batch due now, because the leader is waiting for one of its outcomes."""
         self._reported_at = now - REPORT_S
 
@@ -35,7 +35,7 @@ class OutcomeBatch:
         """Empty the batch, because the caller reports all outcomes itself."""
         self._unreported = []
 
-    def due(self, waiting: int, slots: int) -> float | None:
+    def due_at(self, waiting: int, slots: int) -> float | None:
         """When to report, given how many attempts wait to start on this worker. None if the batch is empty.
 
         The result is 0, which means at once, if the worker is about to run out of attempts.

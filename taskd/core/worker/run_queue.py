@@ -41,7 +41,7 @@ class RunQueue:
     """Waiting attempts in the order in which the leader has sent them, and the amounts in use."""
 
     def __init__(self, offer: Offer) -> None:
-        self.change(offer)
+        self.set_offer(offer)
         self._waiting: deque[AttemptKey] = deque()
         self._specs: dict[AttemptKey, TaskSpec] = {}  # the specs of the waiting attempts
         self._notifications: deque[AttemptKey] = deque()  # `notify` attempts wait here, not in `_waiting`
@@ -53,7 +53,7 @@ class RunQueue:
         self._concurrent_parts = 0
         self._mean_s: dict[str, float] = {}  # the moving average of the call duration, by handler type
 
-    def change(self, offer: Offer) -> None:
+    def set_offer(self, offer: Offer) -> None:
         """Apply a new offer of this worker: its slots, resources and handlers."""
         self.offer = offer
         # Without services: their short calls would not wait for each other in a process, but all run at once.
@@ -127,7 +127,7 @@ class RunQueue:
         else:
             self._short_parts += sign * allocation.parts
 
-    def ran(self, type: str, duration_s: float) -> None:
+    def record_duration(self, type: str, duration_s: float) -> None:
         """Learn how long calls of a handler take."""
         if type in self._handler_types:
             mean_s = self._mean_s.get(type, duration_s)

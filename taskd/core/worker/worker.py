@@ -80,7 +80,7 @@ class Worker:
         self.is_stopping = False
         self._keeps_tasks = False  # commands keep running during the stop, which is a restart
         self._hurried_because = ""  # why the stop does not wait for files
-        self._registered = False
+        self._is_registered = False
         self._schedulers: dict[int, None] = {}  # the node ids of the connected schedulers
         # The outcomes that were unacknowledged when the last inventory was sent.
         self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
@@ -91,14 +91,15 @@ class Worker:
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._usage: msg.Usage | None = None
         self._runs_seen = 0  # the Run messages received since we registered
-        self._newest: msg.AttemptKey | None = None  # the last attempt that any leader has sent us
-        self._limits: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()  # by kind: timeout, stop, grace (after TERM)
+        self._newest_attempt: msg.AttemptKey | None = None  # the last attempt that any leader has sent us
+        # By kind: timeout, stop, grace (after TERM).
+        self._attempt_deadlines: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()
         self._timers: Deadlines[str] = Deadlines()
-        self._unreported: dict[msg.AttemptKey, None] = {}
+        self._unreported_starts: dict[msg.AttemptKey, None] = {}
         self._has_progress = False  # some progress has not yet been sent to the leader
-        self._proof = b""  # the leader's signature of our term, which schedulers require from workers
-        self._ended: list[msg.AttemptEnded] = []  # the attempts that ended in this turn
-        self._batch = OutcomeBatch()
+        self._term_proof = b""  # the leader's signature of our term, which schedulers require from workers
+        self._newly_ended: list[msg.AttemptEnded] = []  # the attempts that ended in this turn
+        self._outcome_batch = OutcomeBatch()
         self._newly_acknowledged: list[msg.AttemptKey] = []
 
     # -- The leader ----------------------------------------------------------------------------------------------------
@@ -107,8 +108,8 @@ class Worker:
         """Restore the previous process's state: commands keep running, other attempts are lost, and unacknowledged
         outcomes must still be reported."""
         self.term = event.term
-        self._proof = event.proof
-        self._newest = event.newest
+        self._term_proof = event.proof
+        self._newest_attempt = event.newest
         for ended in event.unacknowledged:
             self._unacknowledged[ended.key] = ended
         for held in event.held:
@@ -135,24 +136,24 @@ class Worker:
         if self.term is not None and term.rank() < self.term.rank():
             # Let the scheduler know why we do not obey it. Its disk may be new or restored, with a very old epoch.
             self._log("warning", "term refused: this worker follows a newer leader", peer=sender, epoch=term.epoch)
-            self._effects.append(Send(sender, msg.Register(NOTHING_OFFERED, (), (), self.term, self._proof)))
+            self._effects.append(Send(sender, msg.Register(NOTHING_OFFERED, (), (), self.term, self._term_proof)))
             return
         known = self.term.epoch if self.term is not None else None
         if is_absurd(term.epoch, known):
             self._log("error", "term refused: its epoch is impossible", peer=sender, epoch=term.epoch, known=known)
             return
         if sender == self.leader and term == self.term:
-            if message.proof != self._proof:  # The cluster key has been replaced meanwhile.
-                self._proof = message.proof
-                self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._proof))
+            if message.proof != self._term_proof:  # The cluster key has been replaced meanwhile.
+                self._term_proof = message.proof
+                self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._term_proof))
                 self._notify_schedulers()
             return  # A duplicate. A second Register could cross the attempts sent in answer to the first Register.
         self.term = term
         self.leader = sender
-        self._proof = message.proof
-        self._registered = False
+        self._term_proof = message.proof
+        self._is_registered = False
         self._timers.clear("inventory")
-        self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._proof))
+        self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._term_proof))
         self._effects.append(Follow(sender, term))
         self._notify_schedulers()
         self._register(sender, term)
@@ -169,7 +170,9 @@ class Worker:
         self._effects.append(
             Send(
                 leader,
-                msg.Register(self._effective_offer, held, unacknowledged, term, self._proof, self._newest, adoptable),
+                msg.Register(
+                    self._effective_offer, held, unacknowledged, term, self._term_proof, self._newest_attempt, adoptable
+                ),
             )
         )
 
@@ -177,12 +180,12 @@ class Worker:
         """The leader has accepted our registration: send it the starts, usage and outcomes that it missed."""
         if sender != self.leader or message.term != self.term:
             return
-        self._registered = True
+        self._is_registered = True
         self._runs_seen = 0
         self._send_started([key for key, running in self._running.items() if running.started_utc or running.progress])
         self._send_usage()
-        self._batch.forget()
-        fresh = {ended.key for ended in self._ended}  # These are sent at the end of the turn.
+        self._outcome_batch.forget()
+        fresh = {ended.key for ended in self._newly_ended}  # These are sent at the end of the turn.
         self._send_finished([ended for key, ended in self._unacknowledged.items() if key not in fresh])
         self._timers.set("inventory", now + INVENTORY_S)
 
@@ -210,7 +213,7 @@ class Worker:
 
     def _lose_leader(self) -> None:
         self.leader = None
-        self._registered = False
+        self._is_registered = False
         self._timers.clear("inventory")
         self._effects.append(Follow(None, None))
         self._notify_schedulers()
@@ -225,7 +228,7 @@ class Worker:
 
     @property
     def _leading_message(self) -> msg.Leading:
-        return msg.Leading(self.term, proof=self._proof) if self.leader is not None else msg.Leading(None)
+        return msg.Leading(self.term, proof=self._term_proof) if self.leader is not None else msg.Leading(None)
 
     @property
     def _effective_offer(self) -> msg.Offer:
@@ -236,7 +239,7 @@ class Worker:
             return replace(NOTHING_OFFERED, excused_until_utc=self.offer.excused_until_utc)
         return self.offer
 
-    def _obeys(self, sender: int, term: msg.Term) -> bool:
+    def _is_from_leader(self, sender: int, term: msg.Term) -> bool:
         """Whether a message comes from our current leader, in its current term."""
         return sender == self.leader and term == self.term
 
@@ -244,11 +247,11 @@ class Worker:
 
     def on_run(self, sender: int, message: msg.Run, now: float) -> None:
         """Queue attempts. A known attempt is ignored, because the message is then a duplicate."""
-        if not self._obeys(sender, message.term):
+        if not self._is_from_leader(sender, message.term):
             return
         self._runs_seen += 1
         for assignment in message.assignments:
-            key = self._newest = assignment.key  # Leaders send attempts in ascending order.
+            key = self._newest_attempt = assignment.key  # Leaders send attempts in ascending order.
             if key in self._run_queue or key in self._running or key in self._unacknowledged:
                 continue
             try:
@@ -267,7 +270,7 @@ class Worker:
 
     def on_cancel(self, sender: int, message: msg.Cancel, now: float) -> None:
         """End these attempts. The files of a command are still delivered, unless the user cancels it again."""
-        if not self._obeys(sender, message.term):
+        if not self._is_from_leader(sender, message.term):
             return
         for key in message.keys:
             running = self._running.get(key)
@@ -283,7 +286,7 @@ class Worker:
 
     def on_recall(self, sender: int, message: msg.Recall, now: float) -> None:
         """Give back the attempts that have not started."""
-        if not self._obeys(sender, message.term):
+        if not self._is_from_leader(sender, message.term):
             return
         with_runners = []
         for key in message.keys:
@@ -297,23 +300,23 @@ class Worker:
     def on_preempt(self, sender: int, message: msg.Preempt, now: float) -> None:
         """Stop a running attempt, so that the leader can queue its task again."""
         running = self._running.get(message.key)
-        if running is not None and self._obeys(sender, message.term):
+        if running is not None and self._is_from_leader(sender, message.term):
             running.is_requeued = True
             self._preempt(message.key, now, min(running.spec.grace_s, PREEMPTION_GRACE_S_MAX))
 
     def on_signal(self, sender: int, message: msg.Signal, now: float) -> None:
-        if message.key in self._running and self._obeys(sender, message.term):
+        if message.key in self._running and self._is_from_leader(sender, message.term):
             self._effects.append(SendSignal(message.key, message.number, message.target))
 
     def on_enter(self, sender: int, message: msg.Enter, now: float) -> None:
         """Connect a client's stream to a running command, as for `taskd exec`, unless this worker forbids that."""
         is_allowed = self._run_queue.offer.labels.get(EXEC_LABEL) != EXEC_OFF
-        if is_allowed and message.key in self._running and self._obeys(sender, message.term):
+        if is_allowed and message.key in self._running and self._is_from_leader(sender, message.term):
             self._effects.append(ConnectStream(message.key, message.stream))
 
     def on_download_ahead(self, sender: int, message: msg.DownloadAhead, now: float) -> None:
         """Download the inputs of a task that the leader expects to send here later."""
-        if self._obeys(sender, message.term) and not self.is_stopping:
+        if self._is_from_leader(sender, message.term) and not self.is_stopping:
             self._effects.append(CacheArchives(message.archives))
 
     def _give_back(self, key: msg.AttemptKey, now: float, obstacle: ErrorInfo | None = None) -> None:
@@ -322,7 +325,7 @@ class Worker:
         With an `obstacle`, the leader pauses before it sends such a task again.
         """
         self._run_queue.discard(key)
-        self._batch.hurry(now)
+        self._outcome_batch.make_due(now)
         if obstacle is None:
             self._record_outcome(msg.AttemptEnded(key, Outcome.PREEMPTED, 0.0, self.utc(now)))
         else:
@@ -355,26 +358,26 @@ class Worker:
                 running.advance(msg.NO_PROGRESS, now)  # The phases before the start are over.
             if has_just_started:
                 running.started_utc = started.started_utc
-                self._unreported[started.key] = None
+                self._unreported_starts[started.key] = None
             has_new_copies = started.copies is not None and started.copies != running.copies
             has_new_size = started.memory_bytes not in (0, running.memory_bytes)  # 0: not measured
             if has_new_copies or has_new_size:
                 running.copies = started.copies or running.copies
                 running.memory_bytes = started.memory_bytes or running.memory_bytes
-                if self._registered:
+                if self._is_registered:
                     self._send_started([started.key])
             # The shim of a command enforces its time limit, even while the worker is down.
             if not running.spec.timeout_s or running.spec.type == "command" or not running.started_utc:
                 continue
             if running.is_in_setup:
-                self._limits.clear(("timeout", started.key))
+                self._attempt_deadlines.clear(("timeout", started.key))
             elif was_in_setup:
-                self._limits.set(("timeout", started.key), now + running.spec.timeout_s)
+                self._attempt_deadlines.set(("timeout", started.key), now + running.spec.timeout_s)
             elif has_just_started:
                 # Runners report a start with a short delay. The delay counts as run time, but a step of the clock does
                 # not.
                 ran_s = min(max(0.0, self.utc(now) - started.started_utc), now - running.begun_at)
-                self._limits.set(("timeout", started.key), now + running.spec.timeout_s - ran_s)
+                self._attempt_deadlines.set(("timeout", started.key), now + running.spec.timeout_s - ran_s)
         for ended in map(bounded_end, event.ended):
             self._on_ended(ended)
         if event.ended and self.is_stopping and not self._keeps_tasks:  # A delivery can outlast the grace period.
@@ -393,9 +396,9 @@ class Worker:
         if progress.is_delivery and key not in self._deliveries:
             self._deliveries[key] = running
             self._run_queue.release(running.allocation)
-            self._unreported[key] = None
+            self._unreported_starts[key] = None
         elif progress.is_store_full != was_store_full:
-            self._unreported[key] = None
+            self._unreported_starts[key] = None
 
     def _on_ended(self, ended: msg.AttemptEnded) -> None:
         """Free the resources and timers of an attempt that a runner has ended, and record its outcome."""
@@ -408,12 +411,12 @@ class Worker:
         else:
             self._run_queue.release(running.allocation)
         if ended.started_utc:
-            self._run_queue.ran(running.spec.type, ended.ended_utc - ended.started_utc)
-        if self._limits:
-            self._limits.clear(("timeout", key))
-            self._limits.clear(("stop", key))
-            self._limits.clear(("grace", key))
-        self._unreported.pop(key, None)
+            self._run_queue.record_duration(running.spec.type, ended.ended_utc - ended.started_utc)
+        if self._attempt_deadlines:
+            self._attempt_deadlines.clear(("timeout", key))
+            self._attempt_deadlines.clear(("stop", key))
+            self._attempt_deadlines.clear(("grace", key))
+        self._unreported_starts.pop(key, None)
         reported = running.reported_end(ended)
         self._failing_works.on_ended(reported, running.spec, self.offer.slots)
         self._record_outcome(reported)
@@ -421,18 +424,18 @@ class Worker:
     def _record_outcome(self, ended: msg.AttemptEnded) -> None:
         """Queue an outcome for the journal and the leader, and keep it until the leader acknowledges it."""
         self._unacknowledged[ended.key] = ended
-        self._ended.append(ended)
+        self._newly_ended.append(ended)
 
     def _terminate(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
         """Send TERM, unless it was already sent. Send KILL after `grace_s`, or when an earlier grace period ends."""
-        due = self._limits.get(("grace", key))
+        due = self._attempt_deadlines.get(("grace", key))
         if grace_s:
             grace_s += self._running[key].spec.term_delay_s
         if due is None:
             self._effects.append(Terminate(key))
             self._running[key].terminated_at = min(self._running[key].terminated_at, now)
         if due is None or due > now + grace_s:
-            self._limits.set(("grace", key), now + grace_s)
+            self._attempt_deadlines.set(("grace", key), now + grace_s)
 
     def _preempt(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
         """End a running attempt so that it runs again. A command that has already ended keeps its outcome."""
@@ -446,7 +449,7 @@ class Worker:
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
         """Use a new offer. All waiting attempts are given back, because they may no longer fit."""
         self.offer = self._trimmed_offer(event.offer)
-        self._run_queue.change(self.offer)
+        self._run_queue.set_offer(self.offer)
         if self.leader is not None and not self.is_stopping:
             self._effects.append(Send(self.leader, msg.Offering(self.offer)))
         for key in list(self._run_queue):
@@ -470,7 +473,7 @@ class Worker:
         self._send_usage()
 
     def _send_usage(self) -> None:
-        if self.leader is not None and self._registered and self._usage is not None:
+        if self.leader is not None and self._is_registered and self._usage is not None:
             self._effects.append(Send(self.leader, self._usage))
 
     def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
@@ -492,7 +495,7 @@ class Worker:
         for key, running in self._running.items():
             if running.spec.type != "command":
                 calls += 1
-                self._limits.set(("stop", key), now + event.grace_s)
+                self._attempt_deadlines.set(("stop", key), now + event.grace_s)
             elif not event.keeps_tasks:
                 self._preempt(key, now, running.stop_grace_s(event.grace_s))
         if calls:
@@ -510,7 +513,7 @@ class Worker:
         self._hurried_because = self._hurried_because or event.reason
         for key, running in self._running.items():
             if not self._survives_restart(running):
-                self._limits.clear(("stop", key))
+                self._attempt_deadlines.clear(("stop", key))
                 self._preempt(key, now, INTERRUPTED_S)
 
     def _survives_restart(self, running: BegunAttempt) -> bool:
@@ -536,7 +539,7 @@ class Worker:
             return is_time_up or all(map(self._survives_restart, self._running.values()))
         if not self.is_stopping or self._running:
             return False
-        return not self._unacknowledged or not self._registered or is_time_up
+        return not self._unacknowledged or not self._is_registered or is_time_up
 
     @property
     def running_count(self) -> int:
@@ -552,12 +555,12 @@ class Worker:
 
     def next_deadline(self) -> float | None:
         """When on_ticked has something to do, monotonic."""
-        return earliest(self._limits.next(), self._timers.next())
+        return earliest(self._attempt_deadlines.next(), self._timers.next())
 
     def on_ticked(self, event: ev.Ticked, now: float) -> None:
         """Stop or kill the attempts whose time is up, and run the periodic inventory and the check for idle
         attempts."""
-        for kind, key in self._limits.pop_due(now):
+        for kind, key in self._attempt_deadlines.pop_due(now):
             running = self._running.get(key)
             if running is None:
                 continue
@@ -612,10 +615,10 @@ class Worker:
 
     def _report_started(self) -> None:
         """Write the newly started attempts to the journal, and report them to the leader if we are registered."""
-        self._effects.append(WriteJournal(term=None, begun=list(self._unreported), ended=[], acknowledged=[]))
-        if self._registered:
-            self._send_started(self._unreported)
-        self._unreported.clear()
+        self._effects.append(WriteJournal(term=None, begun=list(self._unreported_starts), ended=[], acknowledged=[]))
+        if self._is_registered:
+            self._send_started(self._unreported_starts)
+        self._unreported_starts.clear()
 
     def _send_started(self, keys: Iterable[msg.AttemptKey], *, with_copies: bool = True) -> None:
         """Send the leader the start time and progress of these attempts; `with_copies` adds their checkpoint status."""
@@ -636,9 +639,9 @@ class Worker:
 
     def end_turn(self, now: float) -> list[Effect]:
         """At the end of a turn: start what fits, and report what ended."""
-        if self._unreported:
+        if self._unreported_starts:
             self._report_started()
-        if self._has_progress and self._registered and self._timers.get("progress") is None:
+        if self._has_progress and self._is_registered and self._timers.get("progress") is None:
             self._has_progress = False
             self._timers.set("progress", now + PROGRESS_S)
             keys = [key for key, running in self._running.items() if running.progress is not None]
@@ -653,12 +656,14 @@ class Worker:
             self._effects.append(Start([Begin(key, spec) for key, spec, _ in fitting]))
             if self._timers.get("idle") is None:
                 self._timers.set("idle", now + IDLE_CHECK_S)
-        if self._ended or self._newly_acknowledged:
-            self._effects.append(WriteJournal(None, [], self._ended, self._newly_acknowledged, newest=self._newest))
-        if self._registered:
-            self._batch.add(self._ended)
+        if self._newly_ended or self._newly_acknowledged:
+            self._effects.append(
+                WriteJournal(None, [], self._newly_ended, self._newly_acknowledged, newest=self._newest_attempt)
+            )
+        if self._is_registered:
+            self._outcome_batch.add(self._newly_ended)
             self._report_outcomes(now)
-        self._ended = []
+        self._newly_ended = []
         self._newly_acknowledged = []
         effects = self._effects
         self._effects = []
@@ -682,12 +687,12 @@ class Worker:
 
     def _report_outcomes(self, now: float) -> None:
         """Send the batch of outcomes if it is due. Otherwise set a timer for it."""
-        due = self._batch.due(len(self._run_queue), self.offer.slots)
+        due = self._outcome_batch.due_at(len(self._run_queue), self.offer.slots)
         if due is not None and now < due:
             self._timers.set("outcomes", due)
         elif due is not None:
             self._timers.clear("outcomes")
-            self._send_finished(self._batch.take(now))
+            self._send_finished(self._outcome_batch.take(now))
 
     def _send_finished(self, ended: list[msg.AttemptEnded]) -> None:
         assert self.leader is not None

@@ -108,7 +108,9 @@ class Backups:
                 process.kill()
         if process.returncode:
             kind = DatabaseDamaged if process.returncode == DAMAGED_STATUS else StoreError
-            raise self._store.noted(kind(f"the backup could not be made: {answer.decode(errors='replace').strip()}"))
+            raise self._store.record_if_damage(
+                kind(f"the backup could not be made: {answer.decode(errors='replace').strip()}")
+            )
         return msgspec.json.decode(answer, type=Snapshot)
 
 

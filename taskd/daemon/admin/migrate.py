@@ -36,7 +36,7 @@ async def check(url: str) -> ServerReport:
         version = await store.open()
         started_at = time.perf_counter()
         for _ in range(20):
-            heartbeat = await store.look(None)
+            heartbeat = await store.exchange_heartbeat(None)
         trip_ms = (time.perf_counter() - started_at) / 20 * 1000
     last_leader = heartbeat.term.node_id if heartbeat.term.epoch else None
     return ServerReport(str(version), last_leader, trip_ms, heartbeat.is_copied)

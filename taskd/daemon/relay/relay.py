@@ -144,7 +144,7 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
     """
     route, _ = find_route(relayed.request.method, relayed.request.path)
     is_event_stream = route.resumes == "events"
-    results = _Results() if route.resumes == "results" and response.content_type == LINES else None
+    results = _ResultDeduplicator() if route.resumes == "results" and response.content_type == LINES else None
     can_resume = is_event_stream or results is not None
     source = response.stream
     has_started = False
@@ -154,7 +154,7 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
         while True:
             try:
                 async for part in source:
-                    unsent = part if results is None else results.passed(part)
+                    unsent = part if results is None else results.take_new_lines(part)
                     if unsent:
                         has_started = True
                         yield unsent
@@ -162,7 +162,7 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
                     # With the same leader, an event stream ends only because its reader was too slow.
                     if not await relayed.has_leader_changed():
                         return
-                elif results is None or not results.end_early:
+                elif results is None or not results.has_ended_early:
                     return
             except (PeerLost, BrokenOff):
                 if has_started and not can_resume:
@@ -192,25 +192,25 @@ def _leader_change_event(relayed: _RelayedRequest) -> bytes:
     return leader_changed(relayed.request, shell.leader, shell.term.epoch, shell.utc())
 
 
-class _Results:
+class _ResultDeduplicator:
     """Passes on complete lines. The result of each task is passed on once, whichever leader sends it."""
 
     def __init__(self) -> None:
-        self.end_early = False  # whether the last line was an Unavailable error
-        self._ids: set[bytes] = set()  # the ids of the lines that were passed on
-        self._is_first = True  # True while the first leader answers, so no line can be a duplicate.
+        self.has_ended_early = False  # whether the last line was an Unavailable error
+        self._sent_ids: set[bytes] = set()  # the ids of the lines that were passed on
+        self._is_first_leader = True  # True while the first leader answers, so no line can be a duplicate.
         self._half_line = b""
 
     def restart(self) -> None:
         """The answer of another leader follows."""
-        self._is_first = False
-        self.end_early = False
+        self._is_first_leader = False
+        self.has_ended_early = False
         self._half_line = b""
 
-    def passed(self, part: bytes) -> bytes:
+    def take_new_lines(self, part: bytes) -> bytes:
         """Take the next part of the stream, and return the complete lines that the client has not received yet.
 
-        An Unavailable error is not passed on. It sets `end_early`, so that the request is repeated.
+        An Unavailable error is not passed on. It sets `has_ended_early`, so that the request is repeated.
         """
         data = self._half_line + part
         end = data.rfind(b"\n") + 1
@@ -218,11 +218,11 @@ class _Results:
         self._half_line = data[end:]
         error_line = _ERROR_LINE.search(lines)
         if error_line is not None and read_error(error_line[0]).error.code == Unavailable.code:
-            self.end_early = True
+            self.has_ended_early = True
             lines = lines[: error_line.start()]
-        if not self._is_first:
+        if not self._is_first_leader:
             return b"".join(line for line in lines.splitlines(keepends=True) if self._note_if_new(line))
-        self._ids.update(_LINE_ID.findall(lines))
+        self._sent_ids.update(_LINE_ID.findall(lines))
         return lines
 
     def _note_if_new(self, line: bytes) -> bool:
@@ -230,6 +230,6 @@ class _Results:
         found = _LINE_ID.match(line)
         if found is None:
             return True
-        is_new = found[0] not in self._ids
-        self._ids.add(found[0])
+        is_new = found[0] not in self._sent_ids
+        self._sent_ids.add(found[0])
         return is_new

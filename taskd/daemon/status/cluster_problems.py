@@ -306,8 +306,8 @@ def _failing_workers(leader: Leader) -> Iterator[Found]:
 
 def _unknown_tasks(leader: Leader) -> Iterator[Found]:
     for worker in leader.registry:
-        if worker.is_connected and worker.foreign:
-            count = "a task" if len(worker.foreign) == 1 else f"{len(worker.foreign):,} tasks"
+        if worker.is_connected and worker.foreign_attempts:
+            count = "a task" if len(worker.foreign_attempts) == 1 else f"{len(worker.foreign_attempts):,} tasks"
             text = f"the worker holds {count} that this leader does not know, and cannot list or cancel"
             advice = "bring back the scheduler that is offline. After a restore, wait: their results will be dropped"
             yield worker.node_id, Problem("unknown_tasks", text, advice)

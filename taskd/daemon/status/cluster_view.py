@@ -365,7 +365,7 @@ class ClusterViews:
         """All limits in use, by name."""
         assert self._node.scheduler is not None
         leader = self._node.scheduler.leader
-        holders = self._node.scheduler.registry.holders()
+        holders = self._node.scheduler.registry.limit_holders()
         names = sorted(leader.limits_in_use()) if leader is not None else ()
         return [LimitView(name, holders[name].total(), dict(holders[name])) for name in names]
 
@@ -375,7 +375,7 @@ class ClusterViews:
     def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
         """Whether a worker would refuse this task because of its owner or its origin."""
         known = self._scheduler.registry.get(worker)
-        return known is not None and bool(known.refuses & kinds_of(spec.type, spec.owner, spec.origin))
+        return known is not None and bool(known.refused_kinds & kinds_of(spec.type, spec.owner, spec.origin))
 
     def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
         """Whether a worker is connected and not drained, but could never run this task."""
@@ -483,7 +483,7 @@ class ClusterViews:
     def _disk_advice(self) -> str:
         return f"free some space on {self._node.info.name}: df -h {self._state_dir}"
 
-    def look_at_disk(self, free_bytes: int, least_bytes: int) -> None:
+    def check_free_space(self, free_bytes: int, least_bytes: int) -> None:
         """Remember whether the scheduler's disk has enough space for new tasks."""
         is_full = self._shell.lacks_room or free_bytes < least_bytes
         where = f"the disk of {self._state_dir} on {self._node.info.name}"
@@ -503,7 +503,7 @@ class ClusterViews:
             )
         if scheduler.is_loading:
             return "this scheduler is becoming the leader and is still loading its tasks"
-        return scheduler.election.why_not(monotonic())
+        return scheduler.election.why_no_leader(monotonic())
 
     def dial_causes(self) -> set[DialCause]:
         """The causes of the failed connections that `why_nobody_leads` names."""

@@ -49,8 +49,8 @@ class LiveFeed:
         self._shell = shell
         self._cluster = cluster
         self._reads_own = reads_own
-        self._wanted = asyncio.Event()  # set by a new reader, to get a digest at once
-        self._made = asyncio.Event()  # replaced by a new Event with each digest
+        self._digest_wanted = asyncio.Event()  # set by a new reader, to get a digest at once
+        self._digest_ready = asyncio.Event()  # replaced by a new Event with each digest
         self._readers = 0
         self._latest: Live | None = None
         # the latest digest as JSON, for each set of problems that a reader may see
@@ -66,7 +66,7 @@ class LiveFeed:
         self._curves = LiveCurves(STEP_S, [], [], [], [])
 
     @property
-    def _leading(self) -> Scheduler | None:
+    def _leading_scheduler(self) -> Scheduler | None:
         """Our scheduler, if it leads."""
         scheduler = self._shell.node.scheduler
         return scheduler if scheduler is not None and scheduler.leads else None
@@ -74,15 +74,15 @@ class LiveFeed:
     async def run(self) -> None:
         """Keep the curves, and make digests while there are readers."""
         while True:
-            self._wanted.clear()
-            scheduler = self._leading
+            self._digest_wanted.clear()
+            scheduler = self._leading_scheduler
             if scheduler is not None:
                 self._refresh(scheduler, time.monotonic())
             else:
                 self._curves = LiveCurves(STEP_S, [], [], [], [])
                 self._wake_readers()  # Readers ask the next leader.
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._wanted.wait(), PERIOD_S if self._readers else STEP_S)
+                await asyncio.wait_for(self._digest_wanted.wait(), PERIOD_S if self._readers else STEP_S)
 
     async def read(self, caller: Caller, /) -> AsyncIterator[bytes]:
         """Digests as JSON from now on, as long as this node leads. A slow reader misses some."""
@@ -90,9 +90,9 @@ class LiveFeed:
         try:
             if time.monotonic() > self._refreshed_at + PERIOD_S:
                 self._latest = None  # The last digest is stale, because there were no readers.
-                self._wanted.set()
-            while self._leading is not None:
-                made = self._made
+                self._digest_wanted.set()
+            while self._leading_scheduler is not None:
+                made = self._digest_ready
                 if self._latest is not None:
                     yield self._encoded_for(caller, self._latest)
                 await made.wait()
@@ -154,6 +154,6 @@ class LiveFeed:
         self._rates = TaskRates(round((ended - before.ended) / took_s, 1), round((failed - before.failed) / took_s, 1))
 
     def _wake_readers(self) -> None:
-        made = self._made
-        self._made = asyncio.Event()
+        made = self._digest_ready
+        self._digest_ready = asyncio.Event()
         made.set()

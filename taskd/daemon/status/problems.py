@@ -51,30 +51,30 @@ class ProblemList:
         self._cluster_problems = cluster_problems
         self._checks: list[Check] = []
         # Problems of tasks, cached because finding them takes too long for each request.
-        self._of_tasks: list[Found] = []
+        self._task_problems: list[Found] = []
         self._has_bug = False
         self._first_seen_utc: dict[_Key, float] = {}
         self._announced: dict[_Key, ProblemView] = {}
 
-    def watch(self, *checks: Check) -> None:
+    def add_checks(self, *checks: Check) -> None:
         """Run these checks of this node from now on."""
         self._checks += checks
 
     def current(self) -> list[ProblemView]:
         """The problems now: those of the cluster, then those of this node, then those of other nodes."""
-        return list(self._by_key(self._of_cluster(), self._own()).values())
+        return list(self._by_key(self._of_cluster(), self._run_own_checks()).values())
 
     def own_problem(self, kind: str) -> Problem | None:
         """The first problem of this kind that this node has now."""
-        return next((problem for problem in self._own() if problem.kind == kind), None)
+        return next((problem for problem in self._run_own_checks() if problem.kind == kind), None)
 
     async def run(self, report: Callable[[tuple[Problem, ...]], None]) -> None:
         """Pass this node's problems to `report`, and announce changes of the list. Runs until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            self._of_tasks = self._guarded(self._cluster_problems.find_slowly)
+            self._task_problems = self._run_guarded(self._cluster_problems.find_slowly)
             of_cluster = self._of_cluster()
-            own = self._own()
+            own = self._run_own_checks()
             report(own)
             found = self._by_key(of_cluster, own)
             self._first_seen_utc = {key: since_utc for key, since_utc in self._first_seen_utc.items() if key in found}
@@ -89,7 +89,7 @@ class ProblemList:
         chars = 0
         for node_id, problem in self._all_in_order(of_cluster, own):
             if len(found) == LISTED_MAX or chars > LISTED_CHARS_MAX:
-                found[None, TOO_MANY.kind, ""] = self._view(None, self._dated(None, TOO_MANY))
+                found[None, TOO_MANY.kind, ""] = self._view(None, self._with_first_seen(None, TOO_MANY))
                 break
             # The first problem with a key wins, so that a node cannot replace what the leader has found out about it.
             found.setdefault((node_id, problem.kind, problem.subject), self._view(node_id, problem))
@@ -99,7 +99,7 @@ class ProblemList:
     def _all_in_order(self, of_cluster: Sequence[Found], own: Sequence[Problem]) -> Iterator[Found]:
         """Yield the problems of the cluster, then this node's, and on the leader those that other nodes report."""
         for node_id, problem in of_cluster:
-            yield node_id, self._dated(node_id, problem)
+            yield node_id, self._with_first_seen(node_id, problem)
         for problem in own:
             yield self._shell.node.info.node_id, problem
         if self._shell.leads:
@@ -114,20 +114,20 @@ class ProblemList:
                     yield peer.node.node_id, peer.problems[index]
 
     def _of_cluster(self) -> list[Found]:
-        found = self._guarded(self._cluster_problems.find)
+        found = self._run_guarded(self._cluster_problems.find)
         if self._shell.leads:
-            found += self._of_tasks
+            found += self._task_problems
         return found
 
-    def _own(self) -> tuple[Problem, ...]:
+    def _run_own_checks(self) -> tuple[Problem, ...]:
         """Run all checks of this node, and return up to NODE_PROBLEMS_MAX problems."""
         own_id = self._shell.node.info.node_id
-        found = [problem for check in self._checks for problem in self._guarded(check)]
+        found = [problem for check in self._checks for problem in self._run_guarded(check)]
         if self._has_bug:
             found.insert(0, BUG)
-        return tuple(self._dated(own_id, problem) for problem in found[:NODE_PROBLEMS_MAX])
+        return tuple(self._with_first_seen(own_id, problem) for problem in found[:NODE_PROBLEMS_MAX])
 
-    def _guarded(self, check: Callable[[], Iterable[_Finding]]) -> list[_Finding]:
+    def _run_guarded(self, check: Callable[[], Iterable[_Finding]]) -> list[_Finding]:
         """Run a check. A check changes nothing that tasks depend on, so a bug in it must not end the daemon."""
         try:
             return list(check())
@@ -137,7 +137,7 @@ class ProblemList:
             self._has_bug = True
             return []
 
-    def _dated(self, node_id: int | None, problem: Problem) -> Problem:
+    def _with_first_seen(self, node_id: int | None, problem: Problem) -> Problem:
         """The problem with its texts cut to their limits, and with the time when it was first found.
 
         That time is remembered here, unless the check has set its own.

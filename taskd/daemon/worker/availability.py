@@ -52,7 +52,7 @@ class Availability:
         except (ConfigError, msgspec.DecodeError) as error:
             log("warning", "the file of the last pause cannot be read", path=path, reason=str(error))
 
-    def applied(self, offer: Offer, hours: tuple[str, ...]) -> Offer:
+    def apply_to(self, offer: Offer, hours: tuple[str, ...]) -> Offer:
         """Return the offer, without slots and with the reason if this worker is closed now.
 
         Remembers the hours and the reason, so that `watch` notices when a new offer is due.

@@ -89,7 +89,7 @@ class Devices:
         offer until they end. Otherwise that share would count twice, and another GPU would stay idle."""
         if not self._gpus.withheld:
             return 0
-        taken = self._taken("gpus")
+        taken = self._used_by_device("gpus")
         return min(self._gpus.amount, sum(max(0, WHOLE_DEVICE - taken[name]) for name in self._gpus.withheld))
 
     def applied(self, offer: Offer) -> Offer:
@@ -110,7 +110,7 @@ class Devices:
             draining_gpus=withheld_total - withheld_idle,
         )
 
-    def into(self, begin: Begin) -> Begin | ErrorInfo:
+    def assign_to(self, begin: Begin) -> Begin | ErrorInfo:
         """Assign devices to an attempt, and return it with the variables that name them, or an error about its GPUs.
 
         A command that has not asked for GPUs sees none, so that a forgotten --gpus fails at once. GPUs are not hidden
@@ -133,7 +133,7 @@ class Devices:
         return self.gpu_obstacle(begin) or begin
 
     def gpu_obstacle(self, begin: Begin) -> ErrorInfo | None:
-        """The error that returns an attempt to the leader, if it cannot use the GPUs that `into` has given it."""
+        """The error that returns an attempt to the leader, if it cannot use the GPUs that `assign_to` has given it."""
         picked = self.held.get(begin.key, {}).get("gpus")
         if picked is None:
             return None
@@ -173,7 +173,7 @@ class Devices:
             if name not in wanted:
                 continue
             share = min(wanted[name], WHOLE_DEVICE)
-            used = self._taken(name)
+            used = self._used_by_device(name)
             # Prefer the fullest device that has enough free capacity, otherwise the emptiest. The leader counts only
             # totals, so a task can fit although no single device has enough.
             best = sorted(
@@ -185,7 +185,7 @@ class Devices:
             self.held[key] = picked
         return picked
 
-    def _taken(self, resource: str) -> Counter[str]:
+    def _used_by_device(self, resource: str) -> Counter[str]:
         """The thousandths that attempts have of each device."""
         taken = Counter[str]()
         for held in self.held.values():

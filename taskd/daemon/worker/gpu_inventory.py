@@ -54,11 +54,11 @@ class GpuInventory:
         self._expected_numbers: tuple[str, ...] = ()
         self._expected_uuids: dict[str, str] = {}
         self._listing = GpuListing()
-        self._described: tuple[FoundGpu, ...] = ()  # the last healthy listing, so that labels outlast a fault
+        self._last_healthy_gpus: tuple[FoundGpu, ...] = ()  # the last healthy listing, so that labels outlast a fault
         self._file_fault: Problem | None = None
         self._error = ""
 
-    def take(self, report: GpusChecked) -> None:
+    def update(self, report: GpusChecked) -> None:
         """Update the inventory from a report of the supervisor. Where the report has no answer, old values stay.
 
         The expected cards never become fewer, so that a card that vanishes is noticed.
@@ -72,8 +72,8 @@ class GpuInventory:
             self._file_fault = report.file_fault
         if report.listing is not None:
             self._listing = report.listing
-            self._described = report.listing.gpus or self._described
-        self._uuids = report.card_ids or {gpu.index: gpu.uuid for gpu in self._described}
+            self._last_healthy_gpus = report.listing.gpus or self._last_healthy_gpus
+        self._uuids = report.card_ids or {gpu.index: gpu.uuid for gpu in self._last_healthy_gpus}
         if len(self._uuids) >= len(self._expected_uuids):
             self._expected_uuids = self._uuids
         if report.listing is not None or self._listing.fault is None:
@@ -128,7 +128,7 @@ class GpuInventory:
 
     def labels(self) -> dict[str, str]:
         """The model and the memory of the GPUs. A task can get any of them, so a label must be true of all."""
-        described = self._by_name(self._described)
+        described = self._by_name(self._last_healthy_gpus)
         gpus = [described.get(name) for name in self.names if self._faults() or self._own_problem(name) is None]
         labels = {GPU_MODEL_LABEL: _model_label(gpus), GPU_MEMORY_LABEL: _memory_label(gpus)}
         return {label: value for label, value in labels.items() if value}

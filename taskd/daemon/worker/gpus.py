@@ -95,7 +95,7 @@ class GpuMonitor:
     def _on_report(self, report: GpusChecked) -> None:
         """Update the inventory and the devices from the supervisor's report, and log new problems."""
         known = {problem.subject for problem in self.inventory.problems()}
-        self.inventory.take(report)
+        self.inventory.update(report)
         for problem in self.inventory.problems():
             if problem.subject not in known:
                 log("warning", "a problem with GPUs", problem=problem.text, advice=problem.advice)

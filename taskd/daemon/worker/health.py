@@ -64,15 +64,15 @@ class WorkerHealth:
         self._supervisor = supervisor
         self._on_ended = on_ended
         self._problems: dict[tuple[str, str], Problem] = {}  # by kind and subject
-        self._others: list[Problem] = []  # what the checks have found, but does not keep tasks from running
+        self._minor_problems: list[Problem] = []  # what the checks have found, but does not keep tasks from running
         self._seen_at: dict[tuple[str, str], float] = {}  # monotonic
-        self._held: list[AttemptEnded] = []
+        self._held_ends: list[AttemptEnded] = []
         self._check_wanted = asyncio.Event()
         self._is_stopping = False
 
     def problems(self) -> list[Problem]:
         """What the last checks have found, the oldest problem first. Never blocks."""
-        return [*self._problems.values(), *self._others]
+        return [*self._problems.values(), *self._minor_problems]
 
     @property
     def why_closed(self) -> str:
@@ -98,7 +98,7 @@ class WorkerHealth:
             elif error_type == NOT_MOUNTED or self._problems or self._is_stopping:
                 others.append(_returned(attempt))
             else:
-                self._held.append(attempt)
+                self._held_ends.append(attempt)
                 self._check_wanted.set()
         return others
 
@@ -116,14 +116,14 @@ class WorkerHealth:
                 self._check_wanted.clear()
                 margin = RECOVERY_MARGIN if self._problems else 1
                 checks = [own.run(margin)]
-                if self._held or self._problems or supervisors.age_s > SUPERVISOR_CHECK_S:
+                if self._held_ends or self._problems or supervisors.age_s > SUPERVISOR_CHECK_S:
                     checks.append(supervisors.run(margin))
                 await asyncio.wait(checks, timeout=ANSWER_WAIT_S)
                 before = self.why_closed
                 self._update(self._collect(own, supervisors, margin))
                 if self.why_closed != before:
                     on_change()  # Update the offer first, or the leader would send the attempts here again.
-                if self._held and not self._problems:
+                if self._held_ends and not self._problems:
                     await asyncio.sleep(RETRY_S)
                 self._return_held()
                 with contextlib.suppress(TimeoutError):
@@ -145,7 +145,7 @@ class WorkerHealth:
     def _update(self, found: list[Problem]) -> None:
         """Record and log the problems that close this worker, and drop those that were not found for RECOVERY_S."""
         now = monotonic()
-        self._others = [problem for problem in found if problem.kind not in _SUMMARIES]
+        self._minor_problems = [problem for problem in found if problem.kind not in _SUMMARIES]
         for problem in found:
             if problem.kind not in _SUMMARIES:
                 continue
@@ -161,8 +161,8 @@ class WorkerHealth:
 
     def _return_held(self) -> None:
         """Return the attempts that were held back."""
-        ended = [_returned(attempt) for attempt in self._held]
-        self._held = []
+        ended = [_returned(attempt) for attempt in self._held_ends]
+        self._held_ends = []
         if ended:
             self._on_ended(ended)
 

@@ -75,10 +75,10 @@ class Inputs:
         self._secrets = secrets
         self._supervisor = supervisor
         self._api: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        # A file is removed when the last reference to its download is gone. `lent` has the references of attempts, and
-        # `_newest` keeps the last file for the next entry of an array.
-        self.lent: dict[AttemptKey, asyncio.Task[str]] = {}
-        self._newest: asyncio.Task[str] | None = None
+        # A file is removed when the last reference to its download is gone. `downloads_in_use` has the references
+        # of attempts, and `_newest_download` keeps the last file for the next entry of an array.
+        self.downloads_in_use: dict[AttemptKey, asyncio.Task[str]] = {}
+        self._newest_download: asyncio.Task[str] | None = None
         self._files = weakref.WeakValueDictionary[tuple[str, tuple[Condition, ...], bool], asyncio.Task[str]]()
         self._waiting: dict[AttemptKey, asyncio.Task[None]] = {}
         self._directory = directory
@@ -108,7 +108,7 @@ class Inputs:
                 download = self._files[request] = asyncio.create_task(self._fetch(path, *request), name=path)
                 weakref.finalize(download, _unlink, path)
             if download is not None:
-                self._newest = self.lent[begin.key] = download
+                self._newest_download = self.downloads_in_use[begin.key] = download
             self._waiting[begin.key] = asyncio.create_task(self._start_when_ready(begin, download))
 
     def terminate(self, key: AttemptKey) -> None:
@@ -143,21 +143,21 @@ class Inputs:
         descriptors: list[int] = []
         try:
             if download is not None:
-                progress.what = "the results of the earlier tasks"
+                progress.subject = "the results of the earlier tasks"
                 progress.results_path = download.get_name()  # A download is named after its file.
                 spec = replace(spec, after=(), env={**spec.env, INPUTS_VARIABLE: await asyncio.shield(download)})
             if spec.files is not None:
-                progress.what = "its files"
+                progress.subject = "its files"
                 descriptors += await self.task_archives.open(spec.files.needed, key, spec, progress.add)
                 after_shared_archives = descriptors[len(spec.files.send) :]
                 for descriptor, (_, offset) in zip(after_shared_archives, spec.files.own, strict=False):
                     # This task's own archive begins at `offset`. If the file is too short, the shim refuses it.
                     os.lseek(descriptor, min(offset, os.fstat(descriptor).st_size), os.SEEK_SET)
                 if spec.files.after_files:
-                    progress.what = "the files of the earlier tasks"
+                    progress.subject = "the files of the earlier tasks"
                     descriptors.append(await open_after_files(spec.env[INPUTS_VARIABLE], self._archives, progress.add))
                 if spec.files.resume:
-                    progress.what = "the files of its earlier attempts"
+                    progress.subject = "the files of its earlier attempts"
                     planner = ResumePlanner(self._archives, self._supervisor, progress.add)
                     plan, copy_descriptors = await planner.plan(key.task_id, spec, await asyncio.shield(self._api))
                     descriptors += copy_descriptors
@@ -165,7 +165,7 @@ class Inputs:
                     spec = replace(spec, files=replace(spec.files, plan=plan))
             if download is not None:
                 descriptors.append(os.open(spec.env[INPUTS_VARIABLE], os.O_RDONLY | os.O_CLOEXEC))
-            progress.what = "its secrets"
+            progress.subject = "its secrets"
             spec = await self._secrets.into(spec)
         except SecretRefused as error:
             self._ends.add(not_started(key, error_info(SECRET_REFUSED, str(error))))
@@ -173,7 +173,7 @@ class Inputs:
             self._ends.lacks_files(key, error)
         except TaskdError as error:
             kind = _error_type(error)
-            self._ends.add(not_started(key, error_info(kind, f"{progress.what} are not available: {error.message}")))
+            self._ends.add(not_started(key, error_info(kind, f"{progress.subject} are not available: {error.message}")))
         else:
             progress.report_end()
             self._start_now(Begin(key, spec), descriptors)
@@ -214,7 +214,7 @@ class _FetchProgress:
     """Reports once a second what is being fetched for one attempt, until it is closed."""
 
     def __init__(self, key: AttemptKey, on_progress: OnProgress) -> None:
-        self.what = "its files"
+        self.subject = "its files"
         self.results_path = ""  # a file of results that may still grow
         self._key = key
         self._on_progress = on_progress
@@ -240,7 +240,7 @@ class _FetchProgress:
         size_bytes = self._size_bytes
         with contextlib.suppress(OSError):
             size_bytes += os.path.getsize(self.results_path)
-        text = f"gets {self.what}: {format_size(size_bytes)}" if size_bytes else f"gets {self.what}"
+        text = f"gets {self.subject}: {format_size(size_bytes)}" if size_bytes else f"gets {self.subject}"
         self._on_progress(
             [AttemptStarted(self._key, 0.0, AttemptProgress(None, text, "getting_files", size_bytes))], []
         )

@@ -148,7 +148,7 @@ class WorkerRunners:
             self.pool,
             self.inputs,
             on_progress=self._progressed,
-            steps=(self.services.into, with_thread_counts, self.software.into, self._devices.into),
+            steps=(self.services.apply_to, with_thread_counts, self.software.apply_to, self._devices.assign_to),
             download_ahead=self.inputs.task_archives.download_ahead,
         )
         written = (context.directory, context.directory / "running", directory)
@@ -183,9 +183,9 @@ class WorkerRunners:
     def _release_and_report(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         """Free the inputs and devices that attempts no longer need, and post their starts and ends to the node."""
         assert self._post_event is not None  # Attempts are started or resumed only after `connect`.
-        if self.inputs.lent:
+        if self.inputs.downloads_in_use:
             for attempt in ended:
-                self.inputs.lent.pop(attempt.key, None)
+                self.inputs.downloads_in_use.pop(attempt.key, None)
         if self._devices.held:
             # An attempt that is only sending its results needs no devices.
             deliveries = [it.key for it in started if it.progress is not None and it.progress.is_delivery]
@@ -255,7 +255,7 @@ class WorkerRunners:
         found = offer(self._current_settings, self.services.handlers + handlers)
         found = replace(found, types=found.types + tuple(service.type for service in self.services.handlers))
         found = replace(found, task_user=self.supervisor.user)
-        found = self.availability.applied(found, self._current_settings.hours)
+        found = self.availability.apply_to(found, self._current_settings.hours)
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
         found = replace(found, labels={"node": self._name} | found.labels | pythons | self.software.labels)
         found = self._with_gpus(found)

@@ -155,7 +155,7 @@ class Services:
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
-    def into(self, begin: Begin) -> Begin | ErrorInfo:
+    def apply_to(self, begin: Begin) -> Begin | ErrorInfo:
         """The same attempt with the URL of its service, if its type has one. Or why a service cannot run it."""
         spec = begin.spec
         service = self._services.get(spec.type)

@@ -128,7 +128,7 @@ class Software:
             if self.problems[-1] not in reported:
                 log("warning", "software is not offered", name=name, reason=installation.finding.why_unusable)
 
-    def into(self, begin: Begin) -> Begin | ErrorInfo:
+    def apply_to(self, begin: Begin) -> Begin | ErrorInfo:
         """The same attempt, to be run with the software that it names, or why it cannot be.
 
         Afterwards `spec.software` is the directory of an environment, which the shim checks, or empty.

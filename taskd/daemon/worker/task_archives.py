@@ -35,9 +35,9 @@ class TaskArchives:
         self._files = files
         self._unpacked_data = unpacked_data
         self._opened: dict[AttemptKey, list[str]] = {}  # for attempts that have not ended
-        self._ahead = asyncio.Queue[str](AHEAD_MAX)
-        self._expected_at: dict[str, float] = {}  # when each archive was downloaded ahead; monotonic
-        self._suspected: set[str] = set()
+        self._to_download_ahead = asyncio.Queue[str](AHEAD_MAX)
+        self._downloaded_ahead_at: dict[str, float] = {}  # when each archive was downloaded ahead; monotonic
+        self._maybe_damaged: set[str] = set()
         self._verified_at: dict[str, float] = {}  # for large files of functions; monotonic
 
     async def open(self, names: Sequence[str], key: AttemptKey, spec: TaskSpec, on_bytes: OnBytes) -> list[int]:
@@ -48,7 +48,7 @@ class TaskArchives:
         """
         self._opened[key] = list(names)
         for name in names:
-            self._expected_at.pop(name, None)
+            self._downloaded_ahead_at.pop(name, None)
         unpacked = await self._unpacked_data.without_archive(spec)
         opened: dict[int, int] = {}
         waiting = enumerate(names)
@@ -76,10 +76,10 @@ class TaskArchives:
         """Open one archive. Verify it if it is suspected of damage, or is for functions and not recently verified."""
         self._verified_at = {known: at for known, at in self._verified_at.items() if monotonic() - at < VERIFY_S}
         is_for_functions = spec.type == "python" and spec.files is not None and name in spec.files.send
-        verifies = name in self._suspected or (is_for_functions and name not in self._verified_at)
+        verifies = name in self._maybe_damaged or (is_for_functions and name not in self._verified_at)
         descriptor = await self._files.open(name, on_bytes, verifies=verifies)
         if verifies:
-            self._suspected.discard(name)
+            self._maybe_damaged.discard(name)
             if os.fstat(descriptor).st_size > QUICK_BYTES_MAX:
                 self._verified_at[name] = monotonic()
         return descriptor
@@ -88,18 +88,20 @@ class TaskArchives:
         """Queue archives for prefetching, because a task that needs them will probably come. The excess is dropped."""
         with contextlib.suppress(asyncio.QueueFull):
             for name in names:
-                self._ahead.put_nowait(name)
+                self._to_download_ahead.put_nowait(name)
 
     async def keep_downloading_ahead(self) -> None:
         """Prefetch the queued archives, until cancelled. Errors are ignored: the task tries again, and reports them."""
         while True:
-            name = await self._ahead.get()
+            name = await self._to_download_ahead.get()
             self._forget_old_downloads()
-            self._expected_at[name] = monotonic()
+            self._downloaded_ahead_at[name] = monotonic()
             await self._files.try_download(name)
 
     def _forget_old_downloads(self) -> None:
-        self._expected_at = {name: at for name, at in self._expected_at.items() if monotonic() - at < AHEAD_S}
+        self._downloaded_ahead_at = {
+            name: at for name, at in self._downloaded_ahead_at.items() if monotonic() - at < AHEAD_S
+        }
 
     def on_copy_opened(self, key: AttemptKey, names: Iterable[str]) -> None:
         """Count the archives of the checkpoint that an attempt resumes from as in use. To be called after `open`."""
@@ -108,19 +110,19 @@ class TaskArchives:
     def in_use(self) -> set[str]:
         """The archives that attempts have opened, and those that were downloaded ahead."""
         self._forget_old_downloads()
-        return set(self._expected_at).union(*self._opened.values())
+        return set(self._downloaded_ahead_at).union(*self._opened.values())
 
     def on_ended(self, attempts: Iterable[AttemptEnded]) -> None:
         """Release the archives of ended attempts. If the machine could not start one, mark them for verification."""
         if not self._opened:
             return
-        if len(self._suspected) > SUSPECTED_MAX:
-            self._suspected.clear()  # Shims find the damaged archives again.
+        if len(self._maybe_damaged) > SUSPECTED_MAX:
+            self._maybe_damaged.clear()  # Shims find the damaged archives again.
         for attempt in attempts:
             self._unpacked_data.on_ended(attempt.key)
             names = self._opened.pop(attempt.key, ())
             if names and attempt.outcome == Outcome.SPAWN_FAILED:
                 error = decode_report(attempt.report).error
                 if error is not None and error.type == MACHINE_ERROR:
-                    self._suspected.update(names)
+                    self._maybe_damaged.update(names)
                     self._unpacked_data.keep_archives(names)

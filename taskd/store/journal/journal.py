@@ -64,7 +64,7 @@ class _Content:
         self.open: dict[AttemptKey, None] = {}
         self.ended: dict[AttemptKey, AttemptEnded] = {}
 
-    def take(self, change: _JournalChange | WriteJournal) -> None:
+    def apply(self, change: _JournalChange | WriteJournal) -> None:
         """Apply one record."""
         term = change.term
         if term is not None and (self.term is None or term.rank() >= self.term.rank()):
@@ -125,13 +125,13 @@ class Journal:
         self._fd = fd  # -1 after the file is closed
         # The total size of the valid records; after a failed write the file may be longer.
         self._size_bytes = size_bytes
-        self._live = live
+        self._content = live
         self._compact_at_bytes = COMPACT_BYTES
         self._is_behind = False  # a write failed: the file lacks something that is in memory
         self._has_failed_fsync = False  # after a failed fsync, it is unknown which parts of this file are on disk
         self._is_name_durable = False  # whether the name of this file in its directory is durable
         self._executor = started_thread_pool(1, "journal")
-        self._work: asyncio.Future[None] | None = None  # the job in the thread
+        self._job: asyncio.Future[None] | None = None  # the job in the thread
         self._rewrite: _Rewrite | None = None
 
     @classmethod
@@ -157,14 +157,14 @@ class Journal:
 
     def load(self) -> JournalLoaded:
         """What the last process left. To be called once, directly after opening."""
-        live = self._live
+        live = self._content
         return JournalLoaded(live.term, list(live.open), list(live.ended.values()), live.proof, live.newest)
 
     def append(self, records: WriteJournal) -> None:
         """Write a record that survives this process. Runs on the event loop. Raises StoreError; the record is then
         written with the next one."""
         assert self._fd >= 0, "the journal is closed"
-        self._live.take(records)
+        self._content.apply(records)
         if self._is_behind:
             self._catch_up()
         else:
@@ -178,13 +178,13 @@ class Journal:
                 newest=records.newest,
             )
             self._write(pack(_encode(change)))
-        if self._size_bytes >= self._compact_at_bytes and self._work is None:
+        if self._size_bytes >= self._compact_at_bytes and self._job is None:
             self._start_rewrite()
 
     async def sync(self) -> None:
         """Make everything written so far survive a crash of the machine too. Raises StoreError."""
-        while self._work is not None:
-            await asyncio.wait([self._work])
+        while self._job is not None:
+            await asyncio.wait([self._job])
         assert self._fd >= 0, "the journal is closed"
         if self._is_behind:
             self._catch_up()
@@ -211,7 +211,7 @@ class Journal:
 
     def _catch_up(self) -> None:
         """After a failed write: write everything again, over what may have been written partly."""
-        self._write(b"".join(self._live.records()))
+        self._write(b"".join(self._content.records()))
 
     def _write(self, data: bytes) -> None:
         """Append records, after cutting off any partial record that a failed write has left. Raises StoreError."""
@@ -227,7 +227,7 @@ class Journal:
 
     def _start_sync(self) -> asyncio.Future[None]:
         """Start an fsync in the thread. The first one for a file also syncs its directory, to make its name durable."""
-        work = self._start(_sync, self._fd, None if self._is_name_durable else self._path.parent)
+        work = self._start_job(_sync, self._fd, None if self._is_name_durable else self._path.parent)
         work.add_done_callback(self._end_sync)
         return work
 
@@ -240,8 +240,8 @@ class Journal:
 
     def _start_rewrite(self) -> asyncio.Future[None]:
         """Write what still matters to a new file in the thread, then replace the old file."""
-        rewrite = self._rewrite = _Rewrite(self._path, self._live.records(), self._size_bytes)
-        work = self._start(rewrite.run)
+        rewrite = self._rewrite = _Rewrite(self._path, self._content.records(), self._size_bytes)
+        work = self._start_job(rewrite.run)
         work.add_done_callback(lambda _: self._end_rewrite(rewrite, work))
         return work
 
@@ -265,16 +265,16 @@ class Journal:
         self._has_failed_fsync = False
         self._is_name_durable = False
 
-    def _start(self, job: Callable[..., None], *args: object) -> asyncio.Future[None]:
+    def _start_job(self, job: Callable[..., None], *args: object) -> asyncio.Future[None]:
         """Run one job at a time in the thread."""
-        assert self._work is None
+        assert self._job is None
         work = asyncio.get_running_loop().run_in_executor(self._executor, job, *args)
-        self._work = work
-        work.add_done_callback(self._end_work)
+        self._job = work
+        work.add_done_callback(self._end_job)
         return work
 
-    def _end_work(self, _work: asyncio.Future[None]) -> None:
-        self._work = None
+    def _end_job(self, _work: asyncio.Future[None]) -> None:
+        self._job = None
 
 
 class _Rewrite:
@@ -332,7 +332,7 @@ def _read(path: Path) -> tuple[_Content, int, Ending]:
                 break
             if change.is_fresh:
                 live = _Content()
-            live.take(change)
+            live.apply(change)
     return live, records.good_bytes, records.ending
 
 

@@ -81,10 +81,10 @@ class PostgresStore:
         self._writer = self._pool(1, None, self._init_writer)  # No timeout: a commit may wait for a replica.
         self._readers = self._pool(READERS, READ_S, self._init_reader)
         self._lock = asyncio.Lock()  # serializes commits
-        self._kept: deque[_KeptCommit] = deque()
+        self._kept_commits: deque[_KeptCommit] = deque()
         self._kept_bytes = 0
-        self._written: CommitId | None = None  # our last commit that is durable
-        self._follows: CommitId | None = None  # the last commit of the leader before us
+        self._last_durable: CommitId | None = None  # our last commit that is durable
+        self._predecessor_commit: CommitId | None = None  # the last commit of the leader before us
         self._last_seen_lsn = 0
 
     def _pool(self, size: int, timeout_s: float | None, init: Callable[[Any], Coroutine[Any, Any, None]]) -> Any:
@@ -109,14 +109,14 @@ class PostgresStore:
     async def _init_writer(self, connection: Any) -> None:
         """Set up a new write connection, and resend our recent commits if a failover of the database has lost them."""
         keep_alive(connection)
-        if self._kept:
+        if self._kept_commits:
             async with self._lock:
                 await self._repair(connection)
 
     async def _init_reader(self, connection: Any) -> None:
         """Set up a new read connection. If the server lacks our last commit, repair that before anything is read."""
         keep_alive(connection)
-        written = self._written
+        written = self._last_durable
         if written is None:
             return
         stored = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
@@ -134,7 +134,7 @@ class PostgresStore:
                 watched.enter_context(self._connection_watch.using(connection))
                 yield connection
 
-    async def watch(self) -> None:
+    async def watch_for_hangs(self) -> None:
         await self._connection_watch.run()
 
     @asynccontextmanager
@@ -225,14 +225,14 @@ class PostgresStore:
     async def _commit(self, commit: Commit, commit_id: CommitId) -> None:
         """Write a commit. If it does not directly follow the database's last commit, repair that or raise Deposed."""
         async with explained(), self._acquire(self._writer) as connection, self._lock:
-            # A commit that is being retried is already in `_kept`.
-            if not self._kept or self._kept[-1].commit is not commit:
+            # A commit that is being retried is already in `_kept_commits`.
+            if not self._kept_commits or self._kept_commits[-1].commit is not commit:
                 self._keep_for_repair(commit, commit_id)
             if not await self._write(connection, commit, commit_id):
                 await self._repair(connection)
                 # If the connection broke during replication, the commit may be on one server only.
                 await connection.execute(queries.WAIT_FOR_REPLICAS)
-            self._written = commit_id
+            self._last_durable = commit_id
 
     def _keep_for_repair(self, commit: Commit, commit_id: CommitId) -> None:
         """Keep a commit in memory in case the database loses it, and drop those beyond KEPT_S or KEPT_BYTES."""
@@ -240,18 +240,18 @@ class PostgresStore:
             self._forget_own_commits()
         size_bytes = sum(len(row.spec) + len(row.record) for row in (*commit.inserted, *commit.updated))
         now = time.monotonic()
-        self._kept.append(_KeptCommit(commit, commit_id, now, size_bytes))
+        self._kept_commits.append(_KeptCommit(commit, commit_id, now, size_bytes))
         self._kept_bytes += size_bytes
-        while len(self._kept) > 1:  # The newest commit always stays.
-            oldest = self._kept[0]
+        while len(self._kept_commits) > 1:  # The newest commit always stays.
+            oldest = self._kept_commits[0]
             if oldest.at >= now - KEPT_S and self._kept_bytes <= KEPT_BYTES:
                 break
-            self._kept_bytes -= self._kept.popleft().size_bytes
+            self._kept_bytes -= self._kept_commits.popleft().size_bytes
 
     def _forget_own_commits(self) -> None:
-        self._kept.clear()
+        self._kept_commits.clear()
         self._kept_bytes = 0
-        self._written = None
+        self._last_durable = None
 
     async def _write(self, connection: Any, commit: Commit, commit_id: CommitId) -> bool:
         """Write a commit if its predecessor is the last commit in the database. Returns whether it was written."""
@@ -266,8 +266,9 @@ class PostgresStore:
             stored = read_commit_id(await connection.fetchrow(queries.LOCK_LAST_COMMIT))
             if stored.term.rank() >= term.rank() or stored.lsn == UNFINISHED:
                 return False
-            if self._written is None:  # A claim that is repeated in a repair must not change `_follows`.
-                self._follows = stored
+            # A claim that is repeated in a repair must not change `_predecessor_commit`.
+            if self._last_durable is None:
+                self._predecessor_commit = stored
             if stored.term.epoch:
                 await connection.execute(queries.ADD_EARLIER_TERM, *commit_id_values(stored))
             await connection.execute(queries.SET_LAST_COMMIT, *commit_id_values(CommitId(term, 1)))
@@ -280,17 +281,17 @@ class PostgresStore:
             Deposed: Another scheduler leads, or the database has lost more than we can write again.
             StoreUnavailable: Another scheduler has claimed a term meanwhile.
         """
-        if not self._kept:  # Another connection has already found that we do not lead.
+        if not self._kept_commits:  # Another connection has already found that we do not lead.
             return
         stored = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
-        commits = {kept.commit_id: kept.commit for kept in self._kept}
-        repair = plan_repair(stored, list(commits), written=self._written, follows=self._follows)
+        commits = {kept.commit_id: kept.commit for kept in self._kept_commits}
+        repair = plan_repair(stored, list(commits), written=self._last_durable, follows=self._predecessor_commit)
         if repair.deposed_by is not None:
             self._forget_own_commits()
             raise Deposed(repair.deposed_by)
         if not repair.resend and repair.vacant_term is None:
             return
-        ours = self._kept[-1].commit_id.term
+        ours = self._kept_commits[-1].commit_id.term
         async with connection.transaction():
             if repair.skip_to_lsn:
                 await self._claim(connection, ours)
@@ -306,7 +307,7 @@ class PostgresStore:
             self._forget_own_commits()
             raise Deposed(repair.vacant_term)
 
-    async def look(self, ours: Term | None) -> LeaderHeartbeat:
+    async def exchange_heartbeat(self, ours: Term | None) -> LeaderHeartbeat:
         """Read the leader's heartbeat. If we lead and have not committed since the last call, also write one."""
         async with self._reading() as connection:
             row = await connection.fetchrow(queries.READ_HEARTBEAT)

@@ -24,15 +24,15 @@ class Reserve:
     def __init__(self, database: Path) -> None:
         self._path = f"{database}-reserve"
         self._is_filled = False
-        self._look_at = 0.0
+        self._next_check_at = 0.0
 
     def fill(self) -> None:
         """Create the reserve if it is missing and at least as much space stays free. Cheap, so it can be called
         often."""
         now = time.monotonic()
-        if self._is_filled or now < self._look_at:
+        if self._is_filled or now < self._next_check_at:
             return
-        self._look_at = now + LOOK_EVERY_S
+        self._next_check_at = now + LOOK_EVERY_S
         try:
             disk = os.statvfs(os.path.dirname(self._path))
             size_bytes = min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // PART_OF_DISK)

@@ -123,7 +123,7 @@ class SQLiteStore:
         )
         return [Problem("database", f"the database {self.path} is damaged", advice, detail=damage)]
 
-    def noted(self, error: StoreError) -> StoreError:
+    def record_if_damage(self, error: StoreError) -> StoreError:
         """Return an error of this database, after noting it for `problems` if it reports damage."""
         if isinstance(error, DatabaseDamaged):
             self._damage = self._damage or error.message
@@ -154,7 +154,7 @@ class SQLiteStore:
         )
         await self._commits.ask(write)
 
-    async def look(self, ours: Term | None) -> LeaderHeartbeat:
+    async def exchange_heartbeat(self, ours: Term | None) -> LeaderHeartbeat:
         """Only shared databases show who leads."""
         raise NotImplementedError
 
@@ -164,7 +164,7 @@ class SQLiteStore:
         """Call `on_lost` with the reason if a process of this store ends by itself, or hangs."""
         self._on_lost = on_lost
 
-    async def watch(self) -> None:
+    async def watch_for_hangs(self) -> None:
         """Kill the processes of this store if one of them hangs. Runs until cancelled."""
         async with asyncio.TaskGroup() as group:
             for channel in self._channels:
@@ -203,9 +203,11 @@ class SQLiteStore:
         try:
             yield
         except apsw.Error as error:
-            raise self.noted(explain(error, self.path)) from error
+            raise self.record_if_damage(explain(error, self.path)) from error
         except msgspec.DecodeError as error:
-            raise self.noted(DatabaseDamaged(f"{self.path} is damaged ({error}): restore a backup")) from error
+            raise self.record_if_damage(
+                DatabaseDamaged(f"{self.path} is damaged ({error}): restore a backup")
+            ) from error
         except (TypeError, ValueError, OverflowError) as error:  # A value that SQLite or Python cannot represent.
             raise StoreError(f"{self.path}: {error}") from error
 
