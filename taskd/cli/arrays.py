@@ -64,9 +64,14 @@ def array_of(task: TaskDraft, work: WorkOptions, *, is_scheduled: bool = False) 
     _warn_of_mistake(_likely_mistake(task, numbers))
     if each_line is None:
         return ArrayField(numbers=numbers or "") | limits
-    items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if task.type else _items(each_line, work.null)
+    return _array_of_lines(task, each_line, is_null_separated=work.null) | limits
+
+
+def _array_of_lines(task: TaskDraft, each_line: str, *, is_null_separated: bool) -> ArrayField:
+    """An entry for each line of the file `each_line`: JSON for a handler, and otherwise text. Raises UsageError."""
+    items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if task.type else _items(each_line, is_null_separated)
     try:
-        return ArrayField(packed=packed(items, _block_json)) | limits
+        return ArrayField(packed=packed(items, _block_json))
     except UnicodeDecodeError:
         raise click.UsageError(f"--each-line {each_line}: this is not UTF-8 text; iconv can convert it") from None
     except ValueError as error:

@@ -283,17 +283,16 @@ def _missing_arguments(
         if os.path.exists(os.path.join(directory, value)):
             path = value
             typed = word
-            is_run = position in script_positions
+            is_executed = position in script_positions
         else:
             path = value.partition("=")[2]
             typed = word.partition("=")[2] or path
-            is_run = False
+            is_executed = False
         local_path = os.path.join(directory, path)
         if _needs_no_sending(task, path, is_program=position == 0) or not os.path.exists(local_path):
             continue
-        is_script = (
-            is_run and os.path.isfile(local_path) and not path.startswith("/")
-        )  # Workers may have an absolute path.
+        # Workers may have an absolute path.
+        is_script = is_executed and os.path.isfile(local_path) and not path.startswith("/")
         if not is_script and inputs is not None and inputs.returns(path, fetch):
             continue  # The command writes this file.
         if file := _why_missing(path, typed, local_path, inputs):

@@ -42,6 +42,7 @@ def with_files(
     start = directory or "."
     now_ns = time.time_ns()
     base_destination = Destination((), to or start, start, waits_since_ns=now_ns, submitted_ns=now_ns)
+
     packed = []
     destinations = []
     missing = []
@@ -59,10 +60,7 @@ def with_files(
         inputs = files.packer.gather(task, directory, words)
         files.packer.add_pending(task, inputs, words, directory, to)
         packed.append(task._replace(archives=inputs.fields | input_field))
-        if inputs.root and words[:2] in (["conda", "run"], ["mamba", "run"], ["micromamba", "run"]):
-            raise click.UsageError(f"with --project, activate that environment here, and leave out `{words[0]} run`")
-        if inputs.environment is not None:
-            _check_program(words)
+        _check_project_command(inputs, words)
         missing += check_command(session, task, inputs, directory)
         _report(inputs, task)
         notes.append(inputs.notes)
@@ -70,6 +68,14 @@ def with_files(
             destinations.append(base_destination._replace(patterns=task.fetch_patterns, checkpoint=inputs.checkpoint))
     destination = Destination.joined(destinations) if destinations else None
     return PreparedWork(packed, files, destination, missing, notes)
+
+
+def _check_project_command(inputs: TaskInputs, words: list[str]) -> None:
+    """If the task has a project, check that its command suits the project's environment."""
+    if inputs.root and words[:2] in (["conda", "run"], ["mamba", "run"], ["micromamba", "run"]):
+        raise click.UsageError(f"with --project, activate that environment here, and leave out `{words[0]} run`")
+    if inputs.environment is not None:
+        _check_program(words)
 
 
 def _check_to(to: str, tasks: Sequence[TaskDraft]) -> None:

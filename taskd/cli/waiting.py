@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, nullcontext
 from functools import cached_property
 from itertools import chain
@@ -80,9 +80,28 @@ class Waiting:
 
     def run(self, deadline: Deadline = ENDLESS) -> None:
         """Wait until all tasks have ended or the time is up, then print a summary. Raises ApiError, NoDaemon."""
+        downloading_ids = self._ids_with_downloads()
+        self._wait_for_results(downloading_ids, deadline)
+        if downloading_ids or not self._is_quiet:
+            print_warnings(self._warnings)
+        if self._fetched_files is not None:
+            if self._run_label:
+                self._fetched_files.gaps.clear()  # Not all tasks of a TOML file have `fetch`.
+            report_fetched(self._fetched_files)
+        if not self._is_quiet:
+            report_left(self._session, list(self._results_with_left_files.values()))
+            self._summarise()
+
+    def _ids_with_downloads(self) -> Collection[str]:
+        """The tasks and arrays whose returned files are downloaded during the wait."""
+        if self._fetched_files:
+            return self._ids
+        return self._retried_files.writers if self._retried_files else ()
+
+    def _wait_for_results(self, downloading_ids: Collection[str], deadline: Deadline) -> None:
+        """Record each result and download its files, until all have arrived or the time is up."""
         # To write the files of each entry of an array when it ends, we wait for the entries too.
-        with_files = self._ids if self._fetched_files else self._retried_files.writers if self._retried_files else ()
-        array_ids = filter(is_array, with_files)
+        array_ids = filter(is_array, downloading_ids)
         details = (self._session.ask(endpoints.task(array_id)) for array_id in array_ids)
         wanted = set(self._ids)
         entries = (entry for array in details for entry in entry_ids(array) if entry not in wanted)
@@ -101,15 +120,6 @@ class Waiting:
             self._is_timed_out = True
         finally:
             self._progress.clear()
-        if with_files or not self._is_quiet:
-            print_warnings(self._warnings)
-        if self._fetched_files is not None:
-            if self._run_label:
-                self._fetched_files.gaps.clear()  # Not all tasks of a TOML file have `fetch`.
-            report_fetched(self._fetched_files)
-        if not self._is_quiet:
-            report_left(self._session, list(self._results_with_left_files.values()))
-            self._summarise()
 
     @property
     def exit_code(self) -> int:
@@ -198,15 +208,19 @@ class Waiting:
         reserved_bytes = sweep.resources.get("memory")
         # If files are fetched, we have already seen each task.
         may_have_left_files = sweep.type == "command" and self._fetched_files is None
-        is_needed = sweep.state != "succeeded" or reserved_bytes or may_have_left_files or sweep.resume
-        entries = self._read_outcomes(sweep) if is_needed else []
-        name = short(sweep.sweep or sweep.id)
+        needs_entries = sweep.state != "succeeded" or reserved_bytes or may_have_left_files or sweep.resume
+        entries = self._read_outcomes(sweep) if needs_entries else []
         self._print_origins(entries, sweep.sweep or sweep.id)
         if may_have_left_files:
             self._results_with_left_files |= {entry.id: entry for entry in entries if has_left_files(entry)}
         self._cause_lines_by_sweep[sweep.id] = self._cause_lines(entries)
         if reserved_bytes and (advice := memory_advice(entries, reserved_bytes)):
             self._warnings[advice] = 1
+        self._add_sweep_advice(sweep, entries)
+
+    def _add_sweep_advice(self, sweep: TaskDetail, entries: list[Result]) -> None:
+        """Add the commands that show an ended sweep's output and results, and that retry its failed entries."""
+        name = short(sweep.sweep or sweep.id)
         if failed := [entry for entry in entries if entry.state in RETRIED_STATES]:
             self._advice.append(f"see the output: taskd logs {name}.{failed[0].index}")
             if not self._run_label:
@@ -304,6 +318,9 @@ class Waiting:
                 else:
                     note(text_of(to_builtins(result)))
             return
+        self._print_advice_and_failures()
+
+    def _print_advice_and_failures(self) -> None:
         for advice in self._advice[:FAILURES_SHOWN_MAX]:
             note(advice)
         if self._failures and self._run_label:

@@ -49,15 +49,23 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
     if as_json:
         print_json({"ids": cancelled_ids})
     elif not quiet:
-        already_ended = len(set(ids)) - len(cancelled_ids) if not any(map(may_name_several, ids)) else 0
-        what = plural(len(cancelled_ids), "task") + ("" if cancelled_ids else of_yours(chosen))
         if len(cancelled_ids) == 1:
-            task = session.read(endpoints.task(cancelled_ids[0]), TaskView)
-            what = "the whole sweep " if is_array(task.id) else ""
-            what += f"{clean(task.name or task.command)} ({name_of(task)})"
-            if task.progress is not None and task.progress.phase == "sending_results":
-                what += ". Its command has ended, so it can still succeed, unless a second cancel discards its files"
-        click.echo(f"cancelled {what}" + (f", {already_ended:,} had already ended" if already_ended > 0 else ""))
+            what = _describe_cancelled(session.read(endpoints.task(cancelled_ids[0]), TaskView))
+        else:
+            what = plural(len(cancelled_ids), "task") + ("" if cancelled_ids else of_yours(chosen))
+        already_ended = len(set(ids)) - len(cancelled_ids)
+        if already_ended > 0 and not any(map(may_name_several, ids)):
+            what += f", {already_ended:,} had already ended"
+        click.echo(f"cancelled {what}")
+
+
+def _describe_cancelled(task: TaskView) -> str:
+    """Name a cancelled task or sweep, with a remark if the task can still succeed."""
+    text = "the whole sweep " if is_array(task.id) else ""
+    text += f"{clean(task.name or task.command)} ({name_of(task)})"
+    if task.progress is not None and task.progress.phase == "sending_results":
+        text += ". Its command has ended, so it can still succeed, unless a second cancel discards its files"
+    return text
 
 
 def _cancel(session: Session, chosen: dict[str, Any]) -> list[str]:

@@ -86,6 +86,13 @@ def _print_status(view: ClusterView) -> None:
     """Print the health, problems and key figures of the cluster, and then a table of its schedulers."""
     click.echo(f"cluster {click.style(clean(view.cluster), bold=True)} is {state_text(view.health)}")
     print_problems(view.problems, time.time())
+    _print_key_figures(view)
+    if view.replicas:
+        click.echo()
+        _print_schedulers(view)
+
+
+def _print_key_figures(view: ClusterView) -> None:
     leader = "nobody" if view.leader is None else f"{clean(view.leader_name or '')} (id {view.leader})"
     tasks = ", ".join(f"{count:,} {state.replace('_', ' ')}" for state, count in view.tasks.items())
     nodes = [plural(view.schedulers, "scheduler")]
@@ -110,24 +117,26 @@ def _print_status(view: ClusterView) -> None:
             ("version", view.version),
         ]
     )
-    if view.replicas:
-        click.echo()
-        now_utc = time.time()
-        rows = [
-            [
-                str(replica.node_id),
-                clean(replica.name),
-                _stage_text(replica),
-                _lag_text(replica),
-                _note(replica, view, now_utc),
-            ]
-            for replica in view.replicas
+
+
+def _print_schedulers(view: ClusterView) -> None:
+    """Print a table of the schedulers. The column NOTE is left out if it is empty."""
+    now_utc = time.time()
+    rows = [
+        [
+            str(replica.node_id),
+            clean(replica.name),
+            _stage_text(replica),
+            _lag_text(replica),
+            _note(replica, view, now_utc),
         ]
-        columns = ["ID", "SCHEDULER", "STATE", "BEHIND", "NOTE"]
-        if not any(row[-1] for row in rows):
-            columns = columns[:-1]
-            rows = [row[:-1] for row in rows]
-        print_table(columns, rows, flexible=[columns[-1]])
+        for replica in view.replicas
+    ]
+    columns = ["ID", "SCHEDULER", "STATE", "BEHIND", "NOTE"]
+    if not any(row[-1] for row in rows):
+        columns = columns[:-1]
+        rows = [row[:-1] for row in rows]
+    print_table(columns, rows, flexible=[columns[-1]])
 
 
 def _durability_text(view: ClusterView) -> str:

@@ -57,18 +57,18 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
         raise click.UsageError(
             "--config and --state-dir are for a daemon on this machine, but --access names another machine"
         )
-    cluster, trouble = _read_cluster(session)
+    cluster, why_no_answer = _read_cluster(session)
     findings: list[Finding] = []
     # A laptop that uses the daemon of another machine need not be a node.
     if not is_remote and sys.platform == "linux":
         known_state_dir = state_dir or (cluster.state_dir if cluster else "")
         if config or state_dir:
             own = Installation(paths.places(), os.environ)
-            findings += look_at_machine(config, known_state_dir, own, has_daemon=not trouble)
+            findings += look_at_machine(config, known_state_dir, own, has_daemon=not why_no_answer)
         else:
-            is_system = None if trouble else os.path.dirname(session.transport.path) == paths.SYSTEM.runtime
+            is_system = None if why_no_answer else os.path.dirname(session.transport.path) == paths.SYSTEM.runtime
             findings += look_at_installation(known_state_dir, is_system=is_system)
-    findings += [Finding(FAIL, "daemon", trouble)] if cluster is None else _check_cluster(session, cluster)
+    findings += [Finding(FAIL, "daemon", why_no_answer)] if cluster is None else _check_cluster(session, cluster)
     if as_json:
         print_json([finding._asdict() for finding in findings])
     else:
@@ -108,12 +108,7 @@ def _check_cluster(session: Session, cluster: ClusterView) -> Iterator[Finding]:
     yield Finding(OK, "daemon", f"{cluster.name} ({'+'.join(cluster.roles)}) answers on {path}")
     if not session.transport.is_remote:
         yield _check_socket(path)
-        worker: ClusterView | None = cluster
-        if "worker" not in cluster.roles and (other := daemon_beside(path, "worker")):
-            with other:
-                worker, _ = _read_cluster(other)
-        if worker is not None and worker.supervisor is not None:
-            yield from _check_supervisor(worker, worker.supervisor)
+        yield from _check_local_worker(cluster, path)
     if cluster.version != VERSION:
         advice = "restart the daemon after an upgrade"
         yield Finding(
@@ -134,11 +129,20 @@ def _check_cluster(session: Session, cluster: ClusterView) -> Iterator[Finding]:
     yield from doctor_gpus.run_gpu_tasks(session, nodes)
     yield from _check_task_users(nodes)
     yield _check_keys(nodes)
-    if len(read := cluster.read) > 1:
-        text = (
-            f"[api] read is {read[0]!r} on the leader, {read[1]!r} here: what users see depends on which node answers"
-        )
+    if len(cluster.read) > 1:
+        on_leader, here = cluster.read[:2]
+        text = f"[api] read is {on_leader!r} on the leader, {here!r} here: what users see depends on which node answers"
         yield Finding(WARN, "privacy", text, "set the same value on each scheduler, and restart taskd there")
+
+
+def _check_local_worker(cluster: ClusterView, path: str) -> Iterator[Finding]:
+    """Check the supervisor of this machine's worker, which is the daemon at `path` or a daemon beside it."""
+    worker: ClusterView | None = cluster
+    if "worker" not in cluster.roles and (other := daemon_beside(path, "worker")):
+        with other:
+            worker, _ = _read_cluster(other)
+    if worker is not None and worker.supervisor is not None:
+        yield from _check_supervisor(worker, worker.supervisor)
 
 
 def _check_supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Finding]:

@@ -202,20 +202,20 @@ def _task(task_id: str, worker: NodeView, work: Json) -> Json:
     }
 
 
-def _verdict_of_waiting(explanation: Explanation, node: NodeView) -> tuple[str, str] | None:
-    """The level and the reason for a worker whose task has not ended. None if waiting can still help."""
+def _verdict_of_waiting(explanation: Explanation, node: NodeView) -> TaskVerdict | None:
+    """The verdict on a worker whose task has not ended. None if waiting can still help."""
     reason = explanation.reason
     if closed := node.closed:
-        return FAIL if node.closed_by == "fault" else NOTE, f"the worker is {closed}"
+        return TaskVerdict(FAIL if node.closed_by == "fault" else NOTE, f"the worker is {closed}")
     if reason == "Resources" and not node.running:  # Its GPUs are withheld.
-        return NOTE, explanation.text
+        return TaskVerdict(NOTE, explanation.text)
     if reason in ("Resources", "Share", "Priority") or (reason == "Assigned" and node.running >= node.slots):
-        return NOTE, "busy with other tasks"
+        return TaskVerdict(NOTE, "busy with other tasks")
     if reason in ("NoMatchingNode", "NoHandler"):
         own = [fit.why for fit in explanation.nodes if fit.node_id == node.node_id]
-        return NOTE, f"the worker {own[0]}" if own else explanation.text
+        return TaskVerdict(NOTE, f"the worker {own[0]}" if own else explanation.text)
     if reason in ("QueuePaused", "QueueFull", "QueueRate"):
-        return NOTE, explanation.text
+        return TaskVerdict(NOTE, explanation.text)
     return None
 
 

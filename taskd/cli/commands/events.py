@@ -92,7 +92,7 @@ def _read(session: Session, call: HttpRequest, follow: bool) -> Generator[EventV
                 while data := stream.read():
                     for line in lines.feed(data):
                         if line.startswith(b"data:"):
-                            yield as_answer(json.loads(line[5:]), EventView)
+                            yield as_answer(json.loads(line.removeprefix(b"data:")), EventView)
         except ConnectionLost:
             if not follow:
                 raise

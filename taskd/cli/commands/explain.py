@@ -47,16 +47,21 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     if why.until is not None:
         click.echo(f"until {instant_text(why.until)}")
     if why.nodes:
-        rows = [[fit.name, _fit_text(fit, why.reason), fit.why] for fit in why.nodes]
-        rows.sort(key=lambda row: natural_key(row[0]))
-        print_table(["MACHINE", "COULD RUN IT", "NOW"], rows, flexible=["MACHINE"])
-        if why.reason == "NoHandler":
-            click.echo("It starts when a worker has a handler of this type, or a service of this type that works.")
-        elif all(fit.ever is False for fit in why.nodes):
-            click.echo("No machine could ever run it: change the task, or change or add a machine.")
+        _print_machines(why)
     if problems := why.problems:
         click.echo("\nProblems of the cluster:")
         print_problems(problems, time.time())
+
+
+def _print_machines(why: Explanation) -> None:
+    """Print whether each machine could run the task, with advice if none can."""
+    rows = [[fit.name, _fit_text(fit, why.reason), fit.why] for fit in why.nodes]
+    rows.sort(key=lambda row: natural_key(row[0]))
+    print_table(["MACHINE", "COULD RUN IT", "NOW"], rows, flexible=["MACHINE"])
+    if why.reason == "NoHandler":
+        click.echo("It starts when a worker has a handler of this type, or a service of this type that works.")
+    elif all(fit.ever is False for fit in why.nodes):
+        click.echo("No machine could ever run it: change the task, or change or add a machine.")
 
 
 def _fit_text(fit: NodeFit, reason: str) -> str:

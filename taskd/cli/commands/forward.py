@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
 from urllib.parse import urlsplit
 
 import click
@@ -80,15 +82,19 @@ def forward(
     except ModuleNotFoundError as error:
         raise ConfigError(f"{error.name} is missing: {sys.executable} -m pip install {error.name}") from None
     if is_status:
-        rows = asyncio.run(forwarder.status(url))
-        if as_json:
-            print_lines(map(dict, rows))
-            return
-        if not rows:
-            click.echo("no tasks are waiting, and none were refused")
-        for row in rows:
-            what = "waiting" if row["refused"] is None else f"refused: {clean(row['refused'])}"
-            click.echo(f"{plural(row['count'], 'task')} {what} (oldest: {row['oldest']})")
+        _print_status(asyncio.run(forwarder.status(url)), as_json=as_json)
         return
     taskd = AsyncTransport(socket, access=access, retry_timeout_s=RETRY_TIMEOUT_S)
     asyncio.run(forwarder.Forwarder(url, taskd, types, max_age, replicated, lambda text: warn(clean(text))).run())
+
+
+def _print_status(rows: Sequence[Mapping[str, Any]], *, as_json: bool) -> None:
+    """Print how many tasks wait in the database, and how many were refused for each reason."""
+    if as_json:
+        print_lines(map(dict, rows))
+        return
+    if not rows:
+        click.echo("no tasks are waiting, and none were refused")
+    for row in rows:
+        what = "waiting" if row["refused"] is None else f"refused: {clean(row['refused'])}"
+        click.echo(f"{plural(row['count'], 'task')} {what} (oldest: {row['oldest']})")

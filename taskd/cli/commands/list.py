@@ -63,9 +63,12 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
         if next(found, None) is not None:
             warn(f"these are the newest {shown_max}; add --all for all tasks")
         return
-    tasks = list(islice((task for task in found if _is_listed(task, filters)), None if is_all else count + 1))
-    unlisted = _never_queued_text(session, filters, tasks, is_all=shown_max is None or len(tasks) <= shown_max)
-    if not (tasks or unlisted):
+
+    listed = (task for task in found if _is_listed(task, filters))
+    tasks = list(islice(listed, None if is_all else count + 1))
+    is_complete = is_all or len(tasks) <= count
+    never_queued_text = _never_queued_text(session, filters, tasks, is_all=is_complete)
+    if not (tasks or never_queued_text):
         note("no tasks match" if filters else "there are no tasks yet; submit one: taskd submit -- hostname")
         return
     shown = tasks[:shown_max]
@@ -73,9 +76,9 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
         named = _without_common_words(shown) if "array" in filters else shown
         user = session.ask(endpoints.me())["user"]
         _print(named, _why_stuck(session, shown), user)
-    if unlisted:
-        click.echo(unlisted)
-    if len(shown) < len(tasks):
+    if never_queued_text:
+        click.echo(never_queued_text)
+    if not is_complete:
         note(f"these are the newest {len(shown)}; see more with --count N or --all")
     elif len(shown) > 1:
         counts = Counter(task.state.replace("_", " ") for task in shown)

@@ -71,30 +71,21 @@ def logs(
     if is_following and to is not None:
         raise click.UsageError(f"-f does not write files. Wait first: taskd wait {task_id}")
     streams = _chosen_streams(stdout=stdout, stderr=stderr)
-    printer = Printer(is_raw=is_raw)
     if is_following:
-        session.retry_for()
-        whole_id, *others = session.whole_ids([task_id])  # `last` may mean another task later.
-        if others or is_array(whole_id):
-            rounds = [_entries(session, task_id)] if others else _entries_and_retries(session, whole_id)
-            is_complete = True
-            for entries in filter(None, rounds):
-                is_complete &= follow_entries(session, entries, streams, attempt, is_raw=is_raw)
-            return 0 if is_complete else OUTPUT_MISSING
-        follow(session, whole_id, printer, streams, attempt)
-        _explain_silence(session, whole_id, printer)
-        return printer.exit_code()
+        return _follow_logs(session, task_id, streams, attempt, is_raw=is_raw)
+
+    printer = Printer(is_raw=is_raw)
     entries = _entries(session, task_id)
     started = [entry for entry in entries if entry.attempts]
-    is_one = _names_one_task(task_id, entries)
+    names_one_task = _names_one_task(task_id, entries)
     unfinished = sum(entry.index is not None and entry.state not in ENDED_STATES for entry in entries)
-    if unfinished and not is_one:
+    if unfinished and not names_one_task:
         warn(f"{plural(unfinished, 'task')} had not ended, so output is missing")
     if to is not None:
-        stems = {entry.id: os.path.join(directory_for(to, entry), str(_number_or_id(entry))) for entry in started}
-        return 0 if save_output(session, stems, streams, attempt) else OUTPUT_MISSING
+        path_stems = {entry.id: os.path.join(directory_for(to, entry), str(_number_or_id(entry))) for entry in started}
+        return 0 if save_output(session, path_stems, streams, attempt) else OUTPUT_MISSING
     for entry in started:
-        if entry.index is not None and not is_one:
+        if entry.index is not None and not names_one_task:
             printer.tag = tag_of(entry)
         try:
             print_output(session, entry.id, printer, streams, attempt)
@@ -104,6 +95,22 @@ def logs(
             warn(f"{_number_or_id(entry)}: {error.message}")
             printer.is_incomplete = True
     _explain_silence(session, entries[0].id if may_name_several(task_id) else task_id, printer)
+    return printer.exit_code()
+
+
+def _follow_logs(session: Session, task_id: str, streams: tuple[str, ...], attempt: int | None, *, is_raw: bool) -> int:
+    """For -f: print the output of a task, or of several entries, until they have ended. Returns the exit code."""
+    printer = Printer(is_raw=is_raw)
+    session.retry_for()
+    whole_id, *others = session.whole_ids([task_id])  # `last` may mean another task later.
+    if others or is_array(whole_id):
+        rounds = [_entries(session, task_id)] if others else _entries_and_retries(session, whole_id)
+        is_complete = True
+        for entries in filter(None, rounds):
+            is_complete &= follow_entries(session, entries, streams, attempt, is_raw=is_raw)
+        return 0 if is_complete else OUTPUT_MISSING
+    follow(session, whole_id, printer, streams, attempt)
+    _explain_silence(session, whole_id, printer)
     return printer.exit_code()
 
 

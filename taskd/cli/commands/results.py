@@ -99,10 +99,7 @@ def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as
     if as_csv + as_json + watch > 1:
         raise click.UsageError("--watch, --csv and --json cannot be combined: give one of them")
     found = _watch(session, task_id, sort) if watch else _read(session, task_id)
-    print_warnings(Counter(warning for result in found if result.state != "cancelled" for warning in result.warnings))
-    has_result = Counter(result.result is not None for result in found if result.is_success)
-    if has_result[True] and has_result[False]:
-        warn(f"{plural(has_result[False], 'task')} succeeded without a result")
+    _print_task_warnings(found)
     metric_prefix = FROM_OUTPUT if as_csv or as_json else ""
     rows = [row_of(result, metric_prefix) for result in found]
     columns = columns_of(rows)
@@ -122,6 +119,15 @@ def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as
     report_left(session, [result for result in found if has_left_files(result)])
 
 
+def _print_task_warnings(found: Sequence[Result]) -> None:
+    """Print the warnings of the tasks, and warn if only some of the successful tasks have a result."""
+    print_warnings(Counter(warning for result in found if result.state != "cancelled" for warning in result.warnings))
+    succeeded = [result for result in found if result.is_success]
+    without_result_count = sum(result.result is None for result in succeeded)
+    if 0 < without_result_count < len(succeeded):
+        warn(f"{plural(without_result_count, 'task')} succeeded without a result")
+
+
 def _read(session: Session, task_id: str) -> list[Result]:
     return [decode_result(line) for line in session.transport.lines(endpoints.results(task_id))]
 
@@ -132,29 +138,30 @@ def _watch(session: Session, task_id: str, sort: str | None) -> list[Result]:
     # A name, or `last`, may soon mean another sweep.
     whole_id = found[0].array or found[0].id
     numbers = {result.index for result in found}
-    problem = ""
+    staleness_note = ""
     read_s = 0.0
     with open_screen() if has_screen() else nullcontext() as draw:
         while any(result.state in UNFINISHED for result in found):
             # Without --sort, running tasks come first if the screen is too small for all.
-            is_long = draw is not None and len(found) > get_terminal_size().lines - NOTE_LINES
-            ordered = sorted(found, key=lambda result: result.state != "running") if is_long else found
+            exceeds_screen = draw is not None and len(found) > get_terminal_size().lines - NOTE_LINES
+            ordered = sorted(found, key=lambda result: result.state != "running") if exceeds_screen else found
             lines, notes = _table(found, [row_of(result, "") for result in ordered], sort)
-            notes += [problem] if problem else []
+            notes += [staleness_note] if staleness_note else []
             if draw is None:
                 print_text_lines([*lines, *notes, ""])
             else:
                 draw(_frame(lines, notes))
+
             time.sleep(max(PIPE_AGAIN_S if draw is None else AGAIN_S, REST_FACTOR * read_s))
             started_at = time.monotonic()
             try:
                 found = [result for result in _read(session, whole_id) if result.index in numbers]
                 read_s = min(time.monotonic() - started_at, PIPE_AGAIN_S)
-                problem = ""
+                staleness_note = ""
             except TaskdError as error:
                 if not is_worth_repeating(error, is_repeatable=True, has_answered=True):
                     raise
-                problem = f"this table is not up to date: {clean(error.message)}"
+                staleness_note = f"this table is not up to date: {clean(error.message)}"
     return found
 
 
@@ -220,10 +227,10 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
     columns = columns_of(rows)
     sort_column = None if sort is None else _sort_column(columns, sort)
     # In a pipe, the place of a column must not depend on its values.
-    equal = []
+    constant_columns = []
     if sys.stdout.isatty():
-        equal = [column for column in equal_columns(rows) if column != sort_column]
-    shown = [column for column in columns if column not in equal]
+        constant_columns = [column for column in equal_columns(rows) if column != sort_column]
+    shown = [column for column in columns if column not in constant_columns]
     headings = {column: clean(_heading(column, columns)) for column in shown if _has_values(rows, column)}
     with_metrics = {result.index for result in found if result.metrics}
     formats: dict[str, Callable[[Any], str]] = {
@@ -235,11 +242,11 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
 
     def cells(row: Row, wanted: Iterable[str]) -> list[str]:
         """The texts of a row's `wanted` columns, each in the format of its column."""
-        plain = _metric_cell if row["index"] in with_metrics else _cell
+        default_format = _metric_cell if row["index"] in with_metrics else _cell
         texts = []
         for column in wanted:
             value = row.get(column)
-            as_text = formats.get(column, plain)
+            as_text = formats.get(column, default_format)
             texts.append("" if value is None else as_text(value))
         return texts
 
@@ -248,10 +255,13 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
     names = list(headings.values())
     body = (cells(row, headings) for row in _sorted(rows, columns, sort))
     lines, left_out = table_lines(names, body, flexible=names, optional=optional)
-    if equal:
-        values = ", ".join(f"{clean(it)}={text}" for it, text in zip(equal, cells(rows[0], equal), strict=True))
+    if constant_columns:
+        values = ", ".join(
+            f"{clean(it)}={text}" for it, text in zip(constant_columns, cells(rows[0], constant_columns), strict=True)
+        )
         above = textwrap.wrap(f"in all rows: {values}", get_terminal_size().columns, break_on_hyphens=False)
         lines = above + lines
+
     notes = []
     if left_out:
         notes.append(f"no room for {plural(len(left_out), 'column')}: to see all, add | less -S")

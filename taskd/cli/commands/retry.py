@@ -78,31 +78,38 @@ def retry(
     chosen = selection(ids, filters)
     begun_ns = time.time_ns()
     if not ids:
-        states = [*RETRIED_STATES]
-        if "run" in filters.get("labels", {}):
-            states.append("cancelled")  # Tasks of a run are cancelled when an earlier task fails.
-        chosen.setdefault("states", states)
+        chosen.setdefault("states", _default_states(filters))
     options["constraints"] = options["constraints"] or None
-    named = session.whole_ids(ids)
+    named_ids = session.whole_ids(ids)
     new_ids = _retry(session, chosen, options, same_files=same_files, quiet=quiet)
+
     if as_json and not wait:
         print_json({"ids": new_ids})
     elif not as_json:
         for task_id in new_ids:
             click.echo(task_id)
-    not_retried = len(named) - _count_retried(session, new_ids, named)
-    if not_retried > 0:
-        which = "it" if len(named) == 1 else f"{plural(not_retried, 'task')} of {len(named):,}"
+    unfinished_count = len(named_ids) - _count_retried(session, new_ids, named_ids)
+    if unfinished_count > 0:
+        which = "it" if len(named_ids) == 1 else f"{plural(unfinished_count, 'task')} of {len(named_ids):,}"
         advice = "" if new_ids else f"; to wait for completion: taskd wait {shlex.join(ids)}"
         warn(f"{which} has not ended{advice}")
     elif not new_ids and not (as_json or quiet):
         note(f"nothing to run again: no such task{of_yours(chosen)} has failed, or it was retried")
+
     if ids and len(new_ids) == 1 and _warn_of_failed_dependencies(session, new_ids[0]):
         return 1
     if wait and new_ids:
-        is_partial = "array" in filters or any(map(is_entry, named))
+        is_partial = "array" in filters or any(map(is_entry, named_ids))
         return _wait(session, new_ids, begun_ns, is_partial=is_partial, as_json=as_json, quiet=quiet)
     return 1 if ids and not new_ids else 0
+
+
+def _default_states(filters: dict[str, Any]) -> list[str]:
+    """The states of the tasks that filters select for a retry, unless the user names states."""
+    states = [*RETRIED_STATES]
+    if "run" in filters.get("labels", {}):
+        states.append("cancelled")  # Tasks of a run are cancelled when an earlier task fails.
+    return states
 
 
 def _count_retried(session: Session, new_ids: list[str], named: list[str]) -> int:

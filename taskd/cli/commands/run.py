@@ -152,6 +152,21 @@ class Run:
         self._is_submitted = True
         if self._signal:  # It arrived during the submission, when there was nothing to cancel yet.
             self._cancel()
+        result = self._relay_until_end()
+
+        lacks_files = not self._fetch(result)
+        print_warnings(Counter(result.get("warnings", ())))
+        if result.get("left") and result["left"]["notable"]:
+            from taskd.client.answers import Result
+
+            report_left(self._session, [as_answer(result, Result)])
+        if self._signal:
+            return 128 + self._signal
+        self._report_failure(result)
+        return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
+
+    def _relay_until_end(self) -> Json:
+        """Relay the task's output or terminal, and its port, until the task ends. Returns its result."""
         forwarder = None
         if self._task.port:
             from taskd.cli.ports import forward_port
@@ -167,14 +182,10 @@ class Run:
         sys.stdout.flush()
         if forwarder is not None and not self._signal:
             forwarder.finish()
-        lacks_files = not self._fetch(result)
-        print_warnings(Counter(result.get("warnings", ())))
-        if result.get("left") and result["left"]["notable"]:
-            from taskd.client.answers import Result
+        return result
 
-            report_left(self._session, [as_answer(result, Result)])
-        if self._signal:
-            return 128 + self._signal
+    def _report_failure(self, result: Json) -> None:
+        """If the task has not succeeded, print why."""
         if result["state"] == "failed":
             self._work.explain_failure(result["reason"])
         # A command that has failed by itself has printed its own message, as in a shell.
@@ -182,7 +193,6 @@ class Run:
         if result["state"] != "succeeded" and not has_failed_by_itself:
             verb = "failed: " if result["state"] == "failed" else ""
             warn(f"task {short(self._id)} {verb}{text_of(result)}")
-        return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
 
     def _fetch(self, result: Json) -> bool:
         """Write the files of --fetch. Returns False if a file is not where the user expects it.

@@ -129,20 +129,16 @@ def add(
     """Add a schedule, or replace it."""
     if not called:
         raise click.UsageError(f"the schedule needs a name. Example: {EXAMPLE}")
-    if (cron is None) == (every is None):
-        raise click.UsageError(f"say when: either --cron or --every. Example: {EXAMPLE}")
-    if every is not None and every < 1:
-        raise click.UsageError("--every: the shortest interval is one second")
-    if every is not None and zone is not None:
-        raise click.UsageError("--zone is only for --cron, because --every counts elapsed time")
-    before = session.find(endpoints.schedule("GET", called, owner), ScheduleView)
+    _check_times(cron, every, zone)
+
+    existing = session.find(endpoints.schedule("GET", called, owner), ScheduleView)
     options = options._replace(parent=None)  # The leader starts the runs, not the task that adds the schedule.
     inherited = TaskDraft(submit_dir=options.submit_dir, umask=options.umask)
     has_work = any(work) or options != inherited
     prepared = PreparedWork(())
     has_files = False
-    if before is not None and not has_work:
-        body = _request_of(before)  # The schedule keeps its tasks, and only its times change.
+    if existing is not None and not has_work:
+        body = _request_of(existing)  # The schedule keeps its tasks, and only its times change.
     else:
         when = ["--cron", cron] if cron is not None else ["--every", f"{every:.15g}s"]
         when += ["--zone", zone] if zone else []
@@ -153,8 +149,9 @@ def add(
         zone = zone or default_zone(has_cron=cron is not None)
         body = {"tasks": tasks if prepared.is_list else {"name": called, **tasks[0]}}
         has_files = any(task.keys() & FILE_FIELDS for task in tasks)
-    given = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
-    body.update((field, value) for field, value in given.items() if value is not None)
+    timing_fields = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
+    body.update((field, value) for field, value in timing_fields.items() if value is not None)
+
     try:
         view = as_answer(
             prepared.submit(session, endpoints.schedule("PUT", called, owner, json_of(body))), ScheduleView
@@ -162,15 +159,31 @@ def add(
     except ApiError as error:
         error.field = (error.field or "").removeprefix("tasks").lstrip(".")
         raise refusal(error, names=prepared.names) from None
-    replaced = f" (replaces {_timing_text(before)})" if before else ""
-    which = shlex.join([called, "--owner", owner]) if owner else called
-    then = f"still paused: taskd schedule resume {which}" if view.paused else f"next run {_next_run_text(view)}"
-    click.echo(f"{called}: {_timing_text(view)}{replaced}; {then}")
+
+    _print_added(called, owner, view, existing)
     if has_files or work.each_line:
         warn(f"every run uses your {'files' if has_files else 'lines'} as they are now. {FOR_NEW_FILES}")
     elif pattern := _guess_expanded_glob(work.command):
         warn(clean(f"every run uses only these file names. If you typed {pattern}, put the command into --shell '...'"))
-    _warn_of_origin(before, view)
+    _warn_of_origin(existing, view)
+
+
+def _check_times(cron: str | None, every: float | None, zone: str | None) -> None:
+    """Raise UsageError unless --cron, --every and --zone fit together."""
+    if (cron is None) == (every is None):
+        raise click.UsageError(f"say when: either --cron or --every. Example: {EXAMPLE}")
+    if every is not None and every < 1:
+        raise click.UsageError("--every: the shortest interval is one second")
+    if every is not None and zone is not None:
+        raise click.UsageError("--zone is only for --cron, because --every counts elapsed time")
+
+
+def _print_added(called: str, owner: str, view: ScheduleView, before: ScheduleView | None) -> None:
+    """Print the times of the new schedule, those that it replaces, and its next run."""
+    replaced = f" (replaces {_timing_text(before)})" if before else ""
+    which = shlex.join([called, "--owner", owner]) if owner else called
+    then = f"still paused: taskd schedule resume {which}" if view.paused else f"next run {_next_run_text(view)}"
+    click.echo(f"{called}: {_timing_text(view)}{replaced}; {then}")
 
 
 def _guess_expanded_glob(words: Sequence[str]) -> str:

@@ -162,24 +162,12 @@ def _program_for(steps: Steps, programs: Path, given: str | None, roles: tuple[R
     `given` is the value of --program. Without it, the running taskd is used in place if only root can change it, or if
     it already is a user service's copy in `programs`. Otherwise it is copied, because a user could change or move it.
     """
-    from taskd.deploy.machine import ManagedMachine
-    from taskd.deploy.program import Program
-    from taskd.deploy.shell import MachineShell
     from taskd.install.linked_code import check_linked_code
-    from taskd.install.own_program import given_program, own_program
+    from taskd.install.own_program import own_program
     from taskd.install.program_copies import copy_with
 
     if given is not None:
-        if not given.startswith("/"):
-            raise ConfigError(f"--program {given}: give the full path", field="program")
-        if not steps.is_image:
-            if not steps.is_dry and shutil.which(given) is None:
-                raise ConfigError(f"--program {given}: there is no such program", field="program")
-            given = given_program(given, programs)
-        if _is_for_system(steps):
-            _check_for_system([given])
-            check_linked_code(given)
-        return [given]
+        return [_checked_program(steps, programs, given)]
     own = own_program(programs)
     if not _is_for_system(steps) and copy_with(own[0], programs) is not None:
         return own
@@ -192,6 +180,32 @@ def _program_for(steps: Steps, programs: Path, given: str | None, roles: tuple[R
         if _is_for_system(steps):
             check_linked_code(own[0])
         return own
+    return [_copy_running_program(steps, roles)]
+
+
+def _checked_program(steps: Steps, programs: Path, given: str) -> str:
+    """The path that the service uses for the value of --program. Raises ConfigError if it is missing or unsafe."""
+    from taskd.install.linked_code import check_linked_code
+    from taskd.install.own_program import given_program
+
+    if not given.startswith("/"):
+        raise ConfigError(f"--program {given}: give the full path", field="program")
+    if not steps.is_image:
+        if not steps.is_dry and shutil.which(given) is None:
+            raise ConfigError(f"--program {given}: there is no such program", field="program")
+        given = given_program(given, programs)
+    if _is_for_system(steps):
+        _check_for_system([given])
+        check_linked_code(given)
+    return given
+
+
+def _copy_running_program(steps: Steps, roles: tuple[Role, ...]) -> str:
+    """Copy the running taskd to the service's directory of programs, and return the command of the copy."""
+    from taskd.deploy.machine import ManagedMachine
+    from taskd.deploy.program import Program
+    from taskd.deploy.shell import MachineShell
+
     here = ManagedMachine(MachineShell(), avoids_sudo=True)
     here.scope = "system" if _is_for_system(steps) else "user"
     program = Program()
@@ -199,11 +213,11 @@ def _program_for(steps: Steps, programs: Path, given: str | None, roles: tuple[R
         _check_handlers(steps, program, roles)
     steps.report("copy", f"this taskd to {here.programs}/{program.name}")
     if steps.is_dry:
-        return [here.command_of(program)]
+        return here.command_of(program)
     here.check_room_for(program)
     if sys.stderr.isatty():
         note(f"copying taskd to {here.programs}, which takes a few seconds")
-    return [here.copy(program)]
+    return here.copy(program)
 
 
 def _check_handlers(steps: Steps, program: Program, roles: tuple[Role, ...]) -> None:

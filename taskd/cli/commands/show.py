@@ -83,19 +83,22 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
     if task.attempts:
         _show_tails(task)
         _show_files(session, task)
-    if not task.type:
+    if not task.type:  # The setting [api] read hides the details.
         note("only its owner and administrators see more")
     elif task.state in ("queued", "scheduled", "retrying", "assigned", "waiting"):
         note(f"why it waits: taskd explain {name_of(task)}")
     elif task.state == "running" and not is_array(task.id):
-        # Only the leader can answer, and the cluster may have no leader at the moment.
-        with suppress(TaskdError, TimeoutError):
-            why = session.read(endpoints.explain(task.id), Explanation, Deadline(LEADER_S))
-            if why.reason == "WorkerAway" and why.until is not None:
-                then = "fails" if task.on_lost == "fail" else "runs elsewhere"
-                click.echo(
-                    f"{then} at {instant_text(why.until, now_utc)} if {clean(task.worker_name or '')} is not back"
-                )
+        _show_absent_worker(session, task, now_utc)
+
+
+def _show_absent_worker(session: Session, task: TaskDetail, now_utc: float) -> None:
+    """If the worker of a running task is away, print what happens to the task, and when."""
+    # Only the leader can answer, and the cluster may have no leader at the moment.
+    with suppress(TaskdError, TimeoutError):
+        why = session.read(endpoints.explain(task.id), Explanation, Deadline(LEADER_S))
+        if why.reason == "WorkerAway" and why.until is not None:
+            then = "fails" if task.on_lost == "fail" else "runs elsewhere"
+            click.echo(f"{then} at {instant_text(why.until, now_utc)} if {clean(task.worker_name or '')} is not back")
 
 
 def _notification_text(session: Session, notify_task: str | None) -> str:
@@ -214,15 +217,12 @@ def _stored_text(files: StoredFiles, task: TaskDetail, now_utc: float) -> str:
     """
     is_past_retention = task.safe_until is not None and task.safe_until < now_utc
     is_kept_longer = task.notable and files.kind != "sent"
+    is_expired = is_past_retention and not is_kept_longer
     if files.deleted is not None:
         text = deletion_text(files.status, files.deleted)
     elif files.status == "missing":
-        text = (
-            "deleted after finished_age_max"
-            if is_past_retention and not is_kept_longer
-            else "on no scheduler that answers"
-        )
-    elif task.safe_until is None or (is_past_retention and not is_kept_longer):
+        text = "deleted after finished_age_max" if is_expired else "on no scheduler that answers"
+    elif task.safe_until is None or is_expired:
         text = "stored"
     elif is_past_retention:
         text = "stored until the room is needed"

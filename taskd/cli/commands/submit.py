@@ -40,6 +40,7 @@ from taskd.errors import TaskdError
 from taskd.formats.limits import AT_ONCE_MAX, ENTRIES_MAX
 
 if TYPE_CHECKING:
+    from taskd.client.files.fetched_files import FetchedFiles
     from taskd.client.files.retried_files import RetriedFiles
 
 # How long a failed submission is retried. A retry is safe, because the submission contains the task ids.
@@ -357,21 +358,20 @@ def _show_plan(session: Session, tasks: list[Json], *, as_json: bool) -> int:
         plan = session.ask(endpoints.plan(json_of(tasks, "tasks")))
     except ApiError as error:
         raise refusal(error) from None
-    commands = plan.get("commands")
-    if commands and not as_json:
+    if as_json:
+        print_json(plan["tasks"] if len(tasks) > 1 else plan["tasks"][0])
+    elif commands := plan.get("commands"):
         for command in commands:
             click.echo(clean(command))
         shown = f"; these are the first {len(commands)}" if plan["count"] > len(commands) else ""
         warn(f"{plural(plan['count'], 'task')} would be submitted{shown}")
-    elif not as_json:
+    else:
         for task, example in zip(plan["tasks"], plan["examples"], strict=True):
             first = f"the first of {example['count']:,} tasks" if example["count"] > 1 else ""
             if comment := ", ".join(filter(None, (task["name"], first))):
                 click.echo(f"# {clean(comment)}")
             click.echo(clean(example["command"]))
         warn(f"{plural(plan['count'], 'task')} would be submitted; --json shows all options")
-    else:
-        print_json(plan["tasks"] if len(tasks) > 1 else plan["tasks"][0])
     return 0
 
 
@@ -416,14 +416,7 @@ def wait_and_print(
     try:
         waiting.run()
     except KeyboardInterrupt:
-        which = short(ids[0]) if len(ids) == 1 else _filter(run)
-        selects_only_these_tasks = len(ids) == 1 or bool(run)
-        purpose = "wait again" if selects_only_these_tasks else "wait for all your tasks"
-        later = f"{purpose}: taskd wait {which}"
-        if len(ids) == 1 and returned is not None:
-            later = f"later: {returned.fetch_command(which)}"
-        stop = f"; or: taskd cancel {which}" if selects_only_these_tasks else ""
-        warn(f"{'it continues' if len(ids) == 1 else 'they continue'}; {later}{stop}")
+        _print_how_to_continue(ids, run, returned)
         raise
     if not quiet:
         failed = [result for result in waiting.results.values() if result.state == "failed"]
@@ -442,3 +435,15 @@ def wait_and_print(
         print_output(session, ids[0], printer)
         return printer.exit_code(waiting.exit_code)
     return waiting.exit_code
+
+
+def _print_how_to_continue(ids: list[str], run: str, returned: FetchedFiles | None) -> None:
+    """After Ctrl-C: print that the tasks continue, and how to wait for them, fetch their files or cancel them."""
+    which = short(ids[0]) if len(ids) == 1 else _filter(run)
+    selects_only_these_tasks = len(ids) == 1 or bool(run)
+    purpose = "wait again" if selects_only_these_tasks else "wait for all your tasks"
+    later = f"{purpose}: taskd wait {which}"
+    if len(ids) == 1 and returned is not None:
+        later = f"later: {returned.fetch_command(which)}"
+    stop = f"; or: taskd cancel {which}" if selects_only_these_tasks else ""
+    warn(f"{'it continues' if len(ids) == 1 else 'they continue'}; {later}{stop}")

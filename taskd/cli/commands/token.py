@@ -82,7 +82,6 @@ def create(
 
     The token is shown only once: this machine keeps a digest of it. Anyone who can read the file acts as that user.
     """
-    from taskd.config.settings import API_PORT_DEFAULT, key_path
     from taskd.system.private_files import save_private
 
     if expires == 0:
@@ -96,10 +95,13 @@ def create(
         raise click.UsageError(f"a URL looks like https://head.lan:7711, not {url!r}")
     if output is not None and Path(output).exists():
         raise ConfigError(f"{output} already exists: choose another name")
+
     fingerprint = _fingerprint(settings)
     now_utc = time.time()
     secret = _tokens(settings).make(name, user, role, now_utc, now_utc + expires if expires else 0.0)
-    lines = [f'url = "{url}"', f'token = "{secret}"', *([f'fingerprint = "{fingerprint}"'] if fingerprint else [])]
+    lines = [f'url = "{url}"', f'token = "{secret}"']
+    if fingerprint:
+        lines.append(f'fingerprint = "{fingerprint}"')
     if output is None:
         click.echo("\n".join(lines))
         note("keep this in a file that only you can read, and use it with --access F or TASKD_ACCESS=F")
@@ -110,6 +112,13 @@ def create(
             _tokens(settings).revoke(name)
             raise
         click.echo(output)
+    _warn_if_unusable(settings)
+
+
+def _warn_if_unusable(settings: Config) -> None:
+    """Warn if no daemon with these settings would accept a new token."""
+    from taskd.config.settings import API_PORT_DEFAULT, key_path
+
     if not settings.api.listen:
         warn(
             "HTTPS is off, so this token cannot be used yet. In taskd.toml, below [api], set listen = "

@@ -52,12 +52,7 @@ def wait(
         if ids or filters.keys() == {"array"}:  # A search would miss the tasks that are not queued yet.
             wanted = session.whole_ids(ids or [_sweep_of(session, filters, deadline)], deadline)
         else:
-            # With --label, ended tasks count too.
-            # Their states are listed, because "finished" would also find failed tasks that have been retried.
-            states = ["unfinished"] + ENDED_STATES * ("labels" in filters)
-            found = session.tasks({"states": states, **filters}, deadline=deadline)
-            wanted = [task.id for task in found if task.type != "notify" or "types" in filters]
-            wanted.reverse()  # A search lists the newest first.
+            wanted = _find_ids(session, filters, deadline)
     except TimeoutError:
         if not quiet:
             warn("the daemon did not find these tasks in time")
@@ -71,6 +66,18 @@ def wait(
     if as_json:
         waiting.print_json()
     return waiting.exit_code
+
+
+def _find_ids(session: Session, filters: dict[str, Any], deadline: Deadline) -> list[str]:
+    """The ids of the tasks that the filters select, oldest first. Raises TimeoutError."""
+    states = ["unfinished"]
+    if "labels" in filters:
+        # The states are listed, because "finished" would also find failed tasks that have been retried.
+        states += ENDED_STATES
+    found = session.tasks({"states": states, **filters}, deadline=deadline)
+    ids = [task.id for task in found if task.type != "notify" or "types" in filters]
+    ids.reverse()  # A search lists the newest first.
+    return ids
 
 
 def _sweep_of(session: Session, filters: dict[str, Any], deadline: Deadline) -> str:
