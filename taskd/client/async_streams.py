@@ -53,16 +53,16 @@ class AsyncResultMultiplexer:
     async def _read(self, reader: ResultReader[Result]) -> None:
         """Put all results of one chunk into `_arrived`. Reconnect whenever the response breaks off or ends early."""
         retry_budget = RetryBudget(self._transport.retry_timeout_s)
-        while reader.open:
+        while reader.pending_ids:
             stream = await self._open(reader)
             try:
-                while reader.open:
+                while reader.pending_ids:
                     async with asyncio.timeout(reader.silence_s(self._deadline)):
                         data = await stream.read()
                     results = reader.feed(data)
                     if reader.has_progressed:
                         retry_budget.restore()
-                    if not reader.open:
+                    if not reader.pending_ids:
                         await stream.finish()
                     if results:
                         self._overload_retry_budget.restore()
@@ -77,7 +77,7 @@ class AsyncResultMultiplexer:
                 continue
             finally:
                 stream.close()
-            if reader.open:
+            if reader.pending_ids:
                 await self._pause_after_early_end(reader)
 
     async def _open(self, reader: ResultReader[Result]) -> AsyncStream:
@@ -110,6 +110,6 @@ class AsyncResultMultiplexer:
         """
         self._deadline.left_s()  # Raises TimeoutError if the time is up.
         if not reader.has_progressed:
-            call = endpoints.task(next(iter(reader.open)))
+            call = endpoints.task(next(iter(reader.pending_ids)))
             await self._transport.request(call, self._deadline)  # Raises if the task does not exist.
             await asyncio.sleep(self._deadline.pause_s(DELAY_FIRST_S))

@@ -8,7 +8,6 @@ import math
 import os
 import re
 import shlex
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, product
 from typing import NamedTuple
@@ -177,10 +176,14 @@ def _note_on(name: str, parts: Sequence[ListedValue], values: Sequence[str], dir
 
     Suspicious are an empty value, stray spaces, a pattern without a match, a malformed range, and overlapping ranges.
     """
-    counts = Counter(values)
+    return _note_on_value(name, parts, set(values), directory) or _note_on_overlap(name, parts, values)
+
+
+def _note_on_value(name: str, parts: Sequence[ListedValue], values: set[str], directory: str) -> str:
+    """A note on the first unquoted part that is taken literally, but looks like a mistake; otherwise empty."""
     for part in parts:
         text = part.text
-        if part.is_quoted or text not in counts:
+        if part.is_quoted or text not in values:
             continue
         if not text or text != text.strip():
             return f"{name} gets the value {text!r}"
@@ -188,8 +191,13 @@ def _note_on(name: str, parts: Sequence[ListedValue], values: Sequence[str], dir
             return f"no file matches {text} in {os.path.abspath(directory)}, so {name} gets that text"
         if _OTHER_RANGE.fullmatch(text) and not _MONTH.fullmatch(text):
             return f"{text} is one value of {name}. A range needs ascending whole numbers, as in 1-5 or 0-100:10"
+    return ""
+
+
+def _note_on_overlap(name: str, parts: Sequence[ListedValue], values: Sequence[str]) -> str:
+    """A note if the list has ranges and yields a value twice; otherwise empty."""
     ranges = [part.text for part in parts if part.numbers]
-    if ranges and len(counts) < len(values):
+    if ranges and len(set(values)) < len(values):
         as_text = f"{name}={','.join(as_listed(part.text) for part in parts)}"
         quoted = shlex.quote(as_text) if re.search(r'["$`\\!]', as_text) else f'"{as_text}"'
         return f"the ranges of {name} overlap, and give {len(values):,} values. If they are text, write {quoted}"

@@ -61,11 +61,7 @@ def left_files_line(api: Transport, results: Sequence[Result]) -> str:
     if not any(files.notable for files in left.values()):
         return ""
     ids = sorted(left, key=lambda task_id: -left[task_id].largest_bytes)
-    locations: dict[str, DirectoryView] = {}
-    deadline = Deadline(ASKING_S_MAX)
-    with suppress(TaskdError, TimeoutError):
-        for start in range(0, len(ids), LOCATED_MAX):
-            locations |= locate(api, ids[start : start + LOCATED_MAX], deadline)
+    locations = _locate_in_time(api, ids)
     by_state = defaultdict[str, list[str]](list)
     for task_id in ids:
         by_state["lost" if left[task_id].lost else _state_of(locations.get(task_id))].append(task_id)
@@ -75,15 +71,24 @@ def left_files_line(api: Transport, results: Sequence[Result]) -> str:
         if group := by_state[state]:
             count = sum(left[task_id].count for task_id in group)
             size = format_size(sum(left[task_id].bytes for task_id in group))
-            workers = sorted({locations[task_id].worker_name for task_id in group if task_id in locations}) or [
-                "the workers"
-            ]
+            known_workers = {locations[task_id].worker_name for task_id in group if task_id in locations}
+            workers = sorted(known_workers) or ["the workers"]
             subject = f"1 file ({size}) {singular}" if count == 1 else f"{count:,} files ({size}) {plural}"
             parts.append(f"{subject} {phrase.format(workers=short_list(workers, NAMED_MAX))}")
     if kept := by_state["kept"]:
         largest = next(result for result in results if result.id == kept[0])
         parts[-1] += _how_to_fetch(api, largest, is_only_task=len(kept) == 1)
     return "; ".join(parts)
+
+
+def _locate_in_time(api: Transport, ids: list[str]) -> dict[str, DirectoryView]:
+    """Where the directories of these tasks are, as far as the daemon answers within ASKING_S_MAX."""
+    locations: dict[str, DirectoryView] = {}
+    deadline = Deadline(ASKING_S_MAX)
+    with suppress(TaskdError, TimeoutError):
+        for start in range(0, len(ids), LOCATED_MAX):
+            locations |= locate(api, ids[start : start + LOCATED_MAX], deadline)
+    return locations
 
 
 def _state_of(location: DirectoryView | None) -> str:

@@ -78,12 +78,12 @@ class ResultStream(Generic[Decoded]):
     @property
     def is_done(self) -> bool:
         """Whether all results have arrived."""
-        return not self._reader.open
+        return not self._reader.pending_ids
 
     @property
     def missing(self) -> list[str]:
         """The ids of the tasks without a result."""
-        return list(self._reader.open)
+        return list(self._reader.pending_ids)
 
     @property
     def is_open(self) -> bool:
@@ -150,7 +150,7 @@ class ResultStream(Generic[Decoded]):
         self.close()
         self._deadline.left_s()  # Raises TimeoutError if the time is up.
         if not self._reader.has_progressed:
-            call = endpoints.task(next(iter(self._reader.open)))
+            call = endpoints.task(next(iter(self._reader.pending_ids)))
             self._transport.request(call, self._deadline)  # Raises if the task does not exist.
             time.sleep(self._deadline.pause_s(DELAY_FIRST_S))
 
@@ -163,7 +163,7 @@ class ResultReader(Generic[Decoded]):
 
     def __init__(self, chunk: Chunk, decode: Callable[[bytes], Decoded]) -> None:
         self._decode = decode
-        self.open = dict.fromkeys(chunk.ids)  # ids without a result, in order
+        self.pending_ids = dict.fromkeys(chunk.ids)  # ids without a result, in order
         self._on_news = chunk.on_news
         self._submission = chunk.body  # the tasks to submit; None when they are accepted
         self._line_splitter = LineSplitter()
@@ -182,7 +182,7 @@ class ResultReader(Generic[Decoded]):
         self._ends_at_deadline = self._submission is None
         if self._submission is not None:
             return endpoints.submit(self._submission, is_stream=True)
-        return endpoints.wait(list(self.open), left_s)
+        return endpoints.wait(list(self.pending_ids), left_s)
 
     def silence_s(self, deadline: Deadline) -> float | None:
         """The timeout for the next read: the time left, but never zero. None without a deadline.
@@ -199,8 +199,8 @@ class ResultReader(Generic[Decoded]):
             result = self._decode(line)
             if not result.state:
                 self._on_other_line(line)
-            elif result.id in self.open:
-                del self.open[result.id]
+            elif result.id in self.pending_ids:
+                del self.pending_ids[result.id]
                 results.append(result)
         self.has_progressed |= bool(results)
         return results

@@ -171,14 +171,10 @@ def _name_entries(failed: Sequence[Result], results: Sequence[Result]) -> str:
     if len(failed) == len(results) > 1:
         return f"all {len(failed):,}"
     if len(failed) > 1:
-        common = set(failed[0].parameters.items()).intersection(*(result.parameters.items() for result in failed))
-        # A parameter with only one value in the whole array explains nothing.
-        distinctive = {pair for pair in common if any(pair not in result.parameters.items() for result in results)}
-        if distinctive:
-            matching_count = sum(distinctive <= result.parameters.items() for result in results)
-            which = parameters_text(
-                {name: text for name, text in failed[0].parameters.items() if (name, text) in distinctive}
-            )
+        shared = _distinctive_parameters(failed, results)
+        if shared:
+            matching_count = sum(shared.items() <= result.parameters.items() for result in results)
+            which = parameters_text(shared)
             if matching_count == len(failed):
                 return f"all {matching_count:,} with {which}"
             if len(failed) > NAMED_MAX:
@@ -186,6 +182,19 @@ def _name_entries(failed: Sequence[Result], results: Sequence[Result]) -> str:
     names = [parameters_text(result.parameters) or f".{result.index}" for result in failed[:NAMED_MAX]]
     more = f" and {len(failed) - NAMED_MAX:,} more" if len(failed) > NAMED_MAX else ""
     return ", ".join(names) + more
+
+
+def _distinctive_parameters(failed: Sequence[Result], results: Sequence[Result]) -> dict[str, str]:
+    """The parameters that all failed entries share. One that all `results` share explains nothing, and is left out."""
+
+    def is_in_all(entries: Sequence[Result], name: str, text: str) -> bool:
+        return all(entry.parameters.get(name) == text for entry in entries)
+
+    return {
+        name: text
+        for name, text in failed[0].parameters.items()
+        if is_in_all(failed, name, text) and not is_in_all(results, name, text)
+    }
 
 
 def memory_advice(results: Sequence[Result], reserved_bytes: float) -> str:

@@ -293,32 +293,33 @@ class Transport(AnyTransport):
         try:
             connection.settimeout(call.timeout_s)
             reader = ResponseReader()
-            parts: list[bytes] = []
+            body_parts: list[bytes] = []
             header = "" if self._remote is None else f"Authorization: {self._remote.authorization}\r\n"
             if call.send is not None:
                 header += "Expect: 100-continue\r\n"  # So the daemon can refuse the upload before its first byte.
-            is_sent = False
+            is_upload_sent = False
             try:
                 connection.sendall(encode_request(call.method, call.target, call.body, header, call.size))
                 while call.send is not None and not (reader.has_continue or reader.status):
-                    parts += _receive(connection, reader, call.timeout_s)
+                    body_parts += _receive(connection, reader, call.timeout_s)
                 if call.send is not None and not reader.status:
                     with connection.makefile("wb") as file:
                         call.send(file)
-                    is_sent = True
+                    is_upload_sent = True
             except TimeoutError:
                 raise
             except OSError:
                 pass  # A daemon that rejects a body may stop reading it. Its answer says why.
             while not reader.status:
-                parts += _receive(connection, reader, call.timeout_s)
-            if call.send is not None and not is_sent:
+                body_parts += _receive(connection, reader, call.timeout_s)
+            if call.send is not None and not is_upload_sent:
                 reader.is_reusable = False  # The daemon would read the next request as the missing body.
         except BaseException:
             connection.close()
             raise
+
         self._has_answered = True
-        stream = Stream(connection, reader, parts, self._return_to_pool)
+        stream = Stream(connection, reader, body_parts, self._return_to_pool)
         with self._lock:
             self._streams.add(stream)
             is_closed = self._is_closed

@@ -153,16 +153,22 @@ def pack(names: Iterable[str]) -> bytes:
         if spec is None:
             raise ModuleNotFoundError(f"the module {name!r} cannot be sent, because it is not found here", name=name)
         for location in map(os.path.abspath, spec.submodule_search_locations or [str(spec.origin)]):
-            root, top = os.path.split(location)
-            if name in ALWAYS or _is_installed(location) or top.partition(".")[0] != name:
+            root, basename = os.path.split(location)
+            is_named_after_module = basename.partition(".")[0] == name
+            if name in ALWAYS or _is_installed(location) or not is_named_after_module:
                 root = LIBRARIES_ROOT
-                top = name if spec.submodule_search_locations else top
+                basename = name if spec.submodule_search_locations else basename
             inode = 0 if root == LIBRARIES_ROOT else os.stat(root).st_ino
             root = _for_linux(root)
             roots[root] = inode
-            for below, path in _files(location, top, ()):
-                paths.setdefault(f"{root}/{below}".lstrip("/"), path)
+            for relative_name, path in _files(location, basename, ()):
+                paths.setdefault(f"{root}/{relative_name}".lstrip("/"), path)
     _check_size(paths.values())
+    return _zip_archive(roots, paths)
+
+
+def _zip_archive(roots: dict[str, int], paths: dict[str, str]) -> bytes:
+    """Zip the files at `paths` under their names. ZipInfo gives all the same time, so the bytes are reproducible."""
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
         archive.writestr(zipfile.ZipInfo(ROOTS_MEMBER), json.dumps(roots))

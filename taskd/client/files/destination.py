@@ -207,14 +207,16 @@ class DestinationWriter:
         self._unrecorded_files.clear()
 
     def _write_members(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
-        """Write each wanted member to its place, or set it aside.
+        """Write each wanted member to its place, or set it aside. `apart` has the paths that must be set aside.
 
         If the task has not ended, the files are recorded as early copies, which a later fetch may replace.
         """
         directories: set[str] = set()  # These names are directories in the archive, and not the user's links.
-        why_all_aside = next(iter(apart.values()), None) if len(apart) == len(archive.files) else None
+        why_all_aside = None
         if self.sets_all_aside(archive.result):
             why_all_aside = WhyAside.NOT_SUCCEEDED
+        elif len(apart) == len(archive.files):  # Each file is set aside, so the directories follow.
+            why_all_aside = next(iter(apart.values()), None)
         for member, content in read_members(file):
             member.name = result_name(member.name)
             if member.is_directory:
@@ -222,11 +224,13 @@ class DestinationWriter:
             if not archive.is_wanted(member) or self._note_refusal(member, archive.why_unsafe(member)):
                 continue
             obstacle = _obstacle_to(member, archive, directories)
-            why = why_all_aside or apart.get(archive.path_of(member.name)) or self._why_aside(member, archive, obstacle)
-            if obstacle and why is None:
+            why_aside = (
+                why_all_aside or apart.get(archive.path_of(member.name)) or self._why_aside(member, archive, obstacle)
+            )
+            if obstacle and why_aside is None:
                 os.unlink(archive.path_of(obstacle))
                 self.replaced.append(archive.path_of(obstacle))
-            self._write_member(member, content, archive, why)
+            self._write_member(member, content, archive, why_aside)
         if archive.result.state in UNFINISHED:
             placed = (path for path in archive.files if path in self.written and path not in apart)
             records.add_early_copies(archive.result.id, [state_of(os.stat(path)) for path in placed])

@@ -96,21 +96,19 @@ class FileSet:
             kind = stat.S_IFMT(member.mode)
             if kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK) or member.name in skipped:
                 continue
-            if rules is not None and is_never_sent(member.path, may_be_directory=kind != stat.S_IFREG):
-                continue
-            if rules is not None and (
-                _RESULTS.fullmatch(basename) or rules.exclude(basename, is_directory=member.is_directory)
-            ):
-                self.left_out.append(member.name + ("/" if kind == stat.S_IFDIR else ""))
-                continue
+            if rules is not None:
+                if is_never_sent(member.path, may_be_directory=kind != stat.S_IFREG):
+                    continue
+                if _RESULTS.fullmatch(basename) or rules.exclude(basename, is_directory=member.is_directory):
+                    self.left_out.append(member.name + ("/" if kind == stat.S_IFDIR else ""))
+                    continue
             if kind == stat.S_IFLNK and leads_out(member.name.removeprefix(source_prefix), member.target):
                 advice = self._advice_for_link(member)
                 raise InvalidRequest(f"{member.path!r} is a link that leads out of the directory: {advice}")
             self._add_member(member)
             if kind == stat.S_IFDIR:
-                self._add_contents(
-                    member, source_prefix, rules.inside(member.path) if rules is not None else None, skipped
-                )
+                inner_rules = rules.inside(member.path) if rules is not None else None
+                self._add_contents(member, source_prefix, inner_rules, skipped)
 
     def _advice_for_link(self, link: Member) -> str:
         """What the user can do about a link that leads out of the directory that is sent."""

@@ -341,11 +341,12 @@ class TaskFiles:
         """
         expand_braces(patterns)  # Too many words would match nothing.
         lines = map(decode_result, self.api.lines(endpoints.results(task, with_array=True)))
-        first = next(lines)
+        first = next(lines)  # For a whole array, this is the array itself, and its entries follow.
         results: Iterable[Result] = lines if is_array(first.id) else [first, *lines]
         is_single = results == [first]
         if attempt is not None and not (is_single and patterns):
             raise InvalidRequest("with an attempt, name one task and the patterns of its files")
+
         detail = self._detail(first.id if is_single else first.array or first.id)
         task_id = detail.sweep or detail.id
         record = _records_of([detail]).get(detail.array or detail.id)
@@ -354,11 +355,13 @@ class TaskFiles:
             results = self._results(detail.id)
         if not detail.type:
             raise Forbidden(NOT_OWN)  # The setting [api] read hides whether the task has files.
+
         name = short_id(task_id) if first.index is None else task
         selection = shlex.join([name, *patterns]) + (f" --attempt {attempt}" if attempt else "")
         destination = _destination(detail, record)._replace(to=os.fspath(to), force=force, selection=selection)
         if patterns:
             destination = destination._replace(patterns=[worker_path(it, "fetch") for it in patterns], start=".")
+
         with FetchedFiles(self, destination, is_single=is_single, task_id=task_id) as fetched:
             if patterns and detail.type == "command":
                 from taskd.client.files.kept_files import KeptFiles  # noqa: PLC0415  # Submissions do not need it.

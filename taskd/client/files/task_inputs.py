@@ -123,7 +123,7 @@ def gather(
     """
     layout = _Layout(os.path.abspath(directory))
     sources: list[Source] = []
-    data = _paths(task.data, "data")
+    data_paths = _paths(task.data, "data")
     environment = None
     notes = ProjectNotes()
     if _wants_project(task.project):
@@ -135,7 +135,7 @@ def gather(
             words,
             workers(),
             choice=choice,
-            paths=[*_paths(task.send, "send"), *data],
+            paths=[*_paths(task.send, "send"), *data_paths],
             fetch=task.fetch_patterns,
             variables=[*(task.env or ()), *(task.secrets or ())],
         )
@@ -143,19 +143,19 @@ def gather(
         environment = project.environment
         notes = project.notes
         sources += [Source(project.root, ""), *map(layout.source, project.packages)]
-        data += project.data
+        data_paths += project.data
 
-    send = _paths(task.send, "send")
-    entry_paths = find_paths(send, task.array) if task.array else EntryPaths()
+    send_paths = _paths(task.send, "send")
+    entry_paths = find_paths(send_paths, task.array) if task.array else EntryPaths()
     entries = EntryFiles(entry_paths if retry is None else retry.entry_paths, layout.directory, layout.start)
-    sources += [layout.source(path) for path in send if path not in entry_paths.templates]
-    shared = _shared_data(map(layout.source, data), sources)
+    sources += [layout.source(path) for path in send_paths if path not in entry_paths.templates]
+    data_sets = _shared_data(map(layout.source, data_paths), sources)
     sent = collect(
-        dict.fromkeys(sources), without={*shared, *entries.reserved_names}, root=layout.root or layout.directory
+        dict.fromkeys(sources), without={*data_sets, *entries.reserved_names}, root=layout.root or layout.directory
     )
-    entries.leave_out(sent, shared)
-    _add_result_directories(sent, layout, task.fetch_patterns, shared)
-    every_set = (sent, *shared.values())
+    entries.leave_out(sent, data_sets)
+    _add_result_directories(sent, layout, task.fetch_patterns, data_sets)
+    every_set = (sent, *data_sets.values())
     archives.check_total(size_of(entries.files) + sum(_packed_bytes(files) for files in every_set))
 
     fields: dict[str, Any] = {}
@@ -163,27 +163,29 @@ def gather(
         fields["send_each"] = entry_paths.templates
     if entries.wanted.paths:
         fields["entry_archives"] = entries.name_archives(archives)
-    sent_parts, data_parts = divide(sent.sources, [files.sources[0] for files in shared.values()])
+    sent_parts, data_parts = divide(sent.sources, [files.sources[0] for files in data_sets.values()])
     if sent_parts:
         what = " ".join(source.path for source in sources)
         fields["send"] = [archives.name_files(what, part) for part in sent_parts]
     fetched_among = None if retry is None else retry.fetched_among
     if fetched_among is not None and (fetched := fetched_among([*sent.files, *entries.files])):
-        contents = {FETCHED_LIST: json.dumps(fetched, sort_keys=True).encode()}
-        fields["send"] = [
-            *fields.get("send", ()),
-            archives.name("the list of fetched files", partial(write_contents, contents)),
-        ]
-    if shared:
-        of_links = zip(shared, data_parts, strict=True)
-        fields["data"] = {link: [archives.name_files(link, part) for part in parts] for link, parts in of_links}
+        fields.setdefault("send", []).append(_name_fetched_list(fetched, archives))
+    if data_sets:
+        parts_by_link = zip(data_sets, data_parts, strict=True)
+        fields["data"] = {link: [archives.name_files(link, part) for part in parts] for link, parts in parts_by_link}
     if layout.root:
         fields["project"] = {"directory": layout.start}
     if environment is not None:
         name = archives.name("the list of packages", partial(write_contents, environment.contents))
-        fields["project"] |= environment.fields(name, shared)
-    inputs = TaskInputs(fields, sent, shared, layout.root, layout.start, environment, entries, notes)
+        fields["project"] |= environment.fields(name, data_sets)
+    inputs = TaskInputs(fields, sent, data_sets, layout.root, layout.start, environment, entries, notes)
     return _with_checkpoint(inputs, task) if task.resume else inputs
+
+
+def _name_fetched_list(fetched: object, archives: Archives) -> str:
+    """Add the archive that tells a retry which of its sent files were fetched earlier, and return its name."""
+    contents = {FETCHED_LIST: json.dumps(fetched, sort_keys=True).encode()}
+    return archives.name("the list of fetched files", partial(write_contents, contents))
 
 
 def is_within(name: str, roots: Collection[str]) -> bool:

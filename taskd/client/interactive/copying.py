@@ -16,7 +16,7 @@ from taskd.client.interactive.opening import (
     read_fields,
     wait_for,
 )
-from taskd.ipc.stream_frames import CHUNK_BYTES, FrameKind
+from taskd.ipc.stream_frames import CHUNK_BYTES, FrameKind, StreamEnd
 
 SILENCE_S = 120.0
 CHECK_S = 1.0
@@ -39,7 +39,7 @@ def copy_process(
         silence_s: The stream counts as broken if the shim sends nothing for this long.
     """
     end = stream.end
-    others = on_ready or {}
+    callbacks = on_ready or {}
     frames = stream.frames
     heard_at = time.monotonic()
     if input_file is None:
@@ -57,24 +57,33 @@ def copy_process(
                 heard_at = time.monotonic()
             if end.is_closed or time.monotonic() > heard_at + silence_s:
                 raise StreamBroken("the connection to the task was lost")
-            readers = [end.fileno(), *others]
+
+            readers = [end.fileno(), *callbacks]
             if input_file is not None and not end.is_full:
                 readers.append(input_file)
             writers = [end.fileno()] if end.wants_to_write else []
             ready = wait_for(readers, writers, CHECK_S)
             end.flush()
             if input_file is not None and input_file in ready:
-                data = _read(input_file)
-                if data == b"":
-                    end.send(FrameKind.EOF)
+                is_input_open = _send_input(input_file, end)
+                if not is_input_open:
                     input_file = None
-                elif data is not None:
-                    end.send(FrameKind.DATA, data)
-            for descriptor in ready & others.keys():
-                others[descriptor]()
+            for descriptor in ready & callbacks.keys():
+                callbacks[descriptor]()
             frames = end.receive()
     finally:
         end.close()
+
+
+def _send_input(input_file: int, end: StreamEnd) -> bool:
+    """Send what can be read from the input now, or EOF. Returns whether the input is still open."""
+    data = _read(input_file)
+    if data == b"":
+        end.send(FrameKind.EOF)
+        return False
+    if data is not None:
+        end.send(FrameKind.DATA, data)
+    return True
 
 
 def _read(file: int) -> bytes | None:

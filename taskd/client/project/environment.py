@@ -93,6 +93,7 @@ def environment_of(
     notes = not_carried.notes_on(project, local, variables, uses_index=needs_uv and not wheelhouse)
     if project.manifest is None:
         return None, notes
+
     _refuse_other_targets(project)
     options = _option_lines(project, has_wheelhouse=bool(wheelhouse))
     try:
@@ -104,6 +105,7 @@ def environment_of(
             raise with_notes(error, notes) from None
         local = whole
         resolution = resolution_of(project, wheelhouse, workers, local, choice.python)
+
     python = next(iter(resolution.pythons), "")
     all_pins = resolution.pins(project)
     pins = [pin for pin in all_pins if not pin.is_directory]
@@ -112,10 +114,8 @@ def environment_of(
     needed = [pin for pin in pins if pin.applies(python)]
     directories = local_directories(project, all_pins, python, local) if needs_uv else []
     if wheelhouse:
-        build_tools = [line for directory in directories for line in directory.build_requirements]
-        if build_tools:
-            target = uv_commands.Target(python, resolution.processors[0], wheelhouse)
-            uv_commands.require_build_tools(project, build_tools, target)
+        _require_build_tools(project, directories, resolution, python, wheelhouse)
+
     sources = _package_sources(project, local, resolution)
     contents = _contents(project, options, pins, [] if wheelhouse else _own_indexes(project, directories, pins))
     contents |= _from_environment(project, local, resolution)
@@ -131,19 +131,47 @@ def environment_of(
         list_directory=_in_project(Path(project.root), Path(project.sent_root)),
         choice=EnvironmentChoice(python, str(local.path or "")),
     )
+
     downloads = [pin.line for pin in needed if pin.path is None]
     notes += not_carried.missing_variables("\n".join([*options, *downloads]), variables)
+    notes += _notes_on_differences(project, local, resolution, needed, directories)
+    if not sends_git and any(directory.needs_repository for directory in directories):
+        notes.append(_note_on_missing_git(project))
+    return environment, notes
+
+
+def _require_build_tools(
+    project: Project, directories: list[LocalDirectory], resolution: Resolution, python: str, wheelhouse: str
+) -> None:
+    """Raise InvalidRequest unless the wheelhouse has the tools that build the packages in these directories."""
+    build_tools = [line for directory in directories for line in directory.build_requirements]
+    if build_tools:
+        target = uv_commands.Target(python, resolution.processors[0], wheelhouse)
+        uv_commands.require_build_tools(project, build_tools, target)
+
+
+def _notes_on_differences(
+    project: Project,
+    local: LocalEnvironment,
+    resolution: Resolution,
+    needed: list[Pin],
+    directories: list[LocalDirectory],
+) -> list[ProjectNote]:
+    """Notes on how the task's Python and its `needed` packages differ from what the user has installed or locked."""
+    notes: list[ProjectNote] = []
     notes += not_carried.other_python(wanted_python(project, local), resolution, local)
     notes += not_carried.other_packages(needed, [it.name for it in directories], local, resolution.why_not_declared)
     notes += not_carried.doubtful_origins(needed, project, local)
     if project.lock is None:
         resolved = [pin for pin in needed if pin.name not in local.packages]
         notes += not_carried.other_versions_than_locked(resolved, versions_in_other_lists(project))
-    if not sends_git and any(directory.needs_repository for directory in directories):
-        git = Path(os.path.relpath(Path(project.sent_root, ".git"))).as_posix() if project.repository else ".git"
-        text = f"the project's build asks git for its version or its data files. If they matter, add --send {git}"
-        notes.append(ProjectNote(text))
-    return environment, notes
+    return notes
+
+
+def _note_on_missing_git(project: Project) -> ProjectNote:
+    git = Path(os.path.relpath(Path(project.sent_root, ".git"))).as_posix() if project.repository else ".git"
+    text = f"the project's build asks git for its version or its data files. If they matter, add --send {git}"
+    return ProjectNote(text)
 
 
 def _package_sources(project: Project, local: LocalEnvironment, resolution: Resolution) -> list[str]:

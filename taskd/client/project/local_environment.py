@@ -147,8 +147,8 @@ def find_environment(
     fits_workers = sys.platform == "linux" and fits_processors
     candidates = [root / name for name in (*ENVIRONMENTS, activated) if name]
     for path in candidates:
-        marks = [mark for mark in (path / "pyvenv.cfg", path / "conda-meta") if mark.exists()]
-        if marks and path != Path(activated):  # The user has not chosen it, and its Python is run here.
+        is_environment = (path / "pyvenv.cfg").exists() or (path / "conda-meta").exists()
+        if is_environment and path != Path(activated):  # The user has not chosen it, and its Python is run here.
             refuse_foreign_files(root, root.stat().st_uid, [path])
         if (path / "pyvenv.cfg").is_file():
             has_usable_list = _has_readable_list(project) and is_list_usable
@@ -158,14 +158,19 @@ def find_environment(
             if is_base(path) and (project.manifest is not None or environment_file(root)):
                 break
             conda = CondaEnvironment(path)
-            if not fits_workers or conda.platform not in ("", f"linux-{platform.machine().removeprefix('x86_')}"):
-                raise InvalidRequest(
-                    f"the conda environment {path} is for {conda.platform or sys.platform}, and cannot run on the "
-                    "workers: submit from one of them, or type `conda deactivate` and list the packages in "
-                    "requirements.txt"
-                )
+            _require_usable_on_workers(conda, path, fits_workers=fits_workers)
             return _read_environment(project, path, conda, gives_packages=True)
     return LocalEnvironment()
+
+
+def _require_usable_on_workers(conda: CondaEnvironment, path: Path, *, fits_workers: bool) -> None:
+    """Raise InvalidRequest unless this machine `fits_workers`, and the environment was made for this machine."""
+    if not fits_workers or conda.platform not in ("", f"linux-{platform.machine().removeprefix('x86_')}"):
+        raise InvalidRequest(
+            f"the conda environment {path} is for {conda.platform or sys.platform}, and cannot run on the "
+            "workers: submit from one of them, or type `conda deactivate` and list the packages in "
+            "requirements.txt"
+        )
 
 
 def _has_readable_list(project: Project) -> bool:
@@ -181,29 +186,32 @@ def _read_environment(
     """List the packages of the environment at `path`, grouped by origin: conda, the project, or anywhere else."""
     python = _python_of(path)
     root = Path(project.sent_root if gives_packages or path.is_relative_to(project.root) else project.root)
-    found = LocalEnvironment(path, python, gives_packages, directories={}, packages={}, from_conda={}, conda=conda)
+    environment = LocalEnvironment(
+        path, python, gives_packages, directories={}, packages={}, from_conda={}, conda=conda
+    )
     egg_sources = eggs.EggSources(root)
     newest: dict[str, InstalledPackage] = {}
     for site in _site_directories(path, python, is_conda=conda is not None):
         # An interrupted upgrade leaves the metadata of two versions, and so does `python setup.py install`.
         for package, info in sorted(_packages_in(site), key=lambda it: (it[0].name, _installed_ns(it[1]))):
             if conda is not None and conda.has_installed(info):
-                found.from_conda[package.name] = package.version
+                environment.from_conda[package.name] = package.version
             else:
                 newest[package.name] = package._replace(info=info)
+
     for name, package in newest.items():
-        found.from_conda.pop(name, None)
+        environment.from_conda.pop(name, None)
         if package.info is not None and package.is_egg:
             source = egg_sources.source_of(name, package.info)
         else:
             source = _directory_in_project(package.url, root, path)
         if source is None:
-            found.packages[name] = _with_origin_of_clone(package, path)
-        elif source in found.directories:  # A worker builds only one package from a directory.
-            found.packages[name] = package._replace(url=source.as_uri())
+            environment.packages[name] = _with_origin_of_clone(package, path)
+        elif source in environment.directories:  # A worker builds only one package from a directory.
+            environment.packages[name] = package._replace(url=source.as_uri())
         else:
-            found.directories[source] = package
-    return found
+            environment.directories[source] = package
+    return environment
 
 
 def _with_origin_of_clone(package: InstalledPackage, environment: Path) -> InstalledPackage:

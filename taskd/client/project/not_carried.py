@@ -109,37 +109,43 @@ def other_packages(
 
     `built` are the names of the packages that the worker builds from the project.
     """
-    by_name = {pin.name: pin for pin in pins}
+    pins_by_name = {pin.name: pin for pin in pins}
     installed = {
         name: package.commit[:8] or package.version for name, package in local.packages.items()
     } | local.from_conda
     changed = [
         f"{name} {_version_text(pin)} instead of {installed[name]}"
-        for name, pin in by_name.items()
+        for name, pin in pins_by_name.items()
         if _replaces_installed(pin, local)
     ]
     changed += [f"{name} from the project instead of {installed[name]}" for name in built if name in local.packages]
-    parts = [short_list(changed, NAMED_MAX)] if changed else []
-    missing = sorted(local.packages.keys() - by_name.keys() - IN_EACH_ENVIRONMENT - {OWN_DISTRIBUTION, *built})
+    differences = [short_list(changed, NAMED_MAX)] if changed else []
+    missing = _missing_by_reason(local, provided={*pins_by_name, *built})
+    differences += (f"not {short_list(names, MISSING_NAMED_MAX)}, which {why}" for why, names in missing.items())
+    added = sorted(pins_by_name.keys() - installed.keys() - {""})
+    if added and local.gives_packages and local.python:
+        differences.append(f"also {short_list(added, NAMED_MAX)}, which the project needs")
+    if differences:
+        text = f"the task's packages differ from those in {local.path}: {'; '.join(differences)}"
+        yield ProjectNote(text, cause=ascii((changed, dict(missing), added)).encode())
+    if why_not_declared:
+        reason = textwrap.shorten(why_not_declared, REASON_CHARS_MAX)
+        yield ProjectNote(f"the task gets only the packages of {local.path}, because {reason}")
+    if "taskd" in pins_by_name and pins_by_name["taskd"].version:
+        yield ProjectNote(
+            f"the package taskd on the index is a different program: depend on the wheel of {OWN_DISTRIBUTION}"
+        )
+
+
+def _missing_by_reason(local: LocalEnvironment, provided: set[str]) -> dict[str, list[str]]:
+    """The names of the user's packages that are not `provided` to the task, grouped by the reason."""
+    missing = sorted(local.packages.keys() - provided - IN_EACH_ENVIRONMENT - {OWN_DISTRIBUTION})
     by_reason: defaultdict[str, list[str]] = defaultdict(list)
     for name in missing:
         by_reason[_why_missing(local.packages[name], local)].append(name)
     if r_packages := local.conda and local.conda.unrecorded_r_packages():
         by_reason["R has installed without conda"] = r_packages
-    parts += (f"not {short_list(names, MISSING_NAMED_MAX)}, which {why}" for why, names in by_reason.items())
-    added = sorted(by_name.keys() - installed.keys() - {""})
-    if added and local.gives_packages and local.python:
-        parts.append(f"also {short_list(added, NAMED_MAX)}, which the project needs")
-    if parts:
-        text = f"the task's packages differ from those in {local.path}: {'; '.join(parts)}"
-        yield ProjectNote(text, cause=ascii((changed, dict(by_reason), added)).encode())
-    if why_not_declared:
-        reason = textwrap.shorten(why_not_declared, REASON_CHARS_MAX)
-        yield ProjectNote(f"the task gets only the packages of {local.path}, because {reason}")
-    if "taskd" in by_name and by_name["taskd"].version:
-        yield ProjectNote(
-            f"the package taskd on the index is a different program: depend on the wheel of {OWN_DISTRIBUTION}"
-        )
+    return by_reason
 
 
 def _version_text(pin: Pin) -> str:
@@ -206,12 +212,7 @@ def _beside_the_environment(
     """
     if local.path is None:
         return
-    added: dict[str, str] = {}  # for each directory, the file that adds it
-    for file in filter(Path.is_file, local.path.glob(f"lib/python{local.python}/site-packages/*.pth")):
-        for path in map(Path, file.read_text("utf-8", "replace").splitlines()):  # `conda develop` writes such a file.
-            is_installed = any(map(path.is_relative_to, (*local.directories, local.path)))
-            if path.is_relative_to(project.sent_root) and not is_installed:
-                added[os.path.relpath(path)] = file.name
+    added = _import_paths_from_pth_files(project, local)
     if added and "PYTHONPATH" not in variables:
         files = ", ".join(dict.fromkeys(added.values()))
         yield ProjectNote(f"the task does not get {files}: add --env PYTHONPATH={shlex.quote(':'.join(added))}")
@@ -226,6 +227,18 @@ def _beside_the_environment(
         yield ProjectNote(f"the task gets the packages of {local.path}, and not those of the conda environment {conda}")
     if local.sees_system:
         yield ProjectNote(f"{local.path} also sees the packages of the system: list those that the task needs")
+
+
+def _import_paths_from_pth_files(project: Project, local: LocalEnvironment) -> dict[str, str]:
+    """The directories of the project that only a .pth file makes importable, each with the name of that file."""
+    assert local.path is not None
+    added: dict[str, str] = {}
+    for file in filter(Path.is_file, local.path.glob(f"lib/python{local.python}/site-packages/*.pth")):
+        for path in map(Path, file.read_text("utf-8", "replace").splitlines()):  # `conda develop` writes such a file.
+            is_installed = any(map(path.is_relative_to, (*local.directories, local.path)))
+            if path.is_relative_to(project.sent_root) and not is_installed:
+                added[os.path.relpath(path)] = file.name
+    return added
 
 
 def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
@@ -246,13 +259,18 @@ def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[Project
         if Path(project.root, name).is_file() and (project.manifest is None or name != "setup.py"):
             yield ProjectNote(f"{name} is not read: {advice}", is_repeated=project.manifest is None)
     if project.manifest is not None and project.manifest.name == PYPROJECT:
-        tools = read_metadata(project.manifest).get("tool", {})
-        for tool, names in _UNREAD_TABLES.items():
-            if tables := [name for name in names if tools.get(tool, {}).get(name)]:
-                yield ProjectNote(
-                    f"[tool.{tool}.{tables[0]}] is not read: list such packages in [dependency-groups] under `dev`, "
-                    "and indexes in [[tool.uv.index]]"
-                )
+        yield from _unread_tables(project.manifest)
+
+
+def _unread_tables(pyproject: Path) -> Iterator[ProjectNote]:
+    """Notes on the tables in which other tools list packages or indexes."""
+    tools = read_metadata(pyproject).get("tool", {})
+    for tool, names in _UNREAD_TABLES.items():
+        if tables := [name for name in names if tools.get(tool, {}).get(name)]:
+            yield ProjectNote(
+                f"[tool.{tool}.{tables[0]}] is not read: list such packages in [dependency-groups] under `dev`, "
+                "and indexes in [[tool.uv.index]]"
+            )
 
 
 def _conda_name(environment_yml: bytes, project: Project) -> str:

@@ -83,21 +83,26 @@ def read_pins(text: str, directory: Path) -> list[Pin]:
     """The packages in the output of uv. Relative paths start at `directory`."""
     pins: list[Pin] = []
     for commented in _joined_lines(text):
-        if origin := _ORIGIN.fullmatch(commented):
+        if origin := _ORIGIN.fullmatch(commented):  # A comment that names the index of the pin above.
             pins[-1] = pins[-1]._replace(indexes=(*pins[-1].indexes, origin[1]))
-        if not (line := _without_comment(commented)) or line.startswith("--"):
-            continue
-        target, _, marker = line.partition(" --hash=")[0].removeprefix("-e ").partition(" ; ")
-        found = _NAME.match(target)
-        location = _expanded(target.partition(" @ ")[2] if found else target, directory)
-        path = None
-        if location.startswith("file:"):
-            path = directory / path_of_url(location)
-        elif location and "://" not in location:
-            path = directory / location
-        name = found[0] if found else _name_of_archive(path)
-        pins.append(Pin(line, canonicalize_name(name), marker.strip(), path))
+        line = _without_comment(commented)
+        if line and not line.startswith("--"):
+            pins.append(_parse_pin(line, directory))
     return pins
+
+
+def _parse_pin(line: str, directory: Path) -> Pin:
+    """Parse a line such as `name==1.0 ; marker --hash=...`, `name @ URL` or `-e PATH`."""
+    target, _, marker = line.partition(" --hash=")[0].removeprefix("-e ").partition(" ; ")
+    name_match = _NAME.match(target)
+    location = _expanded(target.partition(" @ ")[2] if name_match else target, directory)
+    path = None
+    if location.startswith("file:"):
+        path = directory / path_of_url(location)
+    elif location and "://" not in location:
+        path = directory / location
+    name = name_match[0] if name_match else _name_of_archive(path)
+    return Pin(line, canonicalize_name(name), marker.strip(), path)
 
 
 def _name_of_archive(path: Path | None) -> str:

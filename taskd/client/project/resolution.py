@@ -82,36 +82,50 @@ def resolution_of(
     conditions = (VERSION, project, list(map(sorted, workers)), local._replace(conda=None), wheels, uv_variables)
     preferred = versions_in_other_lists(project)
     if remembered := _RESOLUTIONS.recall(key):
-        digest, was_decided, *fields = remembered
-        last = Resolution(*fields)
-        is_same_choice = python == last.pythons[0] if python else not was_decided
-        if is_same_choice and time.time() < last.expires_utc and digest == _digest(project, last, conditions):
-            return last
-        preferred = {pin.name: pin.version for pin in reversed(last.pins(project)) if pin.version} | preferred
+        digest, was_python_given, *fields = remembered
+        cached = Resolution(*fields)
+        is_same_choice = python == cached.pythons[0] if python else not was_python_given
+        if is_same_choice and time.time() < cached.expires_utc and digest == _digest(project, cached, conditions):
+            return cached
+        preferred = {pin.name: pin.version for pin in reversed(cached.pins(project)) if pin.version} | preferred
+    resolution = _resolve(project, wheelhouse, workers, local, python, preferred)
+    _RESOLUTIONS.remember({key: [_digest(project, resolution, conditions), bool(python), *resolution]})
+    return resolution
+
+
+def _resolve(
+    project: Project,
+    wheelhouse: str,
+    workers: WorkerSystems,
+    local: LocalEnvironment,
+    python: str,
+    preferred: dict[str, str],
+) -> Resolution:
+    """Resolve a project with uv, keeping the `preferred` versions if possible, and decide how long the answer holds."""
     lists = PackageLists(project, local, preferred)
     found = PythonChooser(project, local, lists, workers, wheelhouse).choose(python)
     pins = {pin.name: pin for pin in found.pins}
     installed = local.packages.values() if local.gives_packages else ()
-    kept = [it for it in installed if it.name in pins and it.is_pinned_by(pins[it.name])]
-    has_lost_special_build = any(_is_special_build(package) for package in installed if package not in kept)
+    pinned_as_installed = [it for it in installed if it.name in pins and it.is_pinned_by(pins[it.name])]
+    has_lost_special_build = any(
+        _is_special_build(package) for package in installed if package not in pinned_as_installed
+    )
     if any(_can_change(pin, project, local) for pin in found.pins):
         expires_utc = 0.0  # Expired at once. The next resolution still prefers these versions.
     elif lists.why_not_declared or has_lost_special_build:
         expires_utc = time.time() + DOUBTFUL_KEPT_S
     else:
         expires_utc = math.inf
-    resolution = Resolution(
+    return Resolution(
         requirements=write_pins(found.pins),
         pythons=found.pythons,
         processors=found.processors,
         may_download_python=found.may_download_python,
         has_unlisted=lists.has_unlisted,
         why_not_declared=lists.why_not_declared,
-        modules=_module_digests(kept),
+        modules=_module_digests(pinned_as_installed),
         expires_utc=expires_utc,
     )
-    _RESOLUTIONS.remember({key: [_digest(project, resolution, conditions), bool(python), *resolution]})
-    return resolution
 
 
 def _is_special_build(package: InstalledPackage) -> bool:
