@@ -93,7 +93,7 @@ class Loop:
 
     def _run_once(self) -> None:
         """Wait for an event, then run the callbacks of ready descriptors, of due timers and of `call_soon`."""
-        while self._timers and self._timers[0].timer.call is None:
+        while self._timers and self._timers[0].timer.call is None:  # The timer was cancelled.
             heappop(self._timers)
         if self._ready_callbacks:
             timeout_s = 0.0
@@ -101,16 +101,19 @@ class Loop:
             timeout_s = max(0.0, self._timers[0].due - time.monotonic())
         else:
             timeout_s = -1.0  # no limit
+
         for descriptor, events in self._epoll.poll(timeout_s):
             on_ready = self._watched.get(descriptor)
             if on_ready is not None:
                 _run_callback(on_ready, events)
+
         if self._timers:
             now = time.monotonic()
             while self._timers and self._timers[0].due <= now:
                 timer = heappop(self._timers).timer
                 if timer.call is not None:
                     _run_callback(timer.call)
+
         soon = self._ready_callbacks
         self._ready_callbacks = []
         for call in soon:

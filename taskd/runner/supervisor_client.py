@@ -388,17 +388,21 @@ class SupervisorClient:
                     raise
                 await asyncio.sleep(RETRY_S)
                 continue  # The supervisor of the previous worker was just exiting.
-            if isinstance(answer, msg.Welcome):
-                if not (self._is_current(answer) or answer.held or self._has_dismissed):
-                    await self._dismiss(stream, answer.protocol)
-                    continue
-                break
-            stream.close()
-            if not isinstance(answer, msg.Declined) or not answer.is_temporary:
-                raise ValueError(
-                    answer.reason if isinstance(answer, msg.Declined) else "its answer is not the expected greeting"
-                )
-            await asyncio.sleep(RETRY_S)
+            if not isinstance(answer, msg.Welcome):
+                stream.close()
+                _raise_unless_temporary(answer)
+                await asyncio.sleep(RETRY_S)
+                continue
+            must_keep = answer.held or self._has_dismissed  # It has tasks, or we have just replaced a supervisor.
+            if self._is_current(answer) or must_keep:
+                self._on_connected(stream, answer, news)
+                return answer
+            await self._dismiss(stream, answer.protocol)
+
+    def _on_connected(
+        self, stream: FrameStream, answer: msg.Welcome, news: Sequence[msg.FromSupervisor | None]
+    ) -> None:
+        """Start using a supervisor that has welcomed us. `news` are the messages that came with its greeting."""
         self.version = answer.version
         self.pid = answer.pid
         self.user = answer.user
@@ -411,7 +415,6 @@ class SupervisorClient:
             self._send(self._configure_message)
         for message in news:
             self._loop.call_soon(self._on_message, message)
-        return answer
 
     def _is_current(self, welcome: msg.Welcome) -> bool:
         """Whether the supervisor runs the same version and installation of taskd as this worker."""
@@ -652,3 +655,11 @@ def _describe_error(error: Exception) -> str:
     if isinstance(error, EOFError):
         return "it closed the connection at once, and its log has the reason"
     return str(error) or f"no answer within {CONNECT_S_MAX:g} s"
+
+
+def _raise_unless_temporary(answer: msg.FromSupervisor | None) -> None:
+    """Raise ValueError for an answer other than Welcome, unless the supervisor declines only for the moment."""
+    if not isinstance(answer, msg.Declined):
+        raise ValueError("its answer is not the expected greeting")
+    if not answer.is_temporary:
+        raise ValueError(answer.reason)

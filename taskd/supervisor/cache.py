@@ -173,15 +173,20 @@ class WorkerCache:
         in_use = self._names_in_use()
         directories = sorted(self._directories())
         unused = [directory for directory in directories if directory.name not in in_use]
-        surplus = {directory.path for directory in unused[:-UNUSED_MAX]}
+        beyond_count_limit = {directory.path for directory in unused[:-UNUSED_MAX]}
+
+        # Directories share parts, and a part frees its bytes only with its last directory.
         reference_counts = Counter(part for directory in directories for part in directory.sizes)
         data_sizes = {
             part: size for directory in directories if directory.is_data for part, size in directory.sizes.items()
         }
         excess_bytes = sum(data_sizes.values()) - data_bytes_max
+
         for directory in unused:
             is_abandoned = directory.is_data and not directory.is_complete
-            is_expired = is_abandoned or directory.path in surplus or time.time() - directory.used_utc > UNUSED_S_MAX
+            is_expired = (
+                is_abandoned or directory.path in beyond_count_limit or time.time() - directory.used_utc > UNUSED_S_MAX
+            )
             if is_expired or (directory.is_data and excess_bytes > 0):
                 self._remove(directory)
                 reference_counts.subtract(directory.sizes.keys())

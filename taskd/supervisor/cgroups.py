@@ -157,19 +157,25 @@ def delegated(
         available = frozenset((path / "cgroup.controllers").read_text().split()).intersection(CONTROLLERS)
         if not available:
             return f"the control group {path} has none of the controllers {', '.join(CONTROLLERS)}"
-        leaf = path / _DAEMON_LEAF
-        leaf.mkdir(exist_ok=True)
-        _write(leaf / "cgroup.procs", str(pid))
-        tasks = path / "tasks"
-        with contextlib.suppress(FileExistsError):
-            _create_readable_group(tasks)
-        for parent in (path, tasks):
-            _write(parent / "cgroup.subtree_control", " ".join(f"+{name}" for name in sorted(available)))
-        if "memory" in available:
-            _write(tasks / "memory.max", str(bytes_for_tasks(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))))
+        tasks = _create_subgroups(path, available, pid)
     except OSError as error:
         return f"the control group {path} cannot be managed: {error.strerror}"
     return Cgroups(tasks, available)
+
+
+def _create_subgroups(path: Path, available: frozenset[str], pid: int) -> Path:
+    """Move the daemon to its leaf, and return the group for tasks with the `available` controllers. Raises OSError."""
+    leaf = path / _DAEMON_LEAF
+    leaf.mkdir(exist_ok=True)
+    _write(leaf / "cgroup.procs", str(pid))
+    tasks = path / "tasks"
+    with contextlib.suppress(FileExistsError):
+        _create_readable_group(tasks)
+    for parent in (path, tasks):
+        _write(parent / "cgroup.subtree_control", " ".join(f"+{name}" for name in sorted(available)))
+    if "memory" in available:
+        _write(tasks / "memory.max", str(bytes_for_tasks(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))))
+    return tasks
 
 
 def _create_readable_group(path: Path) -> None:

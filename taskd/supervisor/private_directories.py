@@ -264,15 +264,10 @@ class PrivateDirectories:
         """Start a helper for unmeasured directories of one user, unless a helper runs. Raises OSError."""
         if self._is_measuring or not self.unmeasured:
             return
-        uids = {}
-        for name in sorted(self.unmeasured)[:MEASURED_AT_ONCE]:
-            try:
-                uids[name] = os.lstat(self._path_of(name)).st_uid
-            except FileNotFoundError:
-                self.remove(name)
+        uids = self._next_to_measure()
         if not uids:
             return
-        uid = min(uids.values())
+        uid = min(uids.values())  # Any one of the users. Later calls serve the others.
         names = [name for name in uids if uids[name] == uid]
 
         def measure() -> bytes:
@@ -291,6 +286,16 @@ class PrivateDirectories:
 
         self._children.ask_helper(measure, MEASURE_S_MAX, on_measured)
         self._is_measuring = True
+
+    def _next_to_measure(self) -> dict[str, int]:
+        """The names of some unmeasured directories, each with its owner's uid. Vanished directories are forgotten."""
+        uids = {}
+        for name in sorted(self.unmeasured)[:MEASURED_AT_ONCE]:
+            try:
+                uids[name] = os.lstat(self._path_of(name)).st_uid
+            except FileNotFoundError:
+                self.remove(name)
+        return uids
 
     # -- The index -----------------------------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -54,6 +55,18 @@ OF_OTHER_USER = error_info("OtherUser", "it belongs to the system user of an ear
 CROWDED_OUT = error_info(MACHINE_ERROR, "it failed while the files of other tasks were filling the disk")
 
 
+class _CachePaths(NamedTuple):
+    """What a process gets from the worker's cache. `shim_msg.Assign` describes these paths."""
+
+    directories: dict[msg.CacheKey, str]
+    unpacked_parts: dict[str, str]
+    uv: str = ""
+    data_view: str = ""
+
+
+_NO_CACHE_PATHS = _CachePaths(directories={}, unpacked_parts={})
+
+
 class SupervisedProcess:
     """One process of a task. `on_end` is called exactly once. The `files` are closed or passed to the shim."""
 
@@ -87,6 +100,7 @@ class SupervisedProcess:
         self._on_began = on_began
         self._on_end = on_end
         self._cgroup: Group | None = None
+        self._has_freezer = False
         self._timeout_overdue_at = math.inf  # monotonic
         self._kill_overdue_at = math.inf
         self._end_requested_at = math.inf
@@ -146,9 +160,9 @@ class SupervisedProcess:
 
         The report shows activity only while those uploads advance, so the worker gives the attempt back if they stall.
         """
-        awaited = (
-            self._disk_room.awaited_deliveries(self.start) if self.start.is_command and not self._is_ending else []
-        )
+        if self._is_ending or not self.start.is_command:
+            return False
+        awaited = self._disk_room.awaited_deliveries(self.start)
         if awaited:
             self._report_progress(replace(WAITS_FOR_ROOM, activity=sum(delivery.activity for delivery in awaited)))
         return bool(awaited)
@@ -161,11 +175,11 @@ class SupervisedProcess:
     @property
     def written_directories(self) -> list[str]:
         """The paths of the directories that this process can fill."""
-        return (
-            []
-            if self.shim is None or self.start.is_reader
-            else [self.shim.directory, *filter(None, [self._directory_path])]
-        )
+        if self.shim is None or self.start.is_reader:
+            return []
+        if self._directory_path:
+            return [self.shim.directory, self._directory_path]
+        return [self.shim.directory]
 
     def held(self) -> msg.HeldProcess:
         """What a new worker has to know about this attempt."""
@@ -182,59 +196,87 @@ class SupervisedProcess:
             self.refuse_for_lack_of_directory()
             return
         if self.start.reuses_directory and not self._directories.belongs_to(self._directory_name, key.user):
-            if self.start.chain:
-                self._directories.holders.forget(self._directory_name)  # The next attempt starts from a copy.
-            self.refuse(JUST_GONE if self.start.chain else OF_OTHER_USER)
+            self._refuse_directory_of_other_user()
             return
+
         start = self.start
-        memory_bytes = start.limits.memory_bytes if start.limits is not None else None
+        needs_cgroup = start.limits is not None or start.chain  # With `resume`, it is frozen while a copy is made.
         with self._abort_on_error():
             try:
                 if self._directory_name:
                     self._directory_path = self._directories.acquire(self._directory_name)
                     if not start.reuses_directory:
                         self._directories.make(self._directory_name, key.user)
-                cached = cache.acquire(start.name, start.cached, key)
-                unpacked_parts = cache.find_parts(start.cached, key)
-                uv = cache.uv() if any(wanted.kind == "environment" for wanted in cached) else ""
-                data_view = ""
-                if self._is_resumable and cached:
-                    data_view = cache.make_view(start.name, self._directory_name, key)
-                freezer = None
-                if cgroups is not None and (start.limits is not None or start.chain):
-                    limits = start.limits or msg.ProcessLimits()
-                    self._cgroup = cgroups.make(start.name, limits, key.common.settings.cpus_are_shared)
-                    self._open_files.append(self._cgroup.open_for_joining())
-                    if start.chain and (freezer := self._cgroup.open_freezer()) is not None:
-                        self._open_files.append(freezer)
-                    if "memory" in cgroups.controllers:
-                        memory_bytes = None  # The kernel enforces the limit, so the shim need not.
+                cache_paths = self._acquire_cache_paths(key, cache) if start.cached else _NO_CACHE_PATHS
+                if cgroups is not None and needs_cgroup:
+                    self._create_cgroup(key, cgroups)
                 self.shim = self._shims.acquire(key, self)
             except OSError as error:
                 self.refuse(error_info(MACHINE_ERROR, f"the worker cannot start it: {error}"))
                 return
-            self.started_utc = time.time()
-            self._began_at = time.monotonic()
-            self._free_at_start = self._disk_room.measure().free
-            self._setup = SetupProgress(self.shim.pid, time.monotonic())
-            self._start_timeout()
-            memory_group = str((self._cgroup or cgroups.of_shim(self.shim.pid)).path) if cgroups is not None else ""
-            assignment = shim_msg.Assign(
-                start,
-                has_cgroup=self._cgroup is not None,
-                memory_bytes=memory_bytes,
-                cached=cached,
-                unpacked_parts=unpacked_parts,
-                uv=uv,
-                private_top=self._directory_path,
-                memory_group=memory_group,
-                has_freezer=freezer is not None,
-                is_resumable=self._is_resumable,
-                data_view=data_view,
-            )
-            self.shim.send(assignment, self._open_files)
-            self._open_files = []
-            self.start = replace(start, command=b"")  # Shims that are forked later need no copy of its secrets.
+            self._assign_to(self.shim, cache_paths, cgroups)
+
+    def _refuse_directory_of_other_user(self) -> None:
+        """Refuse to start, because the directory of the earlier attempt belongs to another system user."""
+        if self.start.chain:
+            self._directories.holders.forget(self._directory_name)  # The next attempt starts from a copy.
+            self.refuse(JUST_GONE)
+        else:
+            self.refuse(OF_OTHER_USER)
+
+    def _acquire_cache_paths(self, key: ShimKey, cache: WorkerCache) -> _CachePaths:
+        """Reserve the cached directories for the data and the environment of this process. Raises OSError."""
+        start = self.start
+        directories = cache.acquire(start.name, start.cached, key)
+        needs_uv = any(wanted.kind == "environment" for wanted in directories)
+        return _CachePaths(
+            directories,
+            unpacked_parts=cache.find_parts(start.cached, key),
+            uv=cache.uv() if needs_uv else "",
+            data_view=cache.make_view(start.name, self._directory_name, key) if self._is_resumable else "",
+        )
+
+    def _create_cgroup(self, key: ShimKey, cgroups: Cgroups) -> None:
+        """Create the control group, and open the files with which the shim joins and freezes it. Raises OSError."""
+        limits = self.start.limits or msg.ProcessLimits()
+        self._cgroup = cgroups.make(self.start.name, limits, key.common.settings.cpus_are_shared)
+        self._open_files.append(self._cgroup.open_for_joining())
+        if self.start.chain and (freezer := self._cgroup.open_freezer()) is not None:
+            self._open_files.append(freezer)
+            self._has_freezer = True
+
+    def _assign_to(self, shim: ShimHandle, cache_paths: _CachePaths, cgroups: Cgroups | None) -> None:
+        """Record the start, and send the process and its open files to the shim."""
+        start = self.start
+        self.started_utc = time.time()
+        self._began_at = time.monotonic()
+        self._free_at_start = self._disk_room.measure().free
+        self._setup = SetupProgress(shim.pid, time.monotonic())
+        self._start_timeout()
+
+        memory_bytes = start.limits.memory_bytes if start.limits is not None else None
+        memory_group = ""
+        if cgroups is not None:
+            cgroup = self._cgroup or cgroups.of_shim(shim.pid)
+            memory_group = str(cgroup.path)
+            if "memory" in cgroups.controllers:
+                memory_bytes = None  # The kernel enforces the limit, so the shim need not.
+        assignment = shim_msg.Assign(
+            start,
+            has_cgroup=self._cgroup is not None,
+            memory_bytes=memory_bytes,
+            cached=cache_paths.directories,
+            unpacked_parts=cache_paths.unpacked_parts,
+            uv=cache_paths.uv,
+            private_top=self._directory_path,
+            memory_group=memory_group,
+            has_freezer=self._has_freezer,
+            is_resumable=self._is_resumable,
+            data_view=cache_paths.data_view,
+        )
+        shim.send(assignment, self._open_files)
+        self._open_files = []
+        self.start = replace(start, command=b"")  # Shims that are forked later need no copy of its secrets.
 
     @property
     def _overdue_s(self) -> float:

@@ -168,16 +168,21 @@ def find_socket(explicit: str | None = None) -> str:
             refused.append(path)
     if refused:
         raise NoDaemon(_why_refused(refused[0]), details={"is_denied": True})
+    raise _no_daemon_error(candidates)
+
+
+def _no_daemon_error(candidates: list[str]) -> NoDaemon:
+    """The error if none of these sockets answers, with advice that fits this machine."""
     hint = "start one: taskd start --role scheduler,worker, or --role worker to join a cluster"
     if len(candidates) == 1:
         missing = "there is no such file" if not os.path.exists(candidates[0]) else "nothing listens on it"
         advice = f"{hint}; or name another socket {NAMED}"
-        raise NoDaemon(f"no daemon answers on {candidates[0]} ({missing})", advice=advice)
+        return NoDaemon(f"no daemon answers on {candidates[0]} ({missing})", advice=advice)
     looked = ", ".join(dict.fromkeys(os.path.dirname(path) for path in candidates))
     where = f"Looked in {looked}. If it runs with --state-dir D, name its socket {NAMED}: D/taskd.sock"
     if os.path.isdir(SYSTEM.runtime):
         hint = "the service may be stopped, or waiting for its key: systemctl status 'taskd@*'"
-    raise NoDaemon("no daemon was found on this machine", advice=f"{hint}\n{where}")
+    return NoDaemon("no daemon was found on this machine", advice=f"{hint}\n{where}")
 
 
 def _why_refused(path: str) -> str:

@@ -76,21 +76,28 @@ class UserDirectory:
         Callers with the same question share one thread. If it hangs or fails, an older answer is used if there is one.
         """
         question = (find, *arguments)
-        known = self._answers.get(question)
-        if known is None or monotonic() >= known.at + KNOWN_FOR_S:
+        answer = self._answers.get(question)
+        if answer is None or monotonic() >= answer.at + KNOWN_FOR_S:
             if question not in self._running and len(self._running) < LOOK_UPS_MAX:
                 self._start(question, lambda: find(*arguments))
             if (look_up := self._running.get(question)) is not None:
-                # Once one look-up is overdue, a caller with an earlier answer does not wait for another.
-                uses_earlier_answer = known is not None and self.problems()
-                wait_s = 0.0 if uses_earlier_answer else look_up.overdue_at - monotonic()
-                await asyncio.wait([look_up.future], timeout=max(0.0, wait_s))
-                if look_up.future.done() and (known is None or look_up.future.exception() is None):
-                    known = _Answer(look_up.future.result(), monotonic())
-        if known is None:
+                answer = await self._wait_for_answer(look_up, fallback=answer)
+        if answer is None:
             raise DirectoryHangs(f"on this machine, {HANGS}", advice="try again later")
-        value: Found = known.value
+        value: Found = answer.value
         return value
+
+    async def _wait_for_answer(self, look_up: _LookUp, fallback: _Answer | None) -> _Answer | None:
+        """The answer of a look-up, or `fallback` if it is overdue or fails. Without a fallback, its error is raised."""
+        # Once one look-up is overdue, a caller with an earlier answer does not wait for another.
+        uses_fallback = fallback is not None and self.problems()
+        wait_s = 0.0 if uses_fallback else look_up.overdue_at - monotonic()
+        await asyncio.wait([look_up.future], timeout=max(0.0, wait_s))
+        if not look_up.future.done():
+            return fallback
+        if fallback is not None and look_up.future.exception() is not None:
+            return fallback
+        return _Answer(look_up.future.result(), monotonic())
 
     def _start(self, question: _Question, call: Callable[[], object]) -> None:
         """Start a look-up in its own thread. Its answer is cached when it arrives, even if no caller waits any more."""

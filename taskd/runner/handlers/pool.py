@@ -263,7 +263,9 @@ class HandlerPool:
             return
         if self._monitor_timer is None:
             self._monitor_timer = self._loop.call_later(CHECK_S, self._monitor_calls)
+
         batches: dict[Child, list[Begin]] = {child: [] for child in children}
+        # A heap with the least loaded process first. The index only breaks ties.
         loads = [
             (len(child.outstanding) + (STUCK_LOAD if child.is_stuck else 0), index, batches[child])
             for index, child in enumerate(children)
@@ -505,32 +507,34 @@ class HandlerPool:
 
         Reports started calls, checks memory limits, takes back calls that wait behind a long call, and repeats kills.
         """
-        has_idle = any(child.takes_calls and not child.outstanding for child in self._process_manager.children)
+        has_idle_process = any(child.takes_calls and not child.outstanding for child in self._process_manager.children)
         started: list[AttemptStarted] = []
-        is_busy = False
+        has_calls = False
         for child in self._process_manager.children:
             number = child.page.last_started
             begin = child.outstanding.get(number)
-            is_busy |= bool(child.outstanding)
+            has_calls |= bool(child.outstanding)
             child.is_stuck = False
             if begin is None:
                 continue  # No call is running in this process.
             began_utc = child.page.started_utc
-            now_utc = time.time()
+            running_s = time.time() - began_utc
             # The start may lie in the future, after a step of the clock. The time limit must apply all the same.
-            if number != child.reported_as_started and not 0 <= now_utc - began_utc < STARTED_AFTER_S:
+            has_just_started = 0 <= running_s < STARTED_AFTER_S
+            if number != child.reported_as_started and not has_just_started:
                 child.reported_as_started = number
                 started.append(AttemptStarted(begin.key, began_utc))
             if limit_bytes := memory_limit(begin.spec):
-                child.check_memory(limit_bytes, now_utc - began_utc)
-            if now_utc - began_utc >= STUCK_S:
+                child.check_memory(limit_bytes, running_s)
+            if running_s >= STUCK_S:
                 child.is_stuck = True
-                if has_idle and len(child.outstanding) > 1:
+                if has_idle_process and len(child.outstanding) > 1:
                     child.take_back()
+
         for key, by_force in tuple(self._interrupted_calls.items()):
             if by_force:
                 self.kill(key)
-        self._monitor_timer = self._loop.call_later(CHECK_S, self._monitor_calls) if is_busy else None
+        self._monitor_timer = self._loop.call_later(CHECK_S, self._monitor_calls) if has_calls else None
         if started:
             self._on_progress(started, [])
 

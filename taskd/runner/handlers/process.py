@@ -152,12 +152,12 @@ class HandlerProcess:
             self._calls.extend(calls)
 
     def _run_calls(self) -> None:
-        """Make all calls that were read."""
+        """Run all calls that were read. Results are sent in batches: before a slow call, and every FLUSH_S."""
         next_call = self._calls.popleft
         page = self._page
-        printed = self._output_capture
+        capture = self._output_capture
         make = self._call_runner.make
-        usual_s = self._estimated_call_s
+        estimates_s = self._estimated_call_s
         ended_utc = time.time()
         while True:
             try:
@@ -166,17 +166,19 @@ class HandlerProcess:
                 return
             if call.memory_bytes and self._has_outgrown(call.memory_bytes):
                 self._exit_for_replacement()  # The pool gives the call to another process.
-            usually_s = usual_s.get(call.type, UNKNOWN_S)
-            if usually_s > SHORT_S and page.has_results:
+            expected_s = estimates_s.get(call.type, UNKNOWN_S)
+            if expected_s > SHORT_S and page.has_results:
                 self._flush(ended_utc)
+
             started_utc = time.time()
-            page.begin(call.number, started_utc, printed.stdout_from, printed.stderr_from)
+            page.begin(call.number, started_utc, capture.stdout_from, capture.stderr_from)
             with self._fork_guard:  # Hooks can fork too.
                 outcome, report = make(call)
             ended_utc = time.time()
             took_s = ended_utc - started_utc
             # The estimate rises at once and falls slowly, so that results seldom wait behind a long call.
-            usual_s[call.type] = took_s if took_s > usually_s else usually_s * 0.8 + took_s * 0.2
+            estimates_s[call.type] = took_s if took_s > expected_s else expected_s * 0.8 + took_s * 0.2
+
             done = encode(Done(call.number, outcome, started_utc, ended_utc, report))
             if self._call_runner.must_leave:
                 self._exit_for_replacement(done)
@@ -291,28 +293,30 @@ class HandlerProcess:
         poll = select.poll()
         poll.register(self._pool.control, select.POLLIN)
         poll.register(self._wake_watcher_fd, select.POLLIN)
-        begun = 0
-        ticks = 0
-        quiet_ticks = 0
+        call_number = 0
+        slow_ticks = 0
+        idle_ticks = 0
         while True:
             for descriptor, _ in poll.poll(None if self._watcher_sleeps else TICK_S * 1000):
                 if descriptor == self._wake_watcher_fd:
                     os.eventfd_read(self._wake_watcher_fd)
                 elif not self._handle_control():
                     return
+
             if not self._is_busy:
-                quiet_ticks += 1
-                if quiet_ticks > TICKS_AWAKE:
+                idle_ticks += 1
+                if idle_ticks > TICKS_AWAKE:
                     self._watcher_sleeps = True
                     if self._is_busy:  # The main thread has just become busy, and may not wake us.
                         self._watcher_sleeps = False
                 continue
-            quiet_ticks = 0
-            before = begun
-            begun = self._page.last_started
-            if begun == before:  # The same call has run for a whole tick.
-                ticks += 1
-                self._watch_slow_call(ticks)
+            idle_ticks = 0
+
+            previous_number = call_number
+            call_number = self._page.last_started
+            if call_number == previous_number:  # The same call has run for a whole tick.
+                slow_ticks += 1
+                self._watch_slow_call(slow_ticks)
 
     def _watch_slow_call(self, tick: int) -> None:
         """While a slow call occupies the main thread: send earlier results, trim its output, and report progress."""
@@ -351,6 +355,13 @@ class HandlerProcess:
 
     def _terminate(self, number: int) -> None:
         """Drop a call that has not started. Interrupt a running one: by cancellation if it is async, else by TERM."""
+        if self._drop_if_unstarted(number):
+            self._send_notice(Taken(number, number))
+        else:
+            self._interrupt_running_call(number)
+
+    def _drop_if_unstarted(self, number: int) -> bool:
+        """Keep a call from starting, whether it is unread or queued. Returns False if it is too late for that."""
         with self._calls_lock:
             is_unread = number > self._last_read_number
             waiting = [call for call in tuple(self._calls) if call.number == number]
@@ -361,9 +372,10 @@ class HandlerProcess:
                     self._calls.remove(call)
                 except ValueError:  # The main thread has already taken the call.
                     waiting = []
-        if is_unread or waiting:
-            self._send_notice(Taken(number, number))
-            return
+        return is_unread or bool(waiting)
+
+    def _interrupt_running_call(self, number: int) -> None:
+        """Cancel or signal a call as soon as its handler runs. Does nothing if the call has ended."""
         for _ in range(TERMINATE_TRIES):
             if self._call_runner.running == number:
                 if not self._call_runner.cancel(number):

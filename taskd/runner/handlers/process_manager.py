@@ -83,37 +83,40 @@ class ProcessManager:
         skipped in this call only. Returns True if no step was too slow. Raises OSError.
         """
         self._loop = asyncio.get_running_loop()
-        slow: tuple[str, ...] = ()
+        slow_steps: tuple[str, ...] = ()
         # Slow steps get another try.
         self.problems = [problem for problem in self.problems if problem not in self._timeout_problems]
         while True:
-            skipped = (*self._crashing_steps, *slow)
+            skipped = (*self._crashing_steps, *slow_steps)
             self._loader = child = self._start_child(msgspec.structs.replace(self.setup, skipped=skipped))
             self.children.append(child)
             is_in_time = await self._wait_for_loading(child, step_s)
-            if self._loader is None:  # The loader is ready.
+            if self._loader is None:  # `on_ready` has taken the loader's handlers.
                 break
+
             child.kill()
             await self._wait_until(CLOSE_S_MAX, partial(self._is_ready_or_gone, child))
             self._loader = None
             if _is_machine_at_fault(child):  # The modules are not the cause.
                 await asyncio.sleep(LOAD_AGAIN_S)
                 continue
-            step = child.step
+
+            failed_step = child.step
             self.problems.append(_why_not_loaded(child, None if is_in_time else step_s))
             if not is_in_time:
                 self._timeout_problems.add(self.problems[-1])
-            if not step or step in skipped or len(skipped) >= SKIPPED_MAX:
+            can_skip_step = failed_step and failed_step not in skipped and len(skipped) < SKIPPED_MAX
+            if not can_skip_step:
                 break
             if is_in_time:
-                self._crashing_steps += (step,)
+                self._crashing_steps += (failed_step,)
             else:
-                slow += (step,)
-            if self._is_respawn_enabled and {*self._crashing_steps, *slow} == {*self.setup.skipped}:
+                slow_steps += (failed_step,)
+            if self._is_respawn_enabled and {*self._crashing_steps, *slow_steps} == {*self.setup.skipped}:
                 break  # The running processes already skip exactly these steps.
         if not self.handlers:
             await self.close()  # Without handlers, processes would only waste memory.
-        return is_in_time and not slow
+        return is_in_time and not slow_steps
 
     async def reload(self, setup: Setup, step_s: float) -> bool:
         """Load the modules again in a new process, and let that replace the others when their calls have ended.
@@ -214,14 +217,17 @@ class ProcessManager:
             return
         if child.is_leaving:
             return
+
         # A process from before the last reload may have read older files, and must not overrule what the reload found.
         has_newest_code = self._reloaded_at is None or child.started_at > self._reloaded_at
-        if not {info.type for info in self.handlers} <= {info.type for info in ready.handlers}:
+        missing_types = {info.type for info in self.handlers} - {info.type for info in ready.handlers}
+        if missing_types:
             # The modules have changed on disk. The process's exit counts as a failed start, so it is tried again later.
             if has_newest_code:
                 self.broken_code = _why_unusable(ready)
             child.leave()
             return
+
         usable = [other for other in self.children if other.takes_calls]
         replaced = next((other for other in usable if other.wants_recycling), None)
         if replaced is not None and len(usable) > self._wanted_count:

@@ -75,12 +75,13 @@ def _detect_amd(root: Path) -> GpuHardware | None:
     nodes = sorted(_existing(root, "sys/class/kfd/kfd/topology/nodes/[0-9]*"), key=lambda node: int(node.name))
     # Nodes without a GPU id are processors.
     gpus = [node for node in nodes if read_or_empty(node / "gpu_id") not in ("", "0")]
-    files = {node: _amd_card_file(root, node) for node in gpus}
+    card_files = {node: _amd_card_file(root, node) for node in gpus}
     # A container may have the files of only some GPUs, and ROCm counts only these.
-    visible = [node for node, file in files.items() if file is None or file.exists()]
+    visible = [node for node, file in card_files.items() if file is None or file.exists()]
     if visible:
         gpus = visible
-    numbers = []
+
+    compute_numbers = []
     cards = []
     card_ids = {}
     for number, node in enumerate(gpus):
@@ -88,13 +89,13 @@ def _detect_amd(root: Path) -> GpuHardware | None:
         card_ids[str(number)] = f"AMD-{read_or_empty(node / 'gpu_id')}"
         memory = _AMD_MEMORY.search(read_or_empty(node / "mem_banks/0/properties"))
         if memory is not None and int(memory[1]) >= AMD_BYTES_MIN:
-            numbers.append(str(number))
+            compute_numbers.append(str(number))
         # The file of a display GPU is needed too. ROCm skips a GPU that it cannot open, which shifts the numbers.
-        if file := files[node]:
+        if file := card_files[node]:
             cards.append(file)
-    if not numbers:
+    if not compute_numbers:
         return None
-    return GpuHardware("amd", tuple(numbers), (root / "dev/kfd",), tuple(cards), card_ids=card_ids)
+    return GpuHardware("amd", tuple(compute_numbers), (root / "dev/kfd",), tuple(cards), card_ids=card_ids)
 
 
 def _amd_card_file(root: Path, node: Path) -> Path | None:

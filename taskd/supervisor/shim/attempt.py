@@ -227,48 +227,56 @@ class ShimAttempt:
                 self._require_space()
             for position in self._piped_positions:
                 self._outputs.append(self._make_output(position))
-            if (
-                self._stored_files.send
-                or self._stored_files.after_files
-                or self._start.chain
-                or self._stored_files.input
-            ):
+
+            stored = self._stored_files
+            has_files_to_unpack = stored.send or stored.after_files or stored.input or self._start.chain
+            if has_files_to_unpack:
                 self.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
             stdin = self._open_stdin()
             if self._inputs_fd is not None:
-                with open(self._directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
-                    self._staging.copy_input(self._inputs_fd, file)
-            os.umask(self._command_line.umask)
+                self._write_inputs_file(self._inputs_fd)
+
+            os.umask(self._command_line.umask)  # The files above stay private. Those below follow the user's umask.
             if self._transfer.resume is not None:
-                self._resumed = ResumedDirectory(
-                    self._directory, self._transfer, self._stored_files, self._start.name, self._on_unpacked
-                )
-                self._resumed.fill(self._staging)
-                self._close_unpacked_archives(self._stored_files.copy)
+                self._restore_resumed_directory()
             elif self._command_line.files is not None:
                 self._staging.unpack_sent(self._stored_files)
             if self._start.cached:
                 self._set_up_from_cache()
+
             self._known_files = self._staging.known_files()
             if self._start.is_guest:
-                earlier = KnownFiles.load(self._directory.top)
-                self._known_files = replace(earlier, sent=earlier.sent | self._known_files.sent)
-                if self._assignment.is_resumable:
-                    self._initial_checksum = self._directory_checksum()
+                self._adopt_earlier_directory()
             if self._resumed is not None:
                 self._resumed.former_paths.link()
                 self._copier = self._make_copier(self._resumed)
                 self._copier.start()
         except (OSError, TaskdError) as error:
-            message = f"its files cannot be put in place: {describe(error)}"
-            lacks_room = isinstance(error, OSError) and error.errno == errno.ENOSPC
-            raise command.NotStarted(
-                error_type(error), message, command.SETUP_FAILED_STATUS, lacks_room=lacks_room
-            ) from None
+            raise _setup_failure(error) from None
         if self._is_in_setup:
             self._ending.restart_timeout(time.monotonic())
             self._supervisor.send(shim_msg.SetupEnded())
         return stdin
+
+    def _write_inputs_file(self, inputs_fd: int) -> None:
+        """Write the read-only file that the task finds through INPUTS_VARIABLE."""
+        with open(self._directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
+            self._staging.copy_input(inputs_fd, file)
+
+    def _restore_resumed_directory(self) -> None:
+        """With `resume`: fill the directory with the state of the earlier attempt, if any, and with the sent files."""
+        self._resumed = ResumedDirectory(
+            self._directory, self._transfer, self._stored_files, self._start.name, self._on_unpacked
+        )
+        self._resumed.fill(self._staging)
+        self._close_unpacked_archives(self._stored_files.copy)
+
+    def _adopt_earlier_directory(self) -> None:
+        """For a guest: add the known files of the earlier attempt, and take the checksum that shows later changes."""
+        earlier = KnownFiles.load(self._directory.top)
+        self._known_files = replace(earlier, sent=earlier.sent | self._known_files.sent)
+        if self._assignment.is_resumable:
+            self._initial_checksum = self._directory_checksum()
 
     def _make_directories(self) -> None:
         """Create the attempt's directories, and check that its cached directories are accessible. Raises NotStarted.
@@ -378,6 +386,7 @@ class ShimAttempt:
             environment[INPUTS_VARIABLE] = self._directory.inputs
         if self._start.is_command:
             environment |= self._directory.variables()
+
         pipes = {
             position: output.write_end for position, output in zip(self._piped_positions, self._outputs, strict=True)
         }
@@ -388,12 +397,14 @@ class ShimAttempt:
         if self._start.is_command:
             directories.require_mounts(line.argv)
         command.require_program(line, environment)
+
         is_private = not os.path.isabs(line.cwd) and (line.submit_dir is None or self._missed_submit_dir)
         self._may_keep_directory = is_private and bool(self._start.directory)
         self._supervisor.send(shim_msg.CommandStarting(self._may_keep_directory))
         if line.has_terminal:
             terminal, environment["TERM"] = self._wait_for_terminal()
             files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
+
         self._raise_if_ending()
         self.processes.add_first(self._spawn(line, environment, files, self._cgroup_fd))
         if self._resumed is not None and self._copier is not None:
@@ -798,12 +809,14 @@ class ShimAttempt:
         self._handle_messages()
         if self._sessions:
             self._sessions.advance()
+
         for output in readable:
             # The other pipes carry a handler's answers. What the call has printed must reach the worker before them.
             if output in self._outputs[len(STANDARD_STREAMS) :]:
                 for printed in self._outputs[: len(STANDARD_STREAMS)]:
                     self._write_output(printed.copy_rest)
             self._write_output(output.copy_some if self._start.is_command else output.copy)
+
         now = time.monotonic()
         if self._termination is not None and now >= self._termination.due_at:
             self._termination.advance(now)
@@ -1009,6 +1022,12 @@ class ShimAttempt:
         # Make room for the newest warning, because the last warnings are summaries.
         self._warnings[WARNINGS_MAX - 1 :] = []
         self._warnings.append(encodable(text[:WARNING_CHARS_MAX]))
+
+
+def _setup_failure(error: OSError | TaskdError) -> command.NotStarted:
+    message = f"its files cannot be put in place: {describe(error)}"
+    lacks_room = isinstance(error, OSError) and error.errno == errno.ENOSPC
+    return command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS, lacks_room=lacks_room)
 
 
 def _signal_in(status: int) -> int:

@@ -95,26 +95,33 @@ def _select(top: str, query: FileQuery) -> tuple[FoundFiles, list[Member]]:
     start = posixpath.normpath(f"{WORK}/{query.start}")
     search = ResultSearch(top, start, query.patterns, _sent_tree(known, start, query), warnings.append)
     search.run()
-    members = []
-    for member in search.members():
-        if member.is_file and not os.access(member.path, os.R_OK):
-            warnings.append(f"not returned: {result_name(member.name)!r} cannot be read")
-        else:
-            members.append(member)
+    members = _readable_members(search, warnings)
+
     size_bytes = sum(member.size for member in members)
     is_small = size_bytes + BLOCK_BYTES * len(members) < INLINE_BYTES_MAX
-    data = _inline(members) if members and is_small else None
+    inline_archive = _inline(members) if members and is_small else None
     were_sent = [it for it in members if it.is_file and it.path.removeprefix(f"{top}/{WORK}/") in known.sent]
     found = FoundFiles(
         count=sum(member.is_file for member in members),
         size_bytes=min(size_bytes, BYTES_MAX),
         unmatched=search.unmatched,
         warnings=[encodable(text.replace(f"'{WORK}/", "'", 1)) for text in warnings[:WARNINGS_MAX]],
-        data=data,
-        is_streamed=bool(members) and data is None,
+        data=inline_archive,
+        is_streamed=bool(members) and inline_archive is None,
         sent=[encodable(result_name(it.name)) for it in were_sent[:LISTED_MAX]],
     )
     return found, members
+
+
+def _readable_members(search: ResultSearch, warnings: list[str]) -> list[Member]:
+    """The members that the search has found. A file that cannot be read is left out, with a warning."""
+    members = []
+    for member in search.members():
+        if member.is_file and not os.access(member.path, os.R_OK):
+            warnings.append(f"not returned: {result_name(member.name)!r} cannot be read")
+        else:
+            members.append(member)
+    return members
 
 
 def _about_files_above(top: str, known: KnownFiles, query: FileQuery) -> list[str]:

@@ -90,26 +90,34 @@ class AttemptSession:
         Close the session once its client is gone for good.
         """
         stream = self._stream
-        if stream is not None and len(self._input_buffer) < BUFFER_BYTES_MAX:
-            for kind, data in stream.receive():
-                self._on_frame(kind, data)
-        elif stream is not None and stream.has_write_failed:  # While we do not read, nothing else shows its end.
-            stream.close()
-            self._input_buffer.clear()
+        if stream is not None:
+            self._receive_frames(stream)
         self._write_input()
-        if stream is not None and not stream.is_closed:
+
+        if stream is None:
+            if time.monotonic() > self._detached_at + DETACHED_S_MAX:
+                self.close()
+        elif stream.is_closed:
+            self._stream = None
+            self._detached_at = time.monotonic()
+        else:
             stream.flush()
             self._send_heartbeat(stream)
             self._read_outputs(stream)
-        elif stream is not None:
-            self._stream = None
-            self._detached_at = time.monotonic()
-        elif time.monotonic() > self._detached_at + DETACHED_S_MAX:
-            self.close()
+
         may_attach_again = self.is_terminal and not self._has_sent_all
-        has_last_request = self._port_connection is not None and bool(self._input_buffer)
-        if self._stream is None and not (may_attach_again or has_last_request):
+        has_data_for_port = self._port_connection is not None and bool(self._input_buffer)
+        if self._stream is None and not (may_attach_again or has_data_for_port):
             self.close()
+
+    def _receive_frames(self, stream: StreamEnd) -> None:
+        """Handle the client's frames, unless the input buffer is full."""
+        if len(self._input_buffer) < BUFFER_BYTES_MAX:
+            for kind, data in stream.receive():
+                self._on_frame(kind, data)
+        elif stream.has_write_failed:  # While we do not read, nothing else shows that the client is gone.
+            stream.close()
+            self._input_buffer.clear()
 
     def _send_heartbeat(self, stream: StreamEnd) -> None:
         """Send an empty frame regularly, so that the client can tell a silent program from a broken connection."""
@@ -215,8 +223,11 @@ class AttemptSession:
                 stream.send(kind, data)
                 if not has_ended:
                     break
-        if self._outputs or self._has_sent_all:
-            return
+        if not self._outputs and not self._has_sent_all:
+            self._send_end(stream)
+
+    def _send_end(self, stream: StreamEnd) -> None:
+        """Send the last frame: EOF for a forwarded port, or the exit code of a process once it is known."""
         if self._port_connection is not None:
             stream.send(FrameKind.EOF)
             self._has_sent_all = True

@@ -106,28 +106,36 @@ class TaskSetup:
 
     def run(self, stored: StoredFiles) -> dict[str, str]:
         """Link the data and provide the environment. Returns the variables that activate the environment."""
-        plan = self._transfer.resume
-        is_again = self._assignment.start.reuses_directory or (plan is not None and plan.kind == "copy")
+        self._link_data(stored)
         project = self._transfer.project
-        wheelhouse = project.wheelhouse if project is not None else ""
-        view = f"{self._assignment.data_view}/files"
-        in_view = stored.data.keys() - {wheelhouse} if self._assignment.data_view else set()
-        for link, parts in stored.data.items():
-            name = os.path.basename(link)
-            path = f"{self._ensure_unpacked(link, parts)}/{name}"
-            if not os.path.lexists(path):
-                raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
-            if link in in_view:
-                path = self._add_to_view(view, link, path)
-            self._staging.link_data(link, path, is_again=is_again)
-        for parent in {parent for link in in_view for parent in PurePath(link).parents}:
-            os.chmod(f"{view}/{parent}", 0o500)  # What a program wrote there would be lost.
         if project is None or stored.environment is None:
             return {}
         with self._staging.changes_as_sent() if project.local_packages else contextlib.nullcontext():
             activation = self._provide_environment(project, stored.environment)
         # As after `conda activate` by hand, the variables of the command come last.
         return {name: value for name, value in activation.items() if name not in self._own_variables}
+
+    def _link_data(self, stored: StoredFiles) -> None:
+        """Unpack each data set into the cache if necessary, and link it into the task's directory.
+
+        With `resume`, the links lead through a view, whose path is the same in each attempt.
+        """
+        plan = self._transfer.resume
+        may_have_old_links = self._assignment.start.reuses_directory or (plan is not None and plan.kind == "copy")
+        project = self._transfer.project
+        wheelhouse = project.wheelhouse if project is not None else ""
+        view = f"{self._assignment.data_view}/files"
+        links_in_view = stored.data.keys() - {wheelhouse} if self._assignment.data_view else set()
+        for link, parts in stored.data.items():
+            name = os.path.basename(link)
+            path = f"{self._ensure_unpacked(link, parts)}/{name}"
+            if not os.path.lexists(path):
+                raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
+            if link in links_in_view:
+                path = self._add_to_view(view, link, path)
+            self._staging.link_data(link, path, is_again=may_have_old_links)
+        for parent in {parent for link in links_in_view for parent in PurePath(link).parents}:
+            os.chmod(f"{view}/{parent}", 0o500)  # What a program wrote there would be lost.
 
     def _add_to_view(self, view: str, link: str, unpacked: str) -> str:
         """Hard-link unpacked data into `view`, and return its path there.
