@@ -69,6 +69,10 @@ class Sources:
         except (ValueError, RecursionError) as error:
             self._add_problem("", f"{path}: is not valid TOML: {_printable(str(error))}")
             return
+        self._read_sections(sections, path)
+
+    def _read_sections(self, sections: Mapping[str, object], path: Path) -> None:
+        """Read each key of a parsed file, and record a problem for anything that is not a known section."""
         for section, table in sections.items():
             if section not in self._sections:
                 self._add_problem(section, f"{path}: {self._unknown_section(section)}")

@@ -246,17 +246,21 @@ class Addition:
             if worker["state"] != "up" or worker["running"]:
                 parts.append(f"no task was tried, because it is {'busy' if worker['state'] == 'up' else 'drained'}")
             else:
-                limits = (f"--deadline={TRIAL_TIMEOUT}", f"--timeout={TRIAL_TIMEOUT}")
-                where = f"--constraint=node={machine.node_name}"
-                try:
-                    self._local_machine.taskd("run", "--name=taskd node add", where, *limits, "--", "true")
-                except MachineFailed as error:
-                    raise MachineFailed(f"{error.message}\n{machine.last_log_lines()}".strip()) from None
+                self._run_trial_task(machine)
         if "scheduler" in nodes:
             parts.append("a scheduler")
         self._console.say(f"{machine.label} ready: {', '.join(filter(None, parts))}")
         if abs(offset_s := machine.facts.clock_offset_s) > CLOCK_OFFSET_S_MAX:
             self._console.warn(f"{machine.label}: its clock is off by {offset_s:+.0f} s: sudo timedatectl set-ntp true")
+
+    def _run_trial_task(self, machine: ManagedMachine) -> None:
+        """Run `true` as a task on this machine. Raises MachineFailed, with the end of the machine's log."""
+        limits = (f"--deadline={TRIAL_TIMEOUT}", f"--timeout={TRIAL_TIMEOUT}")
+        where = f"--constraint=node={machine.node_name}"
+        try:
+            self._local_machine.taskd("run", "--name=taskd node add", where, *limits, "--", "true")
+        except MachineFailed as error:
+            raise MachineFailed(f"{error.message}\n{machine.last_log_lines()}".strip()) from None
 
     def _undo(self, machines: list[ManagedMachine]) -> None:
         """Remove what this run has brought to machines that failed. Their earlier service and data stay."""
@@ -266,11 +270,12 @@ class Addition:
             """Remove the new service or the unused copy of taskd from one machine, unless it may be in use."""
             # Without nodes, the cluster has not answered, so we assume that the machine has joined.
             has_joined = not self._nodes or connected_node(self._nodes, machine.node_name, "worker") is not None
-            if machine in self._installed and (machine.roles or has_joined):
+            had_service = bool(machine.roles)
+            if machine in self._installed and (had_service or has_joined):
                 return  # It may be running tasks.
-            if machine.roles and machine.label in self._added_before:
+            if had_service and machine.label in self._added_before:
                 return
-            if machine.program and not machine.roles:
+            if machine.program and not had_service:
                 purge = [] if machine.facts.has_data else ["--purge"]
                 machine.taskd("service", "remove", "--role", ",".join(ROLES), *purge)
             elif self._program.name not in ManagedMachine(machine.shell).facts.program:

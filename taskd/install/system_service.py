@@ -31,6 +31,7 @@ from taskd.install.settings_file import change_settings
 from taskd.install.steps import Steps
 from taskd.install.unit_files import (
     CONFIG,
+    DAEMON_STATE,
     KEY,
     NEEDRESTART,
     PROGRAM,
@@ -73,7 +74,7 @@ class SystemService:
         """Raise the TaskdError that `install` would raise before its first change. The program need not exist yet."""
         self._check_permitted()
         self.daemons.check_unmasked(self._steps, request.roles)
-        refuse_obsolete_state(self._steps.root / STATE[0])
+        refuse_obsolete_state(self._steps.root / DAEMON_STATE)
         user_places = self._cluster_to_take_over(request)
         keys = self._checked_keys(request, user_places)
         if request.is_now and "scheduler" in request.roles:
@@ -108,18 +109,17 @@ class SystemService:
         user_places = self._cluster_to_take_over(request)
         keys = self._checked_keys(request, user_places)
         is_key_of_root = request.keys is None and user_places is None and keys is not None
-        if user_roles := self._roles_of_user_service():  # After an interruption, a reboot must not start it again.
-            units = [user_unit(paths.host_name(), role) for role in STOP_ORDER if role in user_roles]
-            self._run_as_user("systemctl", "--user", "disable", "--now", "--quiet", *units)
+
+        self._disable_user_service()
         if user_places is not None:
             takeover.stop_daemons(steps, user_places)
+
         has_new_units = self._write_units(request.program)
         self._write_default_settings()
-        root = [f"--root={steps.root}"] if steps.is_image else []
-        steps.run("systemd-sysusers", *root, "taskd.conf")
-        steps.run("systemd-tmpfiles", *root, "--create", "taskd.conf")
+        self._create_users_and_directories()
         if user_places is not None:
             self._take_over(user_places, request.roles)
+
         has_changed = change_settings(steps, CONFIG, {**self._missing_settings(), **request.settings}) or has_new_units
         if keys is not None:
             steps.report("store", f"the key of cluster {keys.current.fingerprint} in {self.key_path()}")
@@ -130,6 +130,29 @@ class SystemService:
             for group in GROUPS:
                 steps.run("gpasswd", "--add", self._sudo_user.pw_name, group)
         link_command(steps, self.programs, SYSTEM_COMMAND, executable_of(request.program))
+
+        unit_links = self._enable_roles(request, has_new_units=has_new_units)
+        if user_places is not None and self._sudo_user is not None and not steps.is_image:
+            takeover.delete_key(steps, self._sudo_user, self.key_path())
+        if request.is_now and not steps.is_image:
+            self._start_daemons(request, unit_links, has_new_units=has_new_units, has_changed=has_changed)
+
+    def _disable_user_service(self) -> None:
+        """Stop and disable the service of the user who has typed sudo, if there is one."""
+        if user_roles := self._roles_of_user_service():  # After an interruption, a reboot must not start it again.
+            units = [user_unit(paths.host_name(), role) for role in STOP_ORDER if role in user_roles]
+            self._run_as_user("systemctl", "--user", "disable", "--now", "--quiet", *units)
+
+    def _create_users_and_directories(self) -> None:
+        steps = self._steps
+        root = [f"--root={steps.root}"] if steps.is_image else []
+        steps.run("systemd-sysusers", *root, "taskd.conf")
+        steps.run("systemd-tmpfiles", *root, "--create", "taskd.conf")
+
+    def _enable_roles(self, request: InstallRequest, *, has_new_units: bool) -> list[Path]:
+        """Enable the roles at boot. With the package, returns the links of the units that were already enabled."""
+        steps = self._steps
+        root = [f"--root={steps.root}"] if steps.is_image else []
         if not steps.is_image:
             steps.run("systemctl", "daemon-reload")
         if has_new_units and self._is_package_installed() and (enabled := self.enabled_roles()):
@@ -137,19 +160,23 @@ class SystemService:
         links = list((steps.root / _UNITS).glob("*.wants/taskd@*.service")) if self._is_package_installed() else []
         units = [unit(role) for role in request.roles]
         steps.run("systemctl", *root, "enable", "--quiet", *units)
-        if user_places is not None and self._sudo_user is not None and not steps.is_image:
-            takeover.delete_key(steps, self._sudo_user, self.key_path())
-        if request.is_now and not steps.is_image:
-            read_at_start = [
-                steps.root / _TEMPLATE,
-                *links,
-                steps.root / CONFIG,
-                self.key_path(),
-                file_of_program(request.program),
-            ]
-            if has_new_units:
-                steps.run("systemctl", "try-restart", "--no-block", "taskd-forward@*.service")
-            self.daemons.start(steps, request.roles, read_at_start, has_changed=has_changed)
+        return links
+
+    def _start_daemons(
+        self, request: InstallRequest, links: list[Path], *, has_new_units: bool, has_changed: bool
+    ) -> None:
+        """Start the daemons, and restart those that run with outdated units, settings, key or program."""
+        steps = self._steps
+        read_at_start = [
+            steps.root / _TEMPLATE,
+            *links,
+            steps.root / CONFIG,
+            self.key_path(),
+            file_of_program(request.program),
+        ]
+        if has_new_units:
+            steps.run("systemctl", "try-restart", "--no-block", "taskd-forward@*.service")
+        self.daemons.start(steps, request.roles, read_at_start, has_changed=has_changed)
 
     def clean_up(self, request: InstallRequest) -> None:
         """Remove what the installation has replaced. Call this last, because this process may run from such a copy."""
@@ -168,7 +195,7 @@ class SystemService:
                 f"{unit(in_use[0])} is installed or runs too, and uses the same settings and key: remove it first, "
                 f"with `taskd service remove --role {in_use[0]}`"
             )
-        roles_with_state = [other for other in other_roles if (steps.root / STATE[0] / other).exists()]
+        roles_with_state = [other for other in other_roles if (steps.root / DAEMON_STATE / other).exists()]
         has_units = (steps.root / _TEMPLATE).exists()
         if has_units or self._is_package_installed():
             self._disable(*(unit(role) for role in STOP_ORDER if role in roles))
@@ -181,19 +208,24 @@ class SystemService:
             forwards = (steps.root / _UNITS).glob("*.wants/taskd-forward@*.service")
             self._disable(*_TASKS, "taskd_daemons.slice", *(path.name for path in forwards))
         self._remove_unit_files()
-        if is_purge and roles_with_state:
+        if is_purge:
+            self._purge(roles, roles_with_state)
+        else:
+            steps.report("keep", f"/{CONFIG} and /{DAEMON_STATE}; --purge removes them")
+        remove_copies(steps, SYSTEM_PROGRAMS, SYSTEM_COMMAND)
+
+    def _purge(self, roles: Sequence[str], other_roles_with_state: Sequence[str]) -> None:
+        """Remove the state of these roles. What all roles share goes too, unless another role still has state."""
+        steps = self._steps
+        if other_roles_with_state:
             for role in roles:
-                steps.remove(f"{STATE[0]}/{role}")
-            steps.report(
-                "keep", f"/{STATE[0]} and /{CONFIG}, with the state of a {roles_with_state[0]}: purge that role too"
-            )
-        elif is_purge:
+                steps.remove(f"{DAEMON_STATE}/{role}")
+            other = other_roles_with_state[0]
+            steps.report("keep", f"/{DAEMON_STATE} and /{CONFIG}, with the state of a {other}: purge that role too")
+        else:
             for path in (str(Path(CONFIG).parent), *STATE, "run/taskd"):
                 steps.remove(path)
             steps.report("keep", f"the users {', '.join(USERS)}: they may still own files")
-        else:
-            steps.report("keep", f"/{CONFIG} and /{STATE[0]}; --purge removes them")
-        remove_copies(steps, SYSTEM_PROGRAMS, SYSTEM_COMMAND)
 
     def _remove_unit_files(self) -> None:
         """Remove the units and the files that were installed with them, except one that belongs to the package."""
@@ -297,12 +329,17 @@ class SystemService:
                 steps.report("skip", f"{user_places.config}/{name}: create these again for the service")
         path = Path(user_places.config, paths.CONFIG_NAME)
         if path.exists():
-            own = settings.load(path, {})
-            changed = {key for keys in settings.changes(settings.Config(), own) for key in keys}
-            values = {key: settings.value_of(own, key) for key in _SETTINGS_OF_THE_CLUSTER if key in changed}
-            change_settings(steps, CONFIG, values)
-            if others := changed - values.keys():
-                steps.report("skip", f"{', '.join(sorted(others))} of {path}: if needed, copy them to /{CONFIG}")
+            self._copy_cluster_settings(path)
+
+    def _copy_cluster_settings(self, path: Path) -> None:
+        """Copy the settings that identify the cluster from a user's file, and report the other settings in it."""
+        steps = self._steps
+        user_settings = settings.load(path, {})
+        changed_keys = {key for keys in settings.changes(settings.Config(), user_settings) for key in keys}
+        values = {key: settings.value_of(user_settings, key) for key in _SETTINGS_OF_THE_CLUSTER if key in changed_keys}
+        change_settings(steps, CONFIG, values)
+        if others := changed_keys - values.keys():
+            steps.report("skip", f"{', '.join(sorted(others))} of {path}: if needed, copy them to /{CONFIG}")
 
     # -- Steps and checks ----------------------------------------------------------------------------------------------
 
@@ -319,7 +356,7 @@ class SystemService:
             if taken_over != usual.cluster:
                 cluster = taken_over
         cluster = str(request.settings.get("node.cluster", cluster))
-        refuse_other_cluster(self._steps.root / (node.state_dir.lstrip("/") or STATE[0]), cluster)
+        refuse_other_cluster(self._steps.root / (node.state_dir.lstrip("/") or DAEMON_STATE), cluster)
         if user_places is not None:
             refuse_other_cluster(Path(user_places.state), cluster)
 

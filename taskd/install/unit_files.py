@@ -26,7 +26,8 @@ USERS = ("taskd", "taskd-task", "taskd-task-NN", "taskd-forward")
 CONFIG = "etc/taskd/taskd.toml"
 KEY = "var/lib/taskd/cluster.key"
 NEEDRESTART = "etc/needrestart/conf.d/taskd.conf"
-STATE = ("var/lib/taskd", "var/lib/taskd-tasks", "var/cache/taskd")
+DAEMON_STATE = "var/lib/taskd"
+STATE = (DAEMON_STATE, "var/lib/taskd-tasks", "var/cache/taskd")
 PROGRAM = "/usr/bin/taskd"
 
 # The settings in which a service differs from a daemon that is started by hand.

@@ -14,6 +14,7 @@ from types import FrameType
 
 from taskd.client import endpoints
 from taskd.client.output_stream import follow_output
+from taskd.client.request import Json
 from taskd.client.result_stream import wait_for_result
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
@@ -36,19 +37,14 @@ def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[
     variables = environment.of_submitter(os.environ)
     options = read_variables(opt.SRUN_VARIABLES_OUTSIDE_JOB, variables, given)
     options.update(given, opt.ALTERNATIVES)
-    name = options.text(opt.JOB_NAME) or os.path.basename(command[0])
-    task = job_submission.task_of(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
-    if opt.CPUS_PER_TASK in options:
-        task["env"]["SRUN_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
     has_terminal = bool(options.get(opt.PTY))
+    task = _task_of(options, command, has_terminal=has_terminal)
     if has_terminal:
-        task["terminal"] = True
-        if not task["timeout"] and opt.TIME not in options:
-            del task["timeout"]  # The default for a terminal applies.
         script = f"#!/bin/bash\nexec {shlex.join(['srun', *arguments])} </dev/tty\n"
     else:
         script = _script(arguments, b"" if opt.INPUT in options else _read_input())
     job = job_submission.input_of(options, script, (), variables)
+
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
     with connect() as transport:
@@ -70,10 +66,25 @@ def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[
             transport.request(endpoints.cancel_once(task_id))
             print(f"srun: job {job_number} is cancelled", file=sys.stderr, flush=True)
             raise
-    if result["state"] != "succeeded" and (result["state"] != "failed" or not result["exit_code"]):
+
+    has_failed_by_itself = result["state"] == "failed" and result["exit_code"]
+    if result["state"] != "succeeded" and not has_failed_by_itself:
         state = result["state"].replace("_", " ")
         print(f"srun: error: job {job_number}: {state}. {result['reason']}".rstrip(". "), file=sys.stderr)
     return job_submission.exit_code(result) or (0 if is_complete else 1)
+
+
+def _task_of(options: GivenOptions, command: Sequence[str], *, has_terminal: bool) -> Json:
+    """The task for a job in the foreground: as for sbatch, but never repeated after its worker is lost."""
+    name = options.text(opt.JOB_NAME) or os.path.basename(command[0])
+    task = job_submission.task_of(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
+    if opt.CPUS_PER_TASK in options:
+        task["env"]["SRUN_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
+    if has_terminal:
+        task["terminal"] = True
+        if not task["timeout"] and opt.TIME not in options:
+            del task["timeout"]  # The default for a terminal applies.
+    return task
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:

@@ -236,7 +236,7 @@ def _wait_for_script(pid: int, job: JobInput, started_at: float, error_file: int
             event: signal.struct_siginfo | None = signal.sigwaitinfo(awaited)
         else:
             event = signal.sigtimedwait(awaited, max(0.0, warn_at - time.monotonic()))
-        if event is None:
+        if event is None:  # The warning is due.
             warn_at = math.inf
             target: job_processes.Target = "script" if job.signals_script else "steps"
             job_processes.send_signal(os.environ["TASKD_TASK_DIR"], target, job.signal)
@@ -245,13 +245,22 @@ def _wait_for_script(pid: int, job: JobInput, started_at: float, error_file: int
                 with suppress(OSError):
                     os.mknod(job_processes.termination_marker(os.environ["TASKD_TASK_DIR"]))
                 _report_cancellation(error_file, is_time_up=time.monotonic() > limit_at - LIMIT_MARGIN_S)
-        elif (ended := os.waitpid(pid, os.WNOHANG))[0]:
-            if not os.WIFSTOPPED(ended[1]):
-                return os.waitstatus_to_exitcode(ended[1])
-            # A stop is reported only if the script has made this process its tracer. Let it continue.
-            from taskd.system import linux  # ctypes would slow down the start of each job.
+        elif (exit_code := _reap_script(pid)) is not None:
+            return exit_code
 
-            linux.stop_tracing(*ended)
+
+def _reap_script(pid: int) -> int | None:
+    """After SIGCHLD: the script's exit code or negative signal number. None if the script has not ended."""
+    changed_pid, status = os.waitpid(pid, os.WNOHANG)
+    if changed_pid == 0:
+        return None
+    if not os.WIFSTOPPED(status):
+        return os.waitstatus_to_exitcode(status)
+    # A stop is reported only if the script has made this process its tracer. Let it continue.
+    from taskd.system import linux  # ctypes would slow down the start of each job.
+
+    linux.stop_tracing(changed_pid, status)
+    return None
 
 
 def _report_cancellation(error_file: int, *, is_time_up: bool) -> None:

@@ -206,24 +206,30 @@ def check_machines(transport: Transport, task: Json, command: str, other_way: Ca
             command,
             f"the job will see no GPU, because the partition {task['queue']} does not provide one: add --gpus=1",
         )
+    explanation = _explain_plan(transport, task)
+    possible_nodes = [node for node in explanation["nodes"] if node["ever"] is not False]
+    never_runs_as_owner = all(node.get("runs_as_owner") is False for node in possible_nodes)
+    if possible_nodes and never_runs_as_owner and "cwd" not in task:
+        warn(command, f"{NOT_AS_SUBMITTER}\n{other_way()}" if other_way else NOT_AS_SUBMITTER)
+    if explanation["reason"] != "NoMatchingNode":
+        return
+    if explanation["nodes"] and all(node["ever"] is False for node in explanation["nodes"]):
+        advice = "Ask for less, or see what the machines have: sinfo -N -o '%N %c %m %G %f'"
+        raise InvalidRequest(f"Requested node configuration is not available: {explanation['text']}. {advice}")
+    warn(command, f"the job has to wait: {explanation['text']}")
+
+
+def _explain_plan(transport: Transport, task: Json) -> Json:
+    """Ask the leader where this task could run, without submitting it. Raises InvalidRequest, ApiError."""
     try:
-        why = json.loads(transport.request(endpoints.plan(endpoints.encode(task))))["explanation"]
+        explanation: Json = json.loads(transport.request(endpoints.plan(endpoints.encode(task))))["explanation"]
     except ApiError as error:
         if error.status == 404 and task.get("after"):
             place = int(re.sub(r"\D", "", error.field or "") or 0)  # The field is, for example, "after[2]".
             _, _, unknown = task["after"][place].rpartition(":")
             raise InvalidRequest(f"Job dependency problem: there is no job {unknown}. sacct lists all") from None
         raise
-    able = [node for node in why["nodes"] if node["ever"] is not False]
-    never_runs_as_owner = all(node.get("runs_as_owner") is False for node in able)
-    if able and never_runs_as_owner and "cwd" not in task:
-        warn(command, f"{NOT_AS_SUBMITTER}\n{other_way()}" if other_way else NOT_AS_SUBMITTER)
-    if why["reason"] != "NoMatchingNode":
-        return
-    if why["nodes"] and all(node["ever"] is False for node in why["nodes"]):
-        advice = "Ask for less, or see what the machines have: sinfo -N -o '%N %c %m %G %f'"
-        raise InvalidRequest(f"Requested node configuration is not available: {why['text']}. {advice}")
-    warn(command, f"the job has to wait: {why['text']}")
+    return explanation
 
 
 def submit(transport: Transport, task: Json, job: JobInput) -> tuple[str, int]:

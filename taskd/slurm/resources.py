@@ -38,31 +38,37 @@ def resources_of(options: GivenOptions) -> ResourceRequest:
     InvalidRequest if the options contradict each other, or need several machines.
     """
     tasks = options.get(opt.NTASKS) or options.get(opt.NTASKS_PER_NODE)
-    gpus = max(gpu_count(options, opt.GPUS_PER_NODE), gpu_count(options, opt.GRES))
-    if gpus and gpu_count(options, opt.GPUS) > gpus:
-        raise InvalidRequest("--gpus exceeds the GPUs per node, but a job has one machine: give only --gpus")
-    gpus = gpus or gpu_count(options, opt.GPUS)
-    if per_task := gpu_count(options, opt.GPUS_PER_TASK):
-        tasks = tasks or gpus // per_task or 1
-        gpus = max(gpus, per_task * tasks)
-    if per_gpu := options.get(opt.NTASKS_PER_GPU):
+    gpus = _gpus_for_job(options)
+    if gpus_per_task := gpu_count(options, opt.GPUS_PER_TASK):
+        tasks = tasks or gpus // gpus_per_task or 1
+        gpus = max(gpus, gpus_per_task * tasks)
+    if tasks_per_gpu := options.get(opt.NTASKS_PER_GPU):
         if not (gpus or tasks):
             raise InvalidRequest("--ntasks-per-gpu needs a number of GPUs or tasks: add --gpus=N")
-        tasks = tasks or gpus * per_gpu
-        gpus = gpus or ceil(tasks / per_gpu)
+        tasks = tasks or gpus * tasks_per_gpu
+        gpus = gpus or ceil(tasks / tasks_per_gpu)
     cpus = _cpus(options, tasks or 1, gpus)
-    asked = []
+    generic_resources = []
     for option in GPU_OPTIONS:
         listed = options.get(option) or ()
-        asked += [resource for resource in listed if resource.amount]
+        generic_resources += [resource for resource in listed if resource.amount]
     return ResourceRequest(
         tasks=tasks,
         cpus=cpus,
         gpus=gpus,
         memory_bytes=_memory_bytes(options, cpus, gpus),
-        others={resource.name: resource.amount for resource in asked if resource.name != GPU},
-        models=list(dict.fromkeys(resource.model for resource in asked if resource.model)),
+        others={resource.name: resource.amount for resource in generic_resources if resource.name != GPU},
+        models=list(dict.fromkeys(resource.model for resource in generic_resources if resource.model)),
     )
+
+
+def _gpus_for_job(options: GivenOptions) -> int:
+    """The number of GPUs from --gpus-per-node or --gres, or else from --gpus. Raises InvalidRequest."""
+    per_node = max(gpu_count(options, opt.GPUS_PER_NODE), gpu_count(options, opt.GRES))
+    total = gpu_count(options, opt.GPUS)
+    if per_node and total > per_node:
+        raise InvalidRequest("--gpus exceeds the GPUs per node, but a job has one machine: give only --gpus")
+    return per_node or total
 
 
 def gpu_count(options: GivenOptions, option: Option[list[GenericResource]]) -> int:

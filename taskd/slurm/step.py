@@ -57,17 +57,13 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
         return errno.ENOENT
     if plan.tasks > 1:
         mpi.check_program(options.text(opt.MPI), [program, *command[1:]], plan.tasks)
+
     # A step inside a task of another step would wait for ever for the CPUs of its own parent.
     overlaps = bool(options.get(opt.OVERLAP)) or "SLURM_STEP_ID" in os.environ
     demand = StepDemand() if overlaps else StepDemand(plan.cpus, plan.gpus or 0, plan.memory_bytes)
     share = _wait_for_share(directory, allocation, demand, options)
-    # A step without GPUs of its own shares the visible ones: as many as it asks for, or all.
-    gpus = share.gpus or _visible_gpus(allocation)[: plan.gpus]
-    common = _step_variables(options, plan, share, allocation)
-    environments = [common | {"SLURM_PROCID": str(task), "SLURM_LOCALID": str(task)} for task in range(plan.tasks)]
-    if allocation.gpus:
-        for task, environment in enumerate(environments):
-            environment.update(_gpu_variables(allocation, gpus, plan.binding.of_task(task, gpus)))
+    environments = _task_environments(options, plan, share, allocation)
+
     if options.get(opt.PTY):
         return _run_at_terminal(program, command, environments)
     code = StepTasks(options, program, command, environments, allocation).run()
@@ -75,6 +71,20 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
     if code and plan.tasks == 1 and mpi.needs_pmix(program):
         print("srun: this is an Open MPI program. If MPI has failed, start it with mpirun instead", file=sys.stderr)
     return code
+
+
+def _task_environments(
+    options: GivenOptions, plan: StepPlan, share: StepShare, allocation: JobAllocation
+) -> list[dict[str, str]]:
+    """The environment variables of each task of a step, with its rank and its GPUs."""
+    # A step without GPUs of its own shares the visible ones: as many as it asks for, or all.
+    gpus = share.gpus or _visible_gpus(allocation)[: plan.gpus]
+    common = _step_variables(options, plan, share, allocation)
+    environments = [common | {"SLURM_PROCID": str(task), "SLURM_LOCALID": str(task)} for task in range(plan.tasks)]
+    if allocation.gpus:
+        for task, environment in enumerate(environments):
+            environment.update(_gpu_variables(allocation, gpus, plan.binding.of_task(task, gpus)))
+    return environments
 
 
 def _run_at_terminal(program: str, command: Sequence[str], environments: list[dict[str, str]]) -> int:
