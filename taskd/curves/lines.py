@@ -193,20 +193,21 @@ def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
     parts = _NUMBER_IN_TEXT.split(line)  # Gaps and numbers alternate, with a gap at each end.
     gaps = parts[::2]
     numbers = parts[1::2]
+
     has_splits_behind = _SPLIT_BEHIND.match(gaps[-1]) is not None  # "acc: 0.9 (train) acc: 0.8 (test)"
-    split = ""
+    data_split = ""  # such as "train" or "test"
     end = 0  # of the current number in the line
     for number, (before, after) in zip(numbers, pairwise(gaps), strict=True):
         end += len(before) + len(number)
         label = _label(before[-_CONTEXT_CHARS:])
         if has_splits_behind:
             behind = _SPLIT_BEHIND.match(after)
-            split = behind["split"] if behind else ""
+            data_split = behind["split"] if behind else ""
         elif label.split:
-            split = label.split
+            data_split = label.split
         if not label.name or not _is_value(label, number, after):
             continue
-        name = f"{split} {label.name}" if split and label.takes_split else label.name
+        name = f"{data_split} {label.name}" if data_split and label.takes_split else label.name
         name = name[-METRIC_NAME_CHARS_MAX:]
         if label.axis is None and _AMBIGUOUS.match(line, end):
             yield name, None, _percentage(number, line[end:])

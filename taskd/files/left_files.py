@@ -136,31 +136,33 @@ def survey(
         inner = path.removeprefix(f"{top}/")
         return inner.removeprefix(f"{WORK}/") if inner.startswith(f"{WORK}/") else f"../{inner}"
 
-    left = {}
+    left_sizes = {}
     modified_utc = {}
     unreadable: list[str] = []
     size_bytes = 0
     inodes = 1
-    linked: set[int] = set()  # the inodes with several names whose bytes are counted
+    hard_linked: set[int] = set()  # the inodes with several names whose bytes are counted
     if has_ended:
         _set_mode(top, stat.S_IRWXU)
     for path, status in _walk(top, unreadable):
         if has_ended and stat.S_ISDIR(status.st_mode) and status.st_mode & _READABLE != _READABLE:
             _set_mode(path, stat.S_IMODE(status.st_mode) | _READABLE)
-        if status.st_ino not in linked:
+
+        if status.st_ino not in hard_linked:
             size_bytes += status.st_blocks * 512
         if status.st_nlink > 1:
-            linked.add(status.st_ino)
+            hard_linked.add(status.st_ino)
         inodes += 1
         if inodes == MANY:
             on_many()
+
         if stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode):
             name = name_of(path)
             if _NO_RESULTS.isdisjoint(name.split("/")) and not is_known(name, path, status):
-                left[name] = status.st_size
+                left_sizes[name] = status.st_size
                 modified_utc[name] = status.st_mtime
-    left |= dict.fromkeys(map(name_of, unreadable), 0)
-    return DirectorySurvey(left, DiskUsage(size_bytes, inodes), modified_utc)
+    left_sizes |= dict.fromkeys(map(name_of, unreadable), 0)
+    return DirectorySurvey(left_sizes, DiskUsage(size_bytes, inodes), modified_utc)
 
 
 def _set_mode(path: str, mode: int) -> None:

@@ -238,21 +238,24 @@ class ResultSearch:
             # reach.
             path = self._tree.resolve(path)
             status = self._tree.status(path)
+
         if not stat.S_ISDIR(status.st_mode):
             if is_match and not stat.S_ISREG(status.st_mode):
                 raise _NotReturned(f"{name!r} is neither a file nor a directory")
             if is_match:
                 self._record_match(name, path, status, link)
             return
+
         if any(os.path.samestat(status, parent) for parent in parents):
             raise _NotReturned(f"{name!r} is a link to a directory that contains it")
         if len(parents) + 1 >= DEPTH_MAX:
             raise _NotReturned(f"{name.partition('/')[0]!r} has more than {DEPTH_MAX} levels of directories")
         count_before = len(self.changed)
         self._search_in(name, path, (*parents, status), link)
+
         # If only this directory's permissions keep others from reading the results just found, they must travel too.
-        contents = itertools.islice(reversed(self.changed.values()), len(self.changed) - count_before)
-        if any(member.mode & ~status.st_mode & READ_BY_OTHERS for member in contents):
+        just_found = itertools.islice(reversed(self.changed.values()), len(self.changed) - count_before)
+        if any(member.mode & ~status.st_mode & READ_BY_OTHERS for member in just_found):
             self._private_directories.append(self._tree.member(name, path, status))
         if link is None and (is_match or len(self.changed) > count_before):
             self.directories.append(self._tree.member(name, path, status))

@@ -134,7 +134,7 @@ def _pax_record(key: bytes, value: bytes) -> bytes:
 
 def headers(file: BinaryIO) -> Iterator[Header]:
     """The header of each member. The caller reads the content and the padding after each. Raises ProtocolError."""
-    extended: dict[bytes, bytes] = {}
+    extended: dict[bytes, bytes] = {}  # values from pax or GNU extension headers, which override the next header
     while (block := read_exactly(file, BLOCK_BYTES)) != END[:BLOCK_BYTES]:
         flag, name, mode, size, seconds, target = _read_block(block)
         if flag == _PAX or flag in _GNU_KEYS:
@@ -145,16 +145,19 @@ def headers(file: BinaryIO) -> Iterator[Header]:
             continue
         if flag in _UNSUPPORTED_FLAGS or b"sparse" in b" ".join(extended):
             raise ProtocolError("the archive has hard links or sparse files: use `tar --hard-dereference`, without -S")
+
         name = extended.get(b"path", name)
         target = extended.get(b"linkpath", target)
         size = _billionths(extended[b"size"]) // NS_PER_S if b"size" in extended else size
         modified_ns = _billionths(extended[b"mtime"]) if b"mtime" in extended else seconds * NS_PER_S
         extended = {}
+
         if not 0 <= size <= FILE_BYTES_MAX or len(name) > PATH_BYTES_MAX or len(target) > PATH_BYTES_MAX:
             raise ProtocolError("the archive is damaged: a size in it is impossible")
         if b"\0" in name + target:
             raise ProtocolError("the archive is damaged: a name in it contains a NUL character")
-        kind = stat.S_IFDIR if flag == b"\0" and name.endswith(b"/") else _TYPES.get(flag, 0)
+        is_v7_directory = flag == b"\0" and name.endswith(b"/")  # The oldest format has no flag for directories.
+        kind = stat.S_IFDIR if is_v7_directory else _TYPES.get(flag, 0)
         modified_ns = max(0, min(modified_ns, (_NUMBER_MAX + 1) * NS_PER_S - 1))
         yield Header(name_text(name), kind | mode & PERMISSIONS, size, modified_ns, name_text(target))
 

@@ -292,19 +292,20 @@ class FileProcess:
         if not client.has_valid_key():
             raise Forbidden("this cluster key is no longer accepted")
         name = request.path.removeprefix("/v1/files/")
-        task = None
+        task_rights = None
         if not client.node_id:
-            task = rights_of(self._secret, request.headers.get("Authorization", "").removeprefix("Bearer "))
+            task_rights = rights_of(self._secret, request.headers.get("Authorization", "").removeprefix("Bearer "))
             try:
                 await client.admit()
             except DirectoryHangs:
-                if task is None:  # The key of a task is enough to store its results.
+                if task_rights is None:  # The key of a task is enough to store its results.
                     raise
         if not (client.node_id or client.caller):
-            if task is None:
+            if task_rights is None:
                 raise Forbidden("this user may not use this socket")
             if request.method != "PUT" and not (_is_about_pack(request) or request.path.startswith(STREAMS_PATH)):
                 raise Forbidden("a task may only store its results")
+
         if request.path.startswith(STREAMS_PATH):
             return await self._serve_stream(request, client)
         # The daemon is an administrator, except when it acts for a user.
@@ -313,17 +314,18 @@ class FileProcess:
             if not (client.is_scheduler or is_local_admin):
                 raise NotFound
             return await self._answer_about_store(request, client, name)
-        used = request.headers.get(replication.USED_HEADER) if client.is_scheduler else None
-        used_utc = None if used is None else float(used)
+
+        used_header = request.headers.get(replication.USED_HEADER) if client.is_scheduler else None
+        used_utc = None if used_header is None else float(used_header)
         match request.method:
             case "GET" | "HEAD":
                 return await self._get(request, client, name, used_utc)
-            case "PUT" if used_utc is not None:
+            case "PUT" if used_utc is not None:  # Only replication sends a time of last use.
                 return await self._put_replica(request, name, used_utc)
             case "PUT":
-                return await self._put(request, client, name, task)
+                return await self._put(request, client, name, task_rights)
             case "POST" | "DELETE" if _is_about_pack(request):
-                return await self._keep_or_release(request, name, _sender(request, client, task), client)
+                return await self._keep_or_release(request, name, _sender(request, client, task_rights), client)
             case "DELETE":
                 return await self._delete(request, client, name)
             case "POST" if client.is_scheduler:
@@ -399,6 +401,7 @@ class FileProcess:
                 response = await send_while_fetching(request, self._replicas.fetch(name), arriving)
                 if response is not None:
                     return response
+
         if client.is_scheduler and replication.CLEANED_HEADER in request.headers:
             await asyncio.to_thread(self._store.clean, name)
             self._store.release(name)
@@ -406,18 +409,21 @@ class FileProcess:
             self._store.renew(name, used_utc)
         elif self._is_cache:
             self._store.renew(name)
-        headers = {}
-        if client.is_scheduler:
-            # Check that the archive exists before reading its sender. Otherwise an archive that arrives in between
-            # would be sent without its sender.
-            try:
-                headers[replication.USED_HEADER] = str(self._store.path(name).stat().st_mtime)
-            except FileNotFoundError:
-                raise self._store.why_absent(name) from None
-            headers[replication.SENDER_HEADER] = self._store.sender(name).text
+
+        headers = self._replica_headers(name) if client.is_scheduler else {}
         if request.method == "HEAD" or "Range" in request.headers:
             return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
         return await send_stored(request, self._store, name, headers, on_damaged=self._replicas.compare_now.set)
+
+    def _replica_headers(self, name: str) -> dict[str, str]:
+        """The headers from which another scheduler learns an archive's time of last use and its sender."""
+        # Check that the archive exists before reading its sender. Otherwise an archive that arrives in between would
+        # be sent without its sender.
+        try:
+            used_utc = self._store.path(name).stat().st_mtime
+        except FileNotFoundError:
+            raise self._store.why_absent(name) from None
+        return {replication.USED_HEADER: str(used_utc), replication.SENDER_HEADER: self._store.sender(name).text}
 
     async def _put(
         self, request: web.BaseRequest, client: FilesConnection, name: str, task: TaskRights | None

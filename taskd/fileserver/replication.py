@@ -164,9 +164,8 @@ class Copies:
         """Try each scheduler, the leader first. If none sends the archive, raise the most informative error."""
         cluster = self._other_schedulers.cluster
         problem: TaskdError = self._store.why_absent(name)
-        if not self._other_schedulers.is_led_from_here and all(
-            port.node_id != cluster.leader for port in cluster.schedulers
-        ):
+        is_leader_listed = any(port.node_id == cluster.leader for port in cluster.schedulers)
+        if not self._other_schedulers.is_led_from_here and not is_leader_listed:
             problem = NoLeader()
         for port in sorted(cluster.schedulers, key=lambda port: port.node_id != cluster.leader):
             try:
@@ -280,26 +279,26 @@ class Copies:
         Archives that only the other has are added to `lacking`, with their times of last use. We also adopt the
         leader's times of last use, and renew our old archives that have not expired on the other scheduler.
         """
-        on_their_way = self._in_transit()
+        in_transit = self._in_transit()
         # List our own archives first. Otherwise an archive that arrives in between would seem to be missing on the
         # other scheduler.
         ours = {name: used_utc for name, used_utc, _ in await asyncio.to_thread(self._store.all)}
-        on_their_way |= self._in_transit()
+        in_transit |= self._in_transit()
         try:
             theirs = await self._listing_of(port)
         except Unavailable as error:
             return error.message
+
         if port.node_id == self._other_schedulers.cluster.leader:
-            for name in ours.keys() & theirs.keys():
-                if ours[name] != theirs[name]:
-                    self._store.renew(name, theirs[name])
-        safe_there = [
+            self._adopt_times_of_use(ours, theirs)
+        wanted_here = [
             it for it in self._unexpired(theirs) - ours.keys() if not self._store.is_cleaned_copy(it, theirs[it])
         ]
-        for name in filter(self._store.is_old, safe_there):
+        for name in filter(self._store.is_old, wanted_here):
             self._store.renew(name, theirs[name])
-        only_theirs = [name for name in safe_there if not self._store.path(name).exists()]
-        only_ours = self._unexpired(ours) - theirs.keys() - on_their_way - self._replication_tasks.keys()
+
+        only_theirs = [name for name in wanted_here if not self._store.path(name).exists()]
+        only_ours = self._unexpired(ours) - theirs.keys() - in_transit - self._replication_tasks.keys()
         lacking.update((name, theirs[name]) for name in only_theirs)
         if only_ours:
             archives = _archive_count_text(len(only_ours))
@@ -307,6 +306,12 @@ class Copies:
         if only_theirs:
             return f"the leader still has to fetch {_archive_count_text(len(only_theirs))} from {port.name}"
         return ""
+
+    def _adopt_times_of_use(self, ours: dict[str, float], leaders: dict[str, float]) -> None:
+        """Give the archives that both stores have the leader's time of last use."""
+        for name in ours.keys() & leaders.keys():
+            if ours[name] != leaders[name]:
+                self._store.renew(name, leaders[name])
 
     def _in_transit(self) -> set[str]:
         """The archives that this node is receiving, or sending to the standbys."""

@@ -11,7 +11,7 @@ import contextlib
 import re
 import socket
 from collections.abc import Callable
-from typing import cast
+from typing import NamedTuple, cast
 
 from taskd.errors import Conflict, NoLeader, NotFound, Unavailable
 from taskd.fileserver.schedulers import FilesPort, OtherSchedulers
@@ -71,12 +71,20 @@ class SplicedEnd(asyncio.Protocol):
         self._previous_protocol.connection_lost(exc)
 
 
+class _UnpairedEnd(NamedTuple):
+    """The end of a stream that has arrived first, and waits for the other end."""
+
+    side: str
+    transport: asyncio.Transport
+    joined: asyncio.Future[SplicedEnd]
+
+
 class StreamRelay:
     """The streams of one file process."""
 
     def __init__(self, others: OtherSchedulers) -> None:
         self._other_schedulers = others
-        self._unpaired_ends: dict[str, tuple[str, asyncio.Transport, asyncio.Future[SplicedEnd]]] = {}  # by stream
+        self._unpaired_ends: dict[str, _UnpairedEnd] = {}  # by stream
 
     async def serve(
         self, path: str, transport: asyncio.Transport, *, is_local: bool, is_allowed: Callable[[], bool]
@@ -137,7 +145,7 @@ class StreamRelay:
     async def _wait_for_other(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
         """Wait until the other end of a stream arrives and joins this one. Raises Unavailable after a timeout."""
         joined: asyncio.Future[SplicedEnd] = asyncio.get_running_loop().create_future()
-        self._unpaired_ends[name] = side, transport, joined
+        self._unpaired_ends[name] = _UnpairedEnd(side, transport, joined)
         try:
             await asyncio.wait([joined], timeout=JOIN_TIMEOUT_S)
         finally:

@@ -70,17 +70,27 @@ class SentFiles:
         First remove the outdated sent files that the task has not changed, then move the new versions in. Those get the
         current time, so that `make` and Python notice them.
         """
-        before = self._history.sent
-        outdated = [name for name in before if not self._is_same_as_before(name)]
+        removed = self._remove_outdated()
+        self._install_new_versions(removed, is_result)
+
+    def _remove_outdated(self) -> set[bytes]:
+        """Drop outdated sent files from the history. Remove those that the task has not changed, and return them."""
+        sent_before = self._history.sent
+        outdated = [name for name in sent_before if not self._is_same_as_before(name)]
         removed = {name for name in sorted(outdated, reverse=True) if self._remove_if_as_sent(name)}
         for name in outdated:
-            was_directory = stat.S_ISDIR(before.pop(name).mode)
+            was_directory = stat.S_ISDIR(sent_before.pop(name).mode)
             if name in removed and name not in self._files and not was_directory:
                 self.updated.append(name)
+        return removed
+
+    def _install_new_versions(self, removed: set[bytes], is_result: IsResult) -> None:
+        """Move in the sent files that the history lacks. `removed` names those whose old version is already gone."""
+        up_to_date = self._history.sent
         now_ns = time.time_ns()
         parents = set(map(os.path.dirname, self._files))
         for name, sent in self._files.items():
-            if name in before or name in parents:  # A directory is made for the first file that needs it.
+            if name in up_to_date or name in parents:  # A directory is made for the first file that needs it.
                 continue
             if stat.S_ISDIR(sent.mode):
                 if name in removed or not is_result(name):
