@@ -470,9 +470,10 @@ async def _next_part(response: aiohttp.ClientResponse) -> bytes:
     """
     while True:
         try:
-            async with asyncio.timeout(CONNECTION_CHECK_S):
+            async with asyncio.timeout(CONNECTION_CHECK_S) as timeout:
                 return await response.content.readany()
         except TimeoutError:
-            continue
+            if not timeout.expired():  # It comes from the connection, and each further read would raise it at once.
+                raise
         except RuntimeError as error:  # aiohttp's error for a read from a closed connection
             raise aiohttp.ClientPayloadError("the body of the answer cannot be read as HTTP") from error
