@@ -145,9 +145,12 @@ def remove_contents(path: str) -> bool:
 
 def _flatten(top: int, name: str, pending: list[str]) -> None:
     """Remove the directory `name` in `top`. Its subdirectories move to `top`, and are added to `pending`."""
-    with contextlib.suppress(OSError):  # Most are empty.
-        os.rmdir(name, dir_fd=top)
+    try:
+        os.rmdir(name, dir_fd=top)  # Most are empty.
         return
+    except OSError as error:
+        if error.errno == errno.EBUSY:  # A mount point: the files in it are not the task's.
+            raise
     os.chmod(name, 0o700, dir_fd=top)
     directory = os.open(name, _OPEN_DIRECTORY, dir_fd=top)
     try:

@@ -24,6 +24,7 @@ from taskd.files.archive import HashingWriter, decompress
 from taskd.files.keys import rights_of
 from taskd.protocol.messages import AttemptKey
 from taskd.supervisor.machine_check import MACHINE_ERROR
+from taskd.supervisor.workdirs import remove_contents
 from tests.runner.programs import PYTHON
 from tests.support.packing import write_paths
 from tests.support.stage import End, Stage, new_key, until
@@ -180,6 +181,22 @@ async def test_a_disk_from_which_no_sent_program_can_run_is_a_fault_of_the_machi
     async with Stage(noexec_directory) as stage:
         end = await stage.run(shutil.copy("/bin/true", noexec_directory))
     assert (end.error.type, "noexec" in end.error.message) == (MACHINE_ERROR, True)
+
+
+@pytest.mark.parametrize("name", ["data", "work/data"])
+def test_files_that_a_task_has_left_mounted_are_not_removed(tmp_path, name):
+    shared = tmp_path / "shared"
+    shared.mkdir()
+    (shared / "only-copy").touch()
+    mount_point = tmp_path / "top" / name
+    mount_point.mkdir(parents=True)
+    if subprocess.run(["mount", "--bind", shared, mount_point], check=False).returncode:
+        pytest.skip("mounting takes root")
+    try:
+        assert not remove_contents(str(tmp_path / "top"))
+    finally:
+        subprocess.run(["umount", "--lazy", mount_point], check=True)
+    assert (shared / "only-copy").exists()
 
 
 async def test_a_checkpoint_that_is_saved_after_the_time_limit_is_sent(stage, files):
