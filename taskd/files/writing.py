@@ -52,7 +52,16 @@ def replace_file(path: str, header: Header, content: Iterable[bytes], on_bytes: 
             write_content(descriptor, content, on_bytes)
         finally:
             os.close(descriptor)
-        os.utime(temporary, ns=(header.modified_ns,) * 2)
+        _set_time_if_allowed(temporary, header.modified_ns)
+
+
+def _set_time_if_allowed(path: str, modified_ns: int) -> None:
+    """Only a file's owner may set its time, and a Windows share or a USB disk may give all files to another user."""
+    try:
+        os.utime(path, ns=(modified_ns, modified_ns))
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.ENOSYS):
+            raise
 
 
 def _allowed_by(path: str) -> int:
