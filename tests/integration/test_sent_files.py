@@ -8,6 +8,8 @@ import hashlib
 import os
 import re
 import signal
+import subprocess
+import sys
 import tarfile
 from contextlib import closing
 from pathlib import Path
@@ -59,6 +61,26 @@ def test_results_of_an_array_come_back_and_the_newest_of_what_was_retried(shared
         client.files = TaskFiles(client.transport, lambda done, size: moved.append(done))
         client.submit_command(["true"]).result()
         assert not moved, "files that the leader has are not sent again"
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_leaves_no_partial_file(shared: Cluster, here: Path, number: int) -> None:
+    signalled_while_writing = f"""
+import signal
+from taskd.cli.main import main
+from taskd.files import writing
+
+signal.signal({number}, signal.SIG_DFL)
+writing.write_content = lambda *arguments: signal.raise_signal({number})
+main()
+"""
+    environment = {**os.environ, "TASKD_SOCKET": str(shared.daemons[1].socket)}
+    name = f"signal-{number}"
+    submit = ["submit", "--name", name, "--wait", "--fetch", "model", "--shell", "echo 1 >model"]
+    for arguments in (submit, ["fetch", name]):
+        command = [sys.executable, "-c", signalled_while_writing, *arguments, "--to", "out"]
+        assert subprocess.run(command, env=environment, check=False).returncode == -number
+        assert os.listdir("out") == []
 
 
 def test_only_requested_files_are_written(shared: Cluster, here: Path) -> None:

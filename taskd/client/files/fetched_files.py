@@ -12,6 +12,8 @@ import os
 import re
 import shlex
 import shutil
+import signal
+import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
@@ -19,6 +21,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
 from pathlib import PurePosixPath
+from threading import current_thread, main_thread
 from typing import BinaryIO, Protocol
 
 from msgspec.structs import replace
@@ -32,7 +35,7 @@ from taskd.client.left_files import has_left_files
 from taskd.errors import FilesDeleted, Forbidden, NotFound, TaskdError, short_list
 from taskd.files.archive import decompress
 from taskd.files.tar import BLOCK_BYTES
-from taskd.files.writing import make_durable
+from taskd.files.writing import make_durable, remove_partial_files
 from taskd.formats.values import format_duration
 from taskd.schema.tasks import UNFINISHED, FilesView
 
@@ -392,6 +395,24 @@ class FetchedFiles:
                 groups[file.why_aside, "" if file.why_aside in _IN_SPITE_OF_FORCE else advice].append(path)
         for (why, advice), paths in groups.items():
             yield f"wrote {_count(paths)} to a new directory, because {why.value}: {_listed(sorted(paths))}{advice}"
+
+
+def remove_partial_files_on_signals() -> None:
+    """Let TERM and HUP delete a half-written result before they end this command, as Ctrl-C does.
+
+    The file is hidden and may be huge, and nothing else would ever delete it. Only the command line calls this,
+    because a library must leave signals to its program.
+    """
+
+    def on_signal(number: int, frame: object) -> None:
+        remove_partial_files()
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+    if sys.platform != "win32" and current_thread() is main_thread():
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) == signal.SIG_DFL:  # nohup ignores HUP, and `taskd run` handles both.
+                signal.signal(number, on_signal)
 
 
 def _has_unique_paths(result: Result, destination: Destination) -> bool:
