@@ -140,7 +140,7 @@ def test_returned_files_wait_for_space_at_the_worker_and_at_the_user(disk: Path,
         task.result()
         fill(disk)
         again = f"taskd fetch {short_id(task.id)} --to {back}"
-        with pytest.raises(OSError, match=f"No space left on device. To try again: {again}"):
+        with pytest.raises(OSError, match=f"No space left on device. To try again: {again}\n.* twice their size"):
             task.fetch(back)
         (disk / "big").unlink()
         assert task.fetch(back) == [f"{back}/result"]

@@ -374,6 +374,8 @@ class FetchedFiles:
         except OSError as error:
             command = self.fetch_command(short_id(result.array or result.id))
             again = f"{error.strerror or error}. To try again: {command}"
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                again += "\nWhile files are unpacked, they need twice their size. With --to, you can use another disk"
             raise OSError(error.errno, again, error.filename or directory) from None
 
     def _count_task_without_files(self, result: Result) -> None:
