@@ -368,6 +368,7 @@ class FoundGpu(SupervisorValue, frozen=True):
     load_percent: int | None
     is_in_mig_mode: bool
     processes: tuple[GpuProcess, ...]  # The worker gets only those that occupy the GPU from outside taskd.
+    compute_mode: str = ""  # "Default", "Exclusive_Process" (one process at a time) or "Prohibited"
 
 
 class GpuListing(SupervisorValue, frozen=True):

@@ -169,6 +169,13 @@ def test_a_number_in_the_settings_does_not_move_to_an_excluded_card(machine):
     machine.assert_offers(["0"])
 
 
+def test_a_card_that_prohibits_computing_is_not_offered(machine):
+    machine.smi.gpus(said.RTX, compute_mode="Prohibited")
+    machine.assert_offers([], "Prohibited", "nvidia-smi -i 0 -c DEFAULT")
+    machine.smi.heal()
+    machine.assert_offers(["0", "1"])
+
+
 def test_a_card_with_two_names_counts_once(machine):
     machine.inventory.setting = ("0", "GPU-0f")
     machine.assert_offers(["0"], "name one GPU twice")

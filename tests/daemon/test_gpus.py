@@ -19,7 +19,7 @@ from taskd.supervisor import messages as msg
 from taskd.supervisor.gpus.outside_use import OutsideUse, sees_all_processes
 from taskd.supervisor.main import SupervisorSettings
 from taskd.version import VERSION
-from tests.support.nvidia_smi import NvidiaSmi
+from tests.support.nvidia_smi import RTX, NvidiaSmi
 
 NO_SUCH_PID = 1 << 23
 
@@ -81,6 +81,14 @@ async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
     smi.heal()
     await monitor.refresh()
     assert (devices.unoffered_amount, monitor.inventory.problems()) == (0, [])
+
+
+async def test_even_a_small_program_holds_a_gpu_in_exclusive_mode(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+    monitor, _ = monitor_of(supervisor)
+    smi.gpus(RTX, RTX, compute_mode="Exclusive_Process")
+    smi.processes((0, os.getpid(), 74, "python"), (1, os.getpid(), 30, "nvidia-cuda-mps-server"))
+    await monitor.refresh()
+    assert monitor.inventory.gpu_set().withheld == {"0"}
 
 
 async def test_a_dead_process_counts_only_if_it_keeps_its_memory(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:

@@ -54,10 +54,10 @@ class NvidiaSmi:
         """What the program does first."""
         self.write("before", script)
 
-    def gpus(self, *gpus: str) -> None:
+    def gpus(self, *gpus: str, compute_mode: str = "Default") -> None:
         """For each GPU: MiB in all, MiB used, percent of load, and model."""
         modes = ["Enabled" if gpu == A100_IN_MIG_MODE else "[N/A]" for gpu in gpus]
-        self.write("modes", "".join(f"GPU-{index}f00d, {mode}\n" for index, mode in enumerate(modes)))
+        self.write("modes", "".join(f"GPU-{index}f00d, {mode}, {compute_mode}\n" for index, mode in enumerate(modes)))
         self.write("gpus", "".join(f"{index}, GPU-{index}f00d, {gpu}\n" for index, gpu in enumerate(gpus)))
 
     def processes(self, *processes: tuple[int, int | str, int | str, str]) -> None:

@@ -169,6 +169,9 @@ class GpuInventory:
             return Problem("gpu", text, "remove one of these names from [worker] gpus", name)
         if gpu.is_in_mig_mode:
             return Problem("gpu", f"GPU {name} is in MIG mode, so no task gets it as a whole", _MIG_ADVICE, name)
+        if gpu.compute_mode == "Prohibited":
+            advice = f"type `sudo nvidia-smi -i {gpu.index} -c DEFAULT`, or list only the other GPUs in [worker] gpus"
+            return Problem("gpu", f"GPU {name} is in the compute mode Prohibited, so no task gets it", advice, name)
         return None
 
     def _missing_text(self, name: str) -> str:

@@ -20,7 +20,8 @@ from taskd.system import linux
 PROGRAM = "nvidia-smi"
 WSL_DIRECTORY = "/usr/lib/wsl/lib"  # WSL adds it to the PATH of shells, but not to that of services.
 GPU_QUERY = "--query-gpu=index,uuid,memory.total,memory.used,utilization.gpu,name"
-MIG_QUERY = "--query-gpu=uuid,mig.mode.current"  # A query of its own, because drivers before 450 reject it.
+# A query of its own, because drivers before 450 reject it.
+MODE_QUERY = "--query-gpu=uuid,mig.mode.current,compute_mode"
 PROCESS_QUERY = "--query-compute-apps=gpu_uuid,pid,used_memory,process_name"
 CSV = "--format=csv,noheader,nounits"
 QUOTED_CHARS_MAX = 200
@@ -60,6 +61,11 @@ class _SmiOutput(NamedTuple):
     text: str
 
 
+class _GpuModes(NamedTuple):
+    mig: str = ""
+    compute: str = ""
+
+
 class NvidiaSmi:
     """The program as tasks find it in their `environment`. Each call is killed after `time_max_s`."""
 
@@ -85,10 +91,10 @@ class NvidiaSmi:
             raise NoListing(f"lists no GPU, and prints {_quoted(text)}")
         if len(rows) > GPUS_MAX:
             raise NoListing(f"lists more than {GPUS_MAX} GPUs")
-        in_mig_mode = {uuid for uuid, mode in _rows(self._optional_query(MIG_QUERY), 2) if mode == "Enabled"}
+        modes = {uuid: _GpuModes(mig, compute) for uuid, mig, compute in _rows(self._optional_query(MODE_QUERY), 3)}
         processes = _rows(self._optional_query(PROCESS_QUERY), 4)
         return GpuListing(
-            gpus=tuple(_parse_gpu(row, in_mig_mode, processes) for row in rows),
+            gpus=tuple(_parse_gpu(row, modes, processes) for row in rows),
             mig_instances=self._mig_instances() if with_mig_instances else None,
         )
 
@@ -155,9 +161,10 @@ def _problem(phrase: str, remedy: str) -> Problem:
     return Problem("gpu", f"no task gets a GPU, because {PROGRAM} {phrase}", remedy, "driver")
 
 
-def _parse_gpu(row: list[str], in_mig_mode: set[str], process_rows: list[list[str]]) -> FoundGpu:
+def _parse_gpu(row: list[str], modes_by_uuid: dict[str, _GpuModes], process_rows: list[list[str]]) -> FoundGpu:
     """Convert one row of GPU_QUERY, and add the rows of PROCESS_QUERY that belong to this GPU."""
     index, uuid, memory_mib, memory_used_mib, load_percent, model = row
+    modes = modes_by_uuid.get(uuid, _GpuModes())
     processes = []
     for gpu_uuid, pid, used_mib, command in process_rows:
         if gpu_uuid == uuid and pid != "[Not Supported]":
@@ -171,8 +178,9 @@ def _parse_gpu(row: list[str], in_mig_mode: set[str], process_rows: list[list[st
         memory_mib=_number(memory_mib),
         memory_used_mib=_number(memory_used_mib),
         load_percent=_number(load_percent),
-        is_in_mig_mode=uuid in in_mig_mode,
+        is_in_mig_mode=modes.mig == "Enabled",
         processes=tuple(processes),
+        compute_mode=_known(modes.compute),
     )
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from taskd.supervisor import process_tree
-from taskd.supervisor.messages import GpuProcess, GpusChecked
+from taskd.supervisor.messages import FoundGpu, GpuProcess, GpusChecked
 
 IDLE_MIB_MAX = 256  # Terminals and editors hold up to about 100 MiB. The context of a CUDA program usually takes more.
 # Display servers, and NVIDIA's own server for shared GPUs. They never end, and can hold more than IDLE_MIB_MAX.
@@ -48,19 +48,24 @@ class OutsideUse:
         if report.listing is None:
             return report
         listed = report.listing.gpus
-        gpus = tuple(replace(gpu, processes=tuple(filter(self._occupies_gpu, gpu.processes))) for gpu in listed)
+        gpus = tuple(replace(gpu, processes=self._occupants(gpu)) for gpu in listed)
         if sees_all_processes():
             pids = {process.pid for gpu in listed for process in gpu.processes if process.pid is not None}
             self._dead_pids = {pid for pid in pids if not _exists(pid)}
         return replace(report, listing=replace(report.listing, gpus=gpus))
 
-    def _occupies_gpu(self, process: GpuProcess) -> bool:
+    def _occupants(self, gpu: FoundGpu) -> tuple[GpuProcess, ...]:
+        return tuple(process for process in gpu.processes if self._occupies(gpu, process))
+
+    def _occupies(self, gpu: FoundGpu, process: GpuProcess) -> bool:
         """Whether a process makes its GPU unavailable to tasks.
 
-        Small processes, display servers and running tasks do not. Unkillable leftovers of ended tasks do.
+        Display servers and running tasks do not, nor do small processes on a GPU that admits several processes.
+        Unkillable leftovers of ended tasks do.
         """
         is_small = process.memory_mib is not None and process.memory_mib <= IDLE_MIB_MAX
-        if is_small or process.program in IGNORED_PROGRAMS:
+        leaves_room = is_small and gpu.compute_mode != "Exclusive_Process"
+        if leaves_room or process.program in IGNORED_PROGRAMS:
             return False
         if process.pid is None or process.pid in self._dead_pids:  # The memory of a dead process can stay taken.
             return True
