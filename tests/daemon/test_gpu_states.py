@@ -176,6 +176,24 @@ def test_a_card_that_prohibits_computing_is_not_offered(machine):
     machine.assert_offers(["0", "1"])
 
 
+@pytest.mark.parametrize(
+    ("visible", "offered"), [("1", ["1"]), ("1, 0,7", ["0", "1"]), ("GPU-1f", ["1"]), ("", []), ("-1", [])]
+)
+def test_a_worker_offers_only_the_gpus_that_it_was_started_with(machine, monkeypatch, visible, offered):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    machine.assert_offers(offered)
+    assert "CUDA_VISIBLE_DEVICES" in machine.inventory.gpu_set().variables
+    machine.inventory.setting = ("0",)
+    machine.assert_offers(["0"])
+
+
+def test_a_visible_number_does_not_move_to_a_hidden_card(machine, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    machine.assert_offers(["0"])
+    machine.smi.write("gpus", f"0, GPU-1f00d, {said.RTX}\n")
+    machine.assert_offers([], "now means another card")
+
+
 def test_a_card_with_two_names_counts_once(machine):
     machine.inventory.setting = ("0", "GPU-0f")
     machine.assert_offers(["0"], "name one GPU twice")

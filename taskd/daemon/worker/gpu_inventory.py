@@ -6,6 +6,7 @@ a number, or the beginning of a UUID. The *listing* is the last answer of nvidia
 
 from __future__ import annotations
 
+import os
 import re
 from math import ceil
 
@@ -88,7 +89,8 @@ class GpuInventory:
         named = named_gpus(self.setting)
         if named is not None:
             return named
-        return tuple(sorted({*self._expected_numbers, *self._numbers}, key=natural_key))
+        found = sorted({*self._expected_numbers, *self._numbers}, key=natural_key)
+        return tuple(filter(self._is_visible, found))
 
     @property
     def usable(self) -> list[str]:
@@ -147,6 +149,20 @@ class GpuInventory:
             found.append(Problem("gpu", text, _UNKNOWN_ADVICE))
         return found
 
+    def _visible_names(self) -> list[str] | None:
+        """The GPUs to which the daemon's own environment confines it, as it would any program. None: all."""
+        variable = "ROCR_VISIBLE_DEVICES" if self._platform == "amd" else "CUDA_VISIBLE_DEVICES"
+        if variable not in os.environ:
+            return None
+        return os.environ[variable].replace(",", " ").split()
+
+    def _is_visible(self, number: str) -> bool:
+        visible = self._visible_names()
+        if visible is None:
+            return True
+        uuid = self._expected_uuids.get(number, "")
+        return any(_is_name_of(name, number, uuid) for name in visible)
+
     def _faults(self) -> list[Problem]:
         """The problems that affect all GPUs: a fault in the listing, or a device file that tasks cannot open."""
         return [fault for fault in (self._listing.fault, self._file_fault) if fault is not None]
@@ -155,10 +171,9 @@ class GpuInventory:
         """Why this GPU cannot be used although the driver works."""
         if self._is_missing(name):
             return Problem("gpu", self._missing_text(name), _MISSING_ADVICE, name)
-        if isinstance(self.setting, tuple) and self._uuids.get(name) != self._expected_uuids.get(name):
-            text = (
-                f"a GPU has vanished, so the number {name} in the settings now means another card, which no task gets"
-            )
+        are_cards_chosen = isinstance(self.setting, tuple) or self._visible_names() is not None
+        if are_cards_chosen and self._uuids.get(name) != self._expected_uuids.get(name):
+            text = f"a GPU has vanished, so the number {name} now means another card, which no task gets"
             return Problem("gpu", text, _MISSING_ADVICE, name)
         gpu = _find(name, self._listing.gpus)
         if gpu is None:
@@ -213,7 +228,8 @@ class GpuInventory:
         They are also set while GPUs may still appear, so that a task cannot use those of a driver that loads late.
         """
         may_get_gpus = not self.has_verdict or self._listing.fault is not None or bool(self._error)
-        if self.setting == () or not (self.names or may_get_gpus):
+        has_gpus = bool(self.names or self._numbers)  # Those that the daemon must not use are hidden from tasks too.
+        if self.setting == () or not (has_gpus or may_get_gpus):
             return ()
         if self._platform == "amd":  # Its libraries also obey CUDA_VISIBLE_DEVICES, and would select twice.
             return ("ROCR_VISIBLE_DEVICES",)
