@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from taskd.client import Client, endpoints
 from taskd.client.answers import Result, decode_explanation, decode_wait_line
+from taskd.client.arrays import short_id
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, TaskdError
 from taskd.client.ids import new_id
@@ -32,7 +33,7 @@ from taskd.futures.task_codec import TaskCodec
 
 Value = TypeVar("Value")
 
-SILENCE_S = 3.0  # After this time without results, ask once whether any machine can run the tasks.
+SILENCE_S = 3.0  # Whenever no result has arrived for this long, ask whether any machine can run the tasks.
 STREAMS_MAX = 40  # Above this number of open responses, one request asks for all missing results.
 SUBMISSIONS_MAX = 10  # The most submissions of one batch, if the cluster keeps losing its task or its files.
 # The pause before a batch is submitted again, multiplied by the number of earlier resubmissions. After a change of
@@ -58,7 +59,7 @@ class ManagerThread:
         self._process_id = os.getpid()
         self._streams: list[ResultStream[Result]] = []
         self._paused_until = 0.0  # No stream is opened before this monotonic time.
-        self._has_explained_waiting = False
+        self._last_warning = ""  # about the present wait, so that it is not repeated
         self._has_submitted = False
         self._in_flight: dict[str, CallBatch] = {}  # the batches whose task has not ended, by task id
         self._closed = threading.Event()
@@ -270,20 +271,26 @@ class ManagerThread:
                     self._on_result(batch, result)
         self._streams = [stream for stream in self._streams if not stream.is_done]
 
-    def _sleep_s(self) -> float | None:
-        """How long to sleep: until a stream is to be opened again, or `_explain_waiting` is due. None: no limit."""
+    def _sleep_s(self) -> float:
+        """How long to sleep: until a stream is to be opened again, or `_explain_waiting` is due."""
         if not all(stream.is_open for stream in self._streams):
             return FULL_DELAY_S
-        return None if self._has_explained_waiting else SILENCE_S
+        return SILENCE_S
 
     def _explain_waiting(self) -> None:
         """Warn if no machine can run the tasks. Otherwise the program would wait for ever without a message."""
-        self._has_explained_waiting = True
         task_id = next(iter(self._in_flight))
-        with suppress(TaskdError):
+        try:
             why = decode_explanation(self._client.transport.request(endpoints.explain(task_id)))
-            if why.reason in ("NoHandler", "NoMatchingNode"):
-                logging.getLogger("taskd").warning("taskd: task %s waits: %s", task_id[-8:], why.text)
+        except TaskdError:
+            return
+        if why.reason not in ("NoHandler", "NoMatchingNode"):
+            self._last_warning = ""
+            return
+        warning = f"taskd: task {short_id(task_id)} waits: {why.text}"
+        if warning != self._last_warning:
+            self._last_warning = warning
+            logging.getLogger("taskd").warning(warning)
 
     # -- Results, and what a change of leaders can lose ----------------------------------------------------------------
 

@@ -300,11 +300,14 @@ def test_another_version_of_python_is_refused_at_once(shared: Cluster, monkeypat
 def test_a_program_says_why_it_waits_for_ever(shared: Cluster, monkeypatch, caplog):
     monkeypatch.setattr(manager_thread, "SILENCE_S", 0.05)
     with Executor(socket=shared.head.socket, ship=False, gpus=99) as executor:
-        future = executor.submit(int)
-        try:
-            eventually(lambda: "no connected worker could ever run it" in caplog.text)
-        finally:
-            future.cancel()
+        for _ in range(2):  # A later call is explained too.
+            caplog.clear()
+            future = executor.submit(int)
+            try:
+                eventually(lambda: "no connected worker could ever run it" in caplog.text)
+            finally:
+                future.cancel()
+            assert caplog.text.count(" waits: ") == 1
 
 
 def test_a_map_survives_the_deaths_of_a_worker_and_of_the_leader(pair: Replicas):
