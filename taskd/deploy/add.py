@@ -268,11 +268,12 @@ class Addition:
 
         def undo(machine: ManagedMachine) -> None:
             """Remove the new service or the unused copy of taskd from one machine, unless it may be in use."""
+            is_connected = any(connected_node(self._nodes, machine.node_name, role) for role in ROLES)
             # Without nodes, the cluster has not answered, so we assume that the machine has joined.
-            has_joined = not self._nodes or connected_node(self._nodes, machine.node_name, "worker") is not None
+            has_joined = not self._nodes or is_connected
             had_service = bool(machine.roles)
             if machine in self._installed and (had_service or has_joined):
-                return  # It may be running tasks.
+                return  # Its worker may be running tasks, and its scheduler may have the only copy of some.
             if had_service and machine.label in self._added_before:
                 return
             if machine.program and not had_service:

@@ -11,11 +11,12 @@ import tomllib
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
-from taskd.deploy.add import _settings_of
+from taskd.deploy.add import Addition, _settings_of
 from taskd.deploy.machine import ManagedMachine
 from taskd.deploy.machine_facts import survey
 from taskd.deploy.program import Program
@@ -114,3 +115,18 @@ def test_node_add_reads_the_settings_of_the_systems_service_as_root(tmp_path: Pa
     found = _settings_of(cast("ManagedMachine", SimpleNamespace(scope="system", taskd=as_root)))
     assert (found["node.cluster"], found["worker.task_user"]) == ("lab", "")
     assert found["network.listen"][0].endswith(":7800")
+
+
+@pytest.mark.parametrize(("joined_roles", "is_removed"), [([], True), (["worker"], False), (["scheduler"], False)])
+def test_a_failed_machine_keeps_its_service_if_any_role_has_joined(
+    monkeypatch: pytest.MonkeyPatch, joined_roles: list[str], is_removed: bool
+) -> None:
+    forgotten: set[str] = set()
+    monkeypatch.setattr("taskd.deploy.add.change_inventory", lambda _, removed: forgotten.update(removed))
+    machine = Mock(label="lab2", node_name="lab2", roles=[])
+    addition = Addition.__new__(Addition)  # The constructor needs a cluster.
+    addition._fleet = SimpleNamespace(each=lambda step, machines: list(map(step, machines)))
+    addition._nodes = [{"name": "lab2", "roles": joined_roles, "state": "up"}]
+    addition._installed = {machine}
+    addition._undo([machine])
+    assert ("lab2" in forgotten) == is_removed
