@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import time
 
+from taskd.client.arrays import short_id
 from taskd.core import events as ev
 from taskd.core.tasks.spec import RESUME_GRACE_S
 from taskd.daemon.logs import log
@@ -88,4 +89,4 @@ def is_machine_shutting_down() -> bool:
 def _describe(deliveries: dict[AttemptKey, AttemptProgress]) -> str:
     """The progress of the first few deliveries for the log, each with the short id of its task."""
     named = list(deliveries.items())[:TASKS_NAMED_MAX]
-    return "; ".join(f"task {key.task_text[-8:]}: {progress.line}" for key, progress in named)
+    return "; ".join(f"task {short_id(key.task_text)}: {progress.line}" for key, progress in named)

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from taskd.client import Client
 from taskd.client.answers import Result
+from taskd.client.arrays import short_id
 from taskd.client.errors import TaskdError
 
 
@@ -29,7 +30,7 @@ def _print_recorded(result: Result, client: Client) -> None:
     try:
         attempts = client.handle(result.id).info().attempts
     except TaskdError as error:
-        _write(f"[taskd: the stderr of task {result.id[-8:]} cannot be read: {error}]\n")
+        _write(f"[taskd: the stderr of task {short_id(result.id)} cannot be read: {error}]\n")
         return
     for attempt in attempts:
         if result.result is None or attempt.number != result.attempts:
@@ -40,7 +41,9 @@ def _print_recorded(result: Result, client: Client) -> None:
 
 def _print_tail(task_id: str, text: str, missing_bytes: int) -> None:
     if missing_bytes > 0:
-        _write(f"[taskd: the first {missing_bytes} bytes that task {task_id[-8:]} wrote to stderr were not kept]\n")
+        _write(
+            f"[taskd: the first {missing_bytes} bytes that task {short_id(task_id)} wrote to stderr were not kept]\n"
+        )
     if text:
         _write(text)
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from taskd.client.answers import Result
+from taskd.client.arrays import short_id
 from taskd.client.result_table import failure_lines, reason_of
 
 REASONS_MAX = 3  # for one array
@@ -93,7 +94,7 @@ def _reasons(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> list[
         is_in_counts = len(tasks) == 1 and task.id in entries and not task.reason_code
         if not reasons and task.state != "succeeded" and not is_in_counts:
             reasons = [reason_of(task) or _state(task)]
-        prefix = f"{task.name or _short_id(task)}: " if len(tasks) > 1 else ""
+        prefix = f"{task.name or short_id(task.id)}: " if len(tasks) > 1 else ""
         if reasons:
             by_task.append([prefix + reason for reason in reasons])
     lines = [line for reasons in by_task[:TASKS_MAX] for line in reasons]
@@ -105,7 +106,7 @@ def _reasons(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> list[
 def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: bool, is_success: bool) -> list[str]:
     """The lines that suggest commands to look at the tasks, fetch their files, and retry them."""
     if len(tasks) == 1:
-        which = _short_id(tasks[0])
+        which = short_id(tasks[0].id)
         look = f"taskd results {which}" if has_array else f"taskd logs {which}"
     elif subject.run:
         which = f"--label {shlex.quote(f'run={subject.run}')}"
@@ -120,10 +121,6 @@ def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: 
     if not is_success and selects_only_these_tasks:
         commands.append(f"Run again: taskd retry {which}")
     return commands
-
-
-def _short_id(task: Result) -> str:
-    return task.id[-8:]
 
 
 def _shortened(line: str) -> str:

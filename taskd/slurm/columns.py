@@ -6,6 +6,7 @@ import os
 import pwd
 import time
 
+from taskd.client.arrays import short_id
 from taskd.slurm import values
 from taskd.slurm.dependencies import PREFIXES
 from taskd.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABLE
@@ -146,10 +147,10 @@ def restarts(job: Job) -> str:
 
 
 def dependency(job: Job) -> str:
-    """The conditions that the job waits for, with the ends of the other tasks' ids."""
+    """The conditions that the job waits for, with the short ids of the other tasks."""
     kinds = {prefix.rstrip(":"): kind for kind, prefix in PREFIXES.items()}
     parts = (text.rpartition(":") for text in job.after)
-    return ",".join(f"{kinds[prefix]}:{task_id[-8:]}" for prefix, _, task_id in parts) or NULL
+    return ",".join(f"{kinds[prefix]}:{short_id(task_id)}" for prefix, _, task_id in parts) or NULL
 
 
 # -- Where -------------------------------------------------------------------------------------------------------------

@@ -297,6 +297,13 @@ def test_an_access_file_fetches_more_than_the_store_holds_and_only_its_own(
 # -- exec --------------------------------------------------------------------------------------------------------------
 
 
+def test_exec_is_named_after_the_entry_of_a_sweep_without_a_name(client: Client) -> None:
+    sweep = taskd("submit --array 7-7 -- true").stdout.strip()
+    taskd(f"wait {sweep}")
+    taskd(f"exec {sweep}.7 -- true")
+    assert json.loads(taskd("show last --json").stdout)["name"] == f"exec {sweep[-8:]}.7"
+
+
 def test_exec_is_a_new_task_with_all_that_the_old_one_had(client: Client) -> None:
     Path("set").write_text("data\n")
     options = "--each n=7,8 --send sent --data set --fetch none --gpus 1 --secret S=token --name grid --wait"

@@ -116,6 +116,8 @@ def _name_after(entered: TaskSpec, entered_id: bytes) -> str:
         return entered.name  # It already begins with "exec".
     if entered.name:
         return f"exec {entered.name[:200]}"
+    if entered.entry is not None:
+        return f"exec {id_text(entered.entry.array)[-8:]}.{entered.entry.number}"
     return f"exec {id_text(entered_id)[-8:]}"
 
 

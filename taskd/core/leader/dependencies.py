@@ -260,7 +260,7 @@ def _unpack(key: bytes) -> tuple[Condition, bytes]:
 
 
 def short(task_id: bytes) -> str:
-    """The short name of a task for users; see `short` in cli/output.py."""
+    """The short name of a task for users; see `short_id` in client/arrays.py."""
     return f"task {number_of(task_id)} of a sweep" if is_entry(task_id) else task_id.hex()[-8:]
 
 
