@@ -1,6 +1,7 @@
 """What holds for all tests."""
 
 import gc
+import os
 import signal
 from collections.abc import Generator, Iterator
 
@@ -21,6 +22,8 @@ settings.load_profile("taskd")
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(CpuTable())
     Daemon.is_forked = True
+    # Most tests move no files, and a file process costs more than the rest of a forked daemon.
+    os.environ["ALTERED_LATE_FILE_PROCESS"] = "1"
     gc.set_threshold(20_000)
     # If a script starts the tests with `&`, they and all their child processes would ignore these signals.
     signal.signal(signal.SIGINT, signal.default_int_handler)

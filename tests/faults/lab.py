@@ -53,7 +53,8 @@ class Lab(Replicas):
     ) -> Daemon:
         self.configure(name, "")
         options = (*options, "--config", str(self._config_file(name)))
-        daemon = super().add(name, role, *options, env=self.settings[name], prefix=prefix)
+        variables = {**self.settings[name], "ALTERED_LATE_FILE_PROCESS": ""}  # All processes start as for users.
+        daemon = super().add(name, role, *options, env=variables, prefix=prefix)
         daemon.is_forked = "LD_PRELOAD" not in self.settings[name]  # Only a new program loads that library.
         daemon.is_forked &= name not in self.with_own_mounts  # `ip netns exec` makes that namespace.
         return daemon

@@ -3,6 +3,7 @@
 The server is Python's own, of `multiprocessing`. It starts with the first daemon. The supervisor of a worker's tasks is
 forked off as well. ALTERED_COPY_S is the length of a minute for its copies of checkpoints. ALTERED_CGROUP is
 a control group that counts as delegated to it. ALTERED_HISTORY_S is the length of the year of notable tasks.
+With ALTERED_LATE_FILE_PROCESS, a worker starts its file process only on demand.
 """
 
 from __future__ import annotations
@@ -100,9 +101,7 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         startup.scheduler_settings = lambda config: msgspec.structs.replace(usual(config), history_age_max_s=year_s)
     if group := env.get("ALTERED_CGROUP"):
         supervisor_main.delegated = lambda *_: Cgroups(Path(group), frozenset())  # type: ignore[attr-defined]
-    if "PYTEST_CURRENT_TEST" in env and not env["PYTEST_CURRENT_TEST"].startswith("tests/faults/"):
-        # Most tests move no files, and a file process costs more than the rest of a forked daemon. The table of faults
-        # needs all processes as users have them.
+    if env.get("ALTERED_LATE_FILE_PROCESS"):
         FileProcessMonitor._starts_at_once = lambda self: False  # type: ignore[method-assign]
     _fork_supervisor()
     sys.argv = ["taskd", *arguments]
