@@ -22,8 +22,9 @@ from taskd.files import tar
 from taskd.files.tar import Header
 
 SIZE_CHECK_NAME = "f" * 64  # An upload with this name only asks whether the store has room for its size.
-# The query of a download whose client accepts bytes before its node has verified them, and can ask again.
-FOLLOW_QUERY = "follow"
+# With this query, a node passes an archive on while it still fetches that archive from a scheduler. The transfer breaks
+# off if the fetch fails, so the client must be able to ask again.
+WHILE_FETCHING_QUERY = "follow"
 NAMES_MAX = 2_000_000  # Files and directories in one archive.
 # Directories that an archive only implies, beyond one for each member. Each takes 4 KiB on a disk, and two bytes here.
 IMPLIED_MAX = 100_000

@@ -13,7 +13,8 @@ from taskd.errors import FilesDamaged, NotFound, Unavailable
 from taskd.files.verify import PART_BYTES, VerifyingReader, read_stored
 from taskd.fileserver.blob_store import ArchiveStore, Upload
 
-# From another file process: it verifies the archive itself, and asks again without this header if it finds damage.
+# With this header, a stored archive is sent without hashing it. The receiver is another file process, which verifies
+# the archive itself, and asks again without the header if it finds damage.
 RECEIVER_VERIFIES_HEADER = "X-Taskd-Receiver-Verifies"
 FOLLOW_S = 0.1  # Interval between two looks at an archive that is arriving.
 # A client waits until a smaller archive has arrived. That costs little time, and a failure can be answered as an error.

@@ -50,7 +50,7 @@ from taskd.errors import (
     TooLarge,
     Unavailable,
 )
-from taskd.files.archive import FOLLOW_QUERY, SIZE_CHECK_NAME
+from taskd.files.archive import SIZE_CHECK_NAME, WHILE_FETCHING_QUERY
 from taskd.files.keys import TaskRights, rights_of, task_of_ticket
 from taskd.files.upload import COPY_HEADER
 from taskd.fileserver import replication
@@ -394,7 +394,7 @@ class FileProcess:
         """
         # Do not fetch for a scheduler: it asks every other scheduler itself.
         if request.method == "GET" and not client.is_scheduler and not self._store.path(name).exists():
-            if FOLLOW_QUERY not in request.query:
+            if WHILE_FETCHING_QUERY not in request.query:
                 await self._replicas.fetch(name)
             else:
                 arriving = partial(self._replicas.arriving, name)

@@ -43,7 +43,7 @@ from taskd.errors import (
     TooLarge,
     Unavailable,
 )
-from taskd.files.archive import FOLLOW_QUERY, SIZE_CHECK_NAME, HashingWriter
+from taskd.files.archive import SIZE_CHECK_NAME, WHILE_FETCHING_QUERY, HashingWriter
 from taskd.files.patterns import expand_braces
 from taskd.schema.tasks import TaskDetail
 from taskd.system.paths import files_socket
@@ -485,7 +485,7 @@ class TaskFiles:
 
     def _download(self, name: str, size: int, file: BinaryIO, *, follows: bool) -> None:
         """With `follows`, the file process passes the archive on while it is still fetching it."""
-        query = f"?{FOLLOW_QUERY}" if follows else ""
+        query = f"?{WHILE_FETCHING_QUERY}" if follows else ""
         received = HashingWriter(file)
         call = HttpRequest("GET", f"/v1/files/{quote(name)}{query}", timeout_s=None)
         with (
