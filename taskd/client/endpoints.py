@@ -127,17 +127,14 @@ def lists_of(tasks: Iterable[bytes], is_linked: Callable[[], bool] = lambda: Fal
         yield len(part), b"[%b]" % b",".join(part)
 
 
-def submit(body: bytes, *, wait_s: float | None = None, is_stream: bool = False, key: str | None = None) -> HttpRequest:
+def submit(body: bytes, *, is_stream: bool = False, key: str | None = None) -> HttpRequest:
     """Submit one task or a list. The request is repeatable, because the client chose the ids of the tasks, or `key`
     identifies them.
 
-    With `wait_s` the same answer has the results of tasks that end within that time. With `is_stream` it has a line for
-    each task as it ends.
+    With `is_stream` the answer has a line for each task as it ends.
     """
     if is_stream:
         return HttpRequest("POST", "/v1/tasks?stream=1", body)
-    if wait_s is not None:
-        return HttpRequest("POST", f"/v1/tasks?wait={wait_s:.3f}", body, timeout_s=wait_s + TIMEOUT_S)
     return HttpRequest("POST", "/v1/tasks" + query(idempotency_key=key), body)
 
 
@@ -175,11 +172,6 @@ def task(task_id: str) -> HttpRequest:
 def task_with_stored(task_id: str) -> HttpRequest:
     """Like `task`, and which of its files are still stored. For a sweep, the leader reads all entries."""
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}?with_stored=true")
-
-
-def result(task_id: str) -> HttpRequest:
-    """The result of this very task, or its state so far. Unlike `results`, this never answers for its retry."""
-    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/result")
 
 
 def results(task_id: str, *, with_array: bool = False) -> HttpRequest:
@@ -242,7 +234,6 @@ def output(
     stream: str,
     *,
     follow: bool = False,
-    offset: int = 0,
     attempt: int | None = None,
     as_lines: bool = False,
 ) -> HttpRequest:
@@ -251,7 +242,6 @@ def output(
     fields = query(
         stream=stream,
         follow=1 if follow else None,
-        offset=offset or None,
         attempt=attempt,
         lines=1 if as_lines else None,
     )

@@ -19,6 +19,7 @@ from taskd.formats.urls import is_http_url
 from taskd.formats.values import duration_s, format_duration
 
 PATH_BYTES_MAX = 4095  # PATH_MAX of Linux, without its closing zero.
+TABLE_NAMES_MAX = 64
 # Every cluster key contains this text. If a user gives a key instead of the path of its file, errors must not show the
 # key.
 KEY_MARK = "-key-v1:"
@@ -225,11 +226,11 @@ def one_or_list(one: Rule, many: Rule) -> Rule:
     return Rule(f"{one.allowed}, or {many.allowed}", read, from_text)
 
 
-def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = (), most: int = 64) -> Rule:
+def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = ()) -> Rule:
     """Values by name. Names in `reserved` have their own settings."""
 
     def read(value: object) -> dict[str, Any]:
-        if not isinstance(value, dict) or len(value) > most:
+        if not isinstance(value, dict) or len(value) > TABLE_NAMES_MAX:
             raise ValueError
         for name in value:
             if name in reserved:
@@ -246,7 +247,7 @@ def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = (), most: int 
             table[name.strip()] = _read_item(item.from_text, rest, name)
         return table
 
-    allowed = f"a table of at most {most}, each name {names.allowed}, each value {item.allowed}"
+    allowed = f"a table of at most {TABLE_NAMES_MAX}, each name {names.allowed}, each value {item.allowed}"
     return Rule(allowed, read, from_text)
 
 

@@ -87,7 +87,6 @@ class DaemonService:
         self._shell = shell
         self._node = shell.node
         self._files = files
-        self._peers = peers
         self._views = ClusterViews(shell, cluster, peers, state_dir, supervisor)
         cluster_problems = ClusterProblems(shell, self._views, peers, files.process.copies_problems)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)

@@ -31,7 +31,7 @@ def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) 
         on_bytes(0)  # A million empty files take time too.
 
 
-def replace_file(path: str, header: Header, content: Iterable[bytes], on_bytes: OnBytes = lambda _: None) -> None:
+def replace_file(path: str, header: Header, content: Iterable[bytes]) -> None:
     """Write a regular file completely or not at all, in place of any older one.
 
     The permissions are limited by those of the older file. The umask applies too, unless that was a regular file with
@@ -51,7 +51,7 @@ def replace_file(path: str, header: Header, content: Iterable[bytes], on_bytes: 
                 is_alike = _type_and_owners(os.lstat(path)) == _type_and_owners(os.fstat(descriptor))
                 if sys.platform != "win32" and is_alike:
                     os.fchmod(descriptor, permissions)
-            write_content(descriptor, content, on_bytes)
+            write_content(descriptor, content, on_bytes=lambda _: None)
         finally:
             os.close(descriptor)
         _set_time_if_allowed(temporary, header.modified_ns)

@@ -43,7 +43,7 @@ ALL_ADDRESSES = ("", "*", "::", "0.0.0.0")  # noqa: S104
 # Peers connected at the same time. Limited, because one worker key can be used for any number of nodes.
 PEERS_MAX = 4096
 PEERS_PER_HOST_MAX = 1536
-BOOTS_KEPT = 8192  # Nodes that are remembered after they have connected, to count reconnects.
+KNOWN_NODES_MAX = 8192  # Nodes that are remembered after they have connected, to count reconnects.
 TWINS_MAX = 4  # A twin is another node with our own node id. This many twins are checked at the same time.
 TWIN_REDIAL_S = 10.0
 FIRST_ANSWERS_S = 5.0  # As long as a handshake may take.
@@ -131,7 +131,7 @@ class Mesh:
         self._half_open: dict[Connection, None] = {}  # oldest first
         self._open_connections: dict[int, Connection] = {}
         self.peer_hosts: Counter[str] = Counter()  # number of open connections, by host
-        self._known_boots: dict[int, int] = {}
+        self._known_nodes: dict[int, None] = {}  # the ids of the nodes that have connected, oldest first
         self._probes: dict[int, _LivenessProbe] = {}  # by node id
         self._tasks: set[asyncio.Task[None]] = set()
         self._twins: set[tuple[str, ...]] = set()  # the addresses of each node that announces our node id
@@ -423,11 +423,11 @@ class Mesh:
             connection.goodbye("too many nodes are connected")
             self.refusals.record(connection.source, connection.address, "too many nodes are connected", now)
             return
-        if node.node_id in self._known_boots:
+        if node.node_id in self._known_nodes:
             self.reconnects += 1
-        self._known_boots[node.node_id] = node.boot
-        if len(self._known_boots) > BOOTS_KEPT:
-            del self._known_boots[next(iter(self._known_boots))]
+        self._known_nodes[node.node_id] = None
+        if len(self._known_nodes) > KNOWN_NODES_MAX:
+            del self._known_nodes[next(iter(self._known_nodes))]
         if connection.is_dialled:
             self.address_book.on_reached(node.node_id, node.store_id.hex(), connection.address, now)
         self._open_connections[node.node_id] = connection

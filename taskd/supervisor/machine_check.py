@@ -51,13 +51,10 @@ def error_type(error: Exception) -> str:
     return type(error).__name__
 
 
-def check_space(place: str | int, name: str, margin: int = 1, *, is_for_others: bool = False) -> Problem | None:
-    """The problem, if the disk of a path or an open file is full. `name` is the path to show. Raises OSError.
-
-    With `is_for_others`, the blocks that are reserved for root do not count as free.
-    """
+def check_space(place: str | int, name: str, margin: int = 1) -> Problem | None:
+    """The problem, if the disk of a path or an open file is full. `name` is the path to show. Raises OSError."""
     disk = os.statvfs(place)
-    may_use_reserve = os.geteuid() == 0 and not is_for_others
+    may_use_reserve = os.geteuid() == 0
     free_blocks = disk.f_bfree if may_use_reserve else disk.f_bavail
     free_bytes = free_blocks * disk.f_frsize
     needed_bytes = margin * min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // PART_OF_DISK)

@@ -128,16 +128,15 @@ def files_socket(socket: str) -> str:
     return f"{directory}/files{name.removeprefix('taskd')}"
 
 
-def socket_candidates(explicit: str | None = None, environ: Mapping[str, str] | None = None) -> list[str]:
+def socket_candidates(explicit: str | None = None) -> list[str]:
     """The sockets that a client tries, in this order: only the given one (`explicit`, else TASKD_SOCKET), or those of
     the user's own daemons and then of the system's. Raises ConfigError for a path that cannot be a socket."""
-    environ = os.environ if environ is None else environ
-    given = explicit or environ.get(SOCKET_VARIABLE)
+    given = explicit or os.environ.get(SOCKET_VARIABLE)
     if given:
         return [checked_socket_path(given)]
     # Programs started by cron, su and sudo have no XDG_RUNTIME_DIR, but the user's daemon may have one.
     of_session = f"/run/user/{os.geteuid()}/taskd"
-    directories = dict.fromkeys((places(environ).runtime, of_session, SYSTEM.runtime))
+    directories = dict.fromkeys((places().runtime, of_session, SYSTEM.runtime))
     return [f"{directory}/{name}" for directory in directories for name in SOCKET_NAMES]
 
 

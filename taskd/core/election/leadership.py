@@ -176,7 +176,7 @@ class Leadership:
         if self.election.followed_term is not None and self.election.followed_term != followed:
             self._drop_claim()
             self._last_leader = None
-            self._standby.follow(self.election.followed_term, now)
+            self._standby.follow(self.election.followed_term)
         elif followed is not None and self.election.followed_term is None:
             self._standby.leave()
 
@@ -264,13 +264,13 @@ class Leadership:
             if successor is not None and self.election.may_lead(successor):
                 self._hand_over(successor, now)
         elif self.claim is None and not self.is_stopping and self.election.may_claim(now):
-            self._start_claim(now)
+            self._start_claim()
         if self._unanswered_claim is not None and self._outbox.is_durable:
             candidate, claim = self._unanswered_claim
             self._unanswered_claim = None
             self._page_sender.start(candidate, claim.term, VersionVector(claim.version_vector))
 
-    def _start_claim(self, now: float) -> None:
+    def _start_claim(self) -> None:
         self.election.followed_term = None
         self._standby.leave()
         self.claim = Candidate(LeaderContext(self.election.next_term(), self._common), self._on_won)
@@ -425,7 +425,7 @@ class Leadership:
             if self._standby.term == term and has_all:
                 self._standby.on_leader_idle()
                 self._remember_lost_leader(self._connected.get(sender), now)
-                self._start_claim(now)
+                self._start_claim()
 
         self._outbox.after_durable(Continue(claim))
 
@@ -440,7 +440,7 @@ class Leadership:
         if was_asked and self.leader is not None and not self.is_stopping:
             self._step_down("the standby chosen as the next leader does not answer", now)
             self.election.next_term()  # Uses up the term that the successor may have taken.
-            self._start_claim(now)
+            self._start_claim()
         else:
             self.quiesce.end(now)
 

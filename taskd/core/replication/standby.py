@@ -51,7 +51,7 @@ class Standby:
         # The commits that came last. The leader streams them while it writes them, so its own disk may lack them.
         self._unconfirmed: tuple[msg.CommitId, ...] = ()
 
-    def follow(self, term: msg.Term, now: float) -> None:
+    def follow(self, term: msg.Term) -> None:
         """Replicate the leader of `term` from now on. The caller has already added the term to the outbox."""
         if self.term == term and self.stage is not Stage.IDLE:
             return

@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
-from taskd.core.stats import Histogram
+from taskd.core.stats import SECONDS_BOUNDS, Histogram
 from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import gpus_outside, used_amounts
@@ -186,6 +186,6 @@ def _with_samples(family: _Family, values: Iterable[tuple[Sequence[str], float]]
 
 
 def _histogram(name: str, text: str, histogram: Histogram) -> HistogramMetricFamily:
-    bounds = [*map(str, histogram.bounds), "+Inf"]
+    bounds = [*map(str, SECONDS_BOUNDS), "+Inf"]
     buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
     return HistogramMetricFamily(name, text, buckets=buckets, sum_value=histogram.sum)
