@@ -188,7 +188,6 @@ class CommandRunner:
             is_command=True,
             note=_encode(note(key, spec)),
             timeout_s=spec.timeout_s,
-            grace_s=spec.grace_s,
             returns_files=spec.returns_files,
             directory=_directory_of(key, spec),
             chain=plan.chain if (plan := _resume_plan_of(spec)) is not None else "",

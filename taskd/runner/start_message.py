@@ -57,6 +57,7 @@ def start_message(
         user=spec.owner if context.runs_as_submitter else "",
         owner=spec.owner,
         origin=spec.origin,
+        grace_s=spec.grace_s,
         cached=cache_keys(line.files, archives) if line.files is not None else {},
     )
 

@@ -121,7 +121,7 @@ class StartProcess(SupervisorMessage, frozen=True):
     owner: str = ""
     origin: str = ""  # Empty for handlers and calls of services, which never run as a user of the pool.
     timeout_s: float = 0.0  # from the start until the command has exited. 0: no limit
-    grace_s: float = 0.0  # time between TERM and KILL, after the timeout
+    grace_s: float = 0.0  # time between TERM and KILL: after the timeout, and for processes that outlive the first
     # The directories of the cache that the process needs, each with the sizes in bytes of the archives that will be
     # unpacked there. Only data has such sizes.
     cached: dict[CacheKey, dict[str, int]] = {}

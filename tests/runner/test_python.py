@@ -23,6 +23,8 @@ from taskd.protocol.messages import AttemptKey
 from taskd.runner import python
 from taskd.runner.base import WorkerContext
 from taskd.runner.python import PROGRAM, PythonRunner
+from taskd.supervisor import process_tree
+from taskd.supervisor.shim.ending import LEFTOVERS_S
 from tests.support.function_tasks import work
 from tests.support.stage import USER, Audience, End, is_there, needs_root, new_key, supervisor_client, until
 
@@ -199,3 +201,13 @@ async def test_a_function_that_returns_after_terminate_has_not_succeeded(stage: 
     stage.kind.terminate(key)
     assert (await stage.end_of(key)).outcome is Outcome.PREEMPTED
     assert await stage.pid() != pid
+
+
+@pytest.mark.slow
+async def test_a_program_that_a_function_has_started_gets_the_whole_grace_period(stage: PythonStage) -> None:
+    pid = await stage.pid(grace_s=1000)
+    script = f"trap 'sleep {LEFTOVERS_S + 1}; echo saved; exit' TERM; sleep 1000 & wait"
+    key = stage.start(f"__import__('subprocess').run({script!r}, shell=True)", grace_s=1000)
+    await until(lambda: "sleep" in map(process_tree.name_of, process_tree.descendants(pid)))
+    stage.kind.terminate(key)
+    assert (await stage.end_of(key)).stdout == "saved\n"

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.function_tasks import work
 from tests.support.installed import as_user, machine_with_service
 from tests.support.machine import Machine
 from tests.support.markdown import fences
@@ -41,6 +42,20 @@ int main(int count, char **arguments) {
 }
 """
 SCRIPT = "trap 'sleep 2; cat /weights > saved; exit' TERM; sh -c 'echo ready; exec sleep 1000'"
+HANDLER = """
+import os, subprocess, taskd, tempfile
+
+@taskd.task("train")
+def train():
+    os.chdir(tempfile.mkdtemp())
+    program = subprocess.Popen("exec apptainer exec /nas/cfd.sif train > handler.log", shell=True)
+    try:
+        program.wait()
+    finally:
+        program.terminate()
+        program.wait()
+        print(open("saved").read())
+"""
 
 pytestmark = [
     pytest.mark.skipif(not APPTAINER.exists(), reason="there is no build/apptainer: .ci/setup --all"),
@@ -66,6 +81,7 @@ def make_image_tree(image: Path) -> None:
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
     shared = tmp_path_factory.mktemp("machine") / "shared"
     fill(shared, {"software.toml": block_of_guide("cfd ="), "override.conf": block_of_guide("[Service]")})
+    fill(shared, {"training.py": HANDLER})
     make_image_tree(shared / "image")
     shutil.copytree(APPTAINER, shared / "apptainer", symlinks=True)
     with machine_with_service(shared) as booted:
@@ -76,6 +92,8 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
         booted.run("mkdir /nas && PATH=/usr/local/bin:$PATH apptainer build /nas/cfd.sif /mnt/image")
         booted.run("install -D --mode=644 -t /etc/systemd/system/taskd-tasks.service.d /mnt/override.conf")
         booted.run("cat /mnt/software.toml >> /etc/taskd/taskd.toml")
+        booted.run("install --mode=644 /mnt/training.py /opt/taskd/lib/python3.11/site-packages")
+        booted.run("""sed -i 's/^#handlers = .*/handlers = ["training"]/' /etc/taskd/taskd.toml""")
         booted.run("systemctl daemon-reload && systemctl restart taskd-tasks taskd@worker")
         yield booted
 
@@ -157,6 +175,25 @@ def test_the_program_of_a_slurm_job_saves_at_term(machine: Machine, line: str) -
     machine.run(as_user("anna", "taskd cancel last; taskd wait last"), check=False)
     assert machine.run(f"cat {home}/saved") == "weights"
     assert "next" not in machine.run(f"cat {home}/log")
+
+
+@pytest.mark.parametrize("program", ["train", "sh /script", "sh -c 'train; echo next'"])
+def test_the_program_of_a_function_saves_at_term(machine: Machine, program: str) -> None:
+    home = machine.run(as_user("anna", "taskd run --shell 'rm -f ~/log ~/saved; echo ~'"))
+    line = f"cd && exec apptainer exec /nas/cfd.sif {program} > log"
+    params = {"python": "/usr/bin/python3", "work": work(f"__import__('subprocess').run({line!r}, shell=True)")}
+    machine.run(as_user("anna", f"taskd submit --grace 1h --type python --params {shlex.quote(json.dumps(params))}"))
+    machine.until(f"grep ready {home}/log")
+    machine.run(as_user("anna", "taskd cancel last; taskd wait last"), check=False)
+    assert machine.run(f"cat {home}/saved") == "weights"
+    assert "next" not in machine.run(f"cat {home}/log")
+
+
+def test_the_program_of_a_handler_that_passes_term_on_saves(machine: Machine) -> None:
+    machine.run(as_user("anna", "taskd submit --grace 1h --type train"))
+    machine.until("grep -q ready /proc/[0-9]*/cwd/handler.log")
+    machine.run(as_user("anna", "taskd cancel last; taskd wait last"), check=False)
+    assert machine.run(as_user("anna", "taskd logs last")) == "weights"
 
 
 def test_a_missing_image_is_a_problem_until_it_is_back(machine: Machine) -> None:

@@ -988,10 +988,13 @@ class ShimAttempt:
 
     def _gets_term_in_rounds(self) -> bool:
         """Whether TERM goes to the main program before its helpers (see termination.py), rather than to all at once."""
-        if not self._start.is_command or not self.processes.first_pid:
+        if not self.processes.first_pid:
             return False
-        # Slurm signals all processes at once. That would take a container's image away from a program that saves.
-        return not self._command_line.is_slurm_job or apptainer.runs_container()
+        if self._start.is_command and not self._command_line.is_slurm_job:
+            return True
+        # The processes of a Slurm job or a function usually get TERM at once. That would take a container's image away
+        # from a program that saves.
+        return apptainer.runs_container()
 
     def _kill_all(self, processes: Descendants) -> None:
         """Kill processes, and wait up to KILL_S_MAX until they are gone."""
