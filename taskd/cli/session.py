@@ -70,10 +70,10 @@ class Session:
         without these classes."""
         return as_answer(self.ask(call, deadline), kind)
 
-    def find(self, call: HttpRequest, kind: type[Kind], deadline: Deadline = ENDLESS) -> Kind | None:
+    def find(self, call: HttpRequest, kind: type[Kind]) -> Kind | None:
         """Like `read`, but returns None if the object does not exist."""
         try:
-            return self.read(call, kind, deadline)
+            return self.read(call, kind)
         except ApiError as error:
             if error.status != 404:
                 raise

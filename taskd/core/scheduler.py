@@ -43,7 +43,6 @@ ClientRequest = (
 class Scheduler:
     def __init__(self, common: SchedulerContext, *, is_founder: bool, files_port: int) -> None:
         self.node = common.node
-        self.utc = common.utc
         self.outbox = common.outbox
         self.nodes = common.nodes
         self.metadata = common.metadata

@@ -119,12 +119,6 @@ class Connection(asyncio.Protocol):
         source = source_of(self.host)
         return f"{source} node {self.session.certified_id}" if self.session is not None else source
 
-    @property
-    def buffered_bytes(self) -> int:
-        """Number of unsent bytes."""
-        waiting = self._transport.get_write_buffer_size() if self._transport is not None else 0
-        return waiting + self._frames_bytes
-
     # -- Opening -------------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

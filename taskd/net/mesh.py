@@ -61,7 +61,6 @@ class PeerView(Struct, frozen=True):
     fingerprint: str  # identifies the cluster key that opened the peer's connection
     round_trip_s: float | None
     clock_offset_s: float | None
-    buffered_bytes: int
     files_port: int  # 0: none
     problems: tuple[msg.Problem, ...] = ()  # the problems that the peer has reported
     newest_fingerprint: str = ""  # identifies the newest cluster key that the peer has
@@ -256,7 +255,6 @@ class Mesh:
                     fingerprint=connection.fingerprint,
                     round_trip_s=session.round_trip_s,
                     clock_offset_s=session.clock_offset_s,
-                    buffered_bytes=connection.buffered_bytes,
                     files_port=connection.files_port,
                     problems=connection.problems,
                     newest_fingerprint=connection.newest_fingerprint or connection.fingerprint,

@@ -54,7 +54,6 @@ class Authority:
     """One of the two authorities of a cluster, with its private key."""
 
     def __init__(self, seed: bytes, role: Role) -> None:
-        self.role = role
         self.key = Ed25519PrivateKey.from_private_bytes(seed)
         subject = _authority_name(role)
         self.certificate = (

@@ -101,7 +101,7 @@ def test_rows_of_forgotten_nodes_expire() -> None:
 def test_a_connected_worker_stays_although_another_leader_forgot_it(world: World) -> None:
     world.cluster(workers=1)
     scheduler = world.scheduler
-    scheduler.nodes.forget([11], scheduler.utc(world.now))
+    scheduler.nodes.forget([11], world.utc)
     scheduler.leader.worker_expiry.on_row_merged(11)
     world.run(1.0)
     assert workers(world) == [11]

@@ -76,7 +76,7 @@ async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypat
     monkeypatch.setattr(file_port, "PROBE_S", 0.0)
     monkeypatch.setattr(file_process, "PEER_CHECK_S", 0.01)
     leader = NodeInfo(2, "leader", ("scheduler",), b"s" * 16, 1, "1")
-    peer = PeerView(leader, "127.0.0.1:7710", "", None, None, 0, files.process.port)  # It is our own port.
+    peer = PeerView(leader, "127.0.0.1:7710", "", None, None, files.process.port)  # It is our own port.
     peers = [peer]
     shell, mesh = SimpleNamespace(leader=2, subscriptions=Subscriptions()), SimpleNamespace(peers=lambda: peers)
     seen: asyncio.Queue[bool] = asyncio.Queue()
@@ -112,7 +112,7 @@ async def test_files_are_compared_again_with_a_standby_that_has_restarted_betwee
     copy = standby.files / put(tmp_path, b"data", 0)
     copy.write_bytes(b"data")
     node = NodeInfo(2, "standby", ("scheduler",), b"s" * 16, 1, "1")
-    peers = [PeerView(node, "127.0.0.1:7710", KEY.fingerprint, None, None, 0, standby.port)]
+    peers = [PeerView(node, "127.0.0.1:7710", KEY.fingerprint, None, None, standby.port)]
     shell = SimpleNamespace(leader=1, subscriptions=Subscriptions())
     mesh = SimpleNamespace(peers=lambda: peers, ring=SimpleNamespace(keys=Keys(KEY)))
     running = asyncio.create_task(files.process.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))

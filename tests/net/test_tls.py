@@ -197,7 +197,7 @@ def test_a_worker_never_listens(key: SchedulerKey | WorkerKey) -> None:
 def test_a_certificate_says_id_and_roles(roles: tuple[str, ...]) -> None:
     authority = KEY.authority if "scheduler" in roles else worker_authority(KEY.worker_key)
     certificate = authority.issue(f"taskd://{KEY.fingerprint}/{','.join(roles)}/42")
-    assert Credentials(KEY, SCHEDULER).identify(der(certificate)) == (42, roles, authority.role)
+    assert Credentials(KEY, SCHEDULER).identify(der(certificate)) == (42, roles, roles[0])
 
 
 @pytest.mark.parametrize(
