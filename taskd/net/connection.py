@@ -92,7 +92,6 @@ class Connection(asyncio.Protocol):
         self._has_other_key = False
         self.blames_key = False  # whether a cluster key is the reason why it was closed
         self._frames: list[bytes] = []
-        self._frames_bytes = 0
         self._flush_is_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
@@ -335,7 +334,6 @@ class Connection(asyncio.Protocol):
 
     def _queue(self, frame: bytes) -> None:
         self._frames.append(frame)
-        self._frames_bytes += len(frame)
         if not self._flush_is_due:
             self._flush_is_due = True
             self._loop.call_soon(self._flush)
@@ -347,7 +345,6 @@ class Connection(asyncio.Protocol):
             return
         frames = self._frames
         self._frames = []
-        self._frames_bytes = 0
         data = frames[0] if len(frames) == 1 else b"".join(frames)
         self._transport.write(data)
         if self._transport.get_write_buffer_size() > BUFFERED_BYTES_MAX:
