@@ -22,6 +22,17 @@ from taskd.formats.values import in_local_zone
 # TOML also accepts these dotted names for the fields of `array`.
 ARRAY_FIELDS = {"array.numbers", "array.items", "array.at_once", "array.max_failures"}
 FIELDS = OPTION_NAMES | {"argv", "shell", "type", "params", "http", "array", "each"} | ARRAY_FIELDS
+# The fields that this machine reads before the daemon can validate them.
+_FIELD_TYPES: dict[str, type] = {
+    "shell": str,
+    **dict.fromkeys(("argv", "send", "data", "fetch", "array.items"), list),
+    **dict.fromkeys(("env", "labels", "secrets", "resources"), dict),
+}
+_TYPE_NAMES: dict[type, str] = {
+    str: "text in quotes",
+    list: 'a list, such as ["a", "b"]',
+    dict: "a table, such as {NAME = VALUE}",
+}
 
 
 class PipelineStep(NamedTuple):
@@ -80,6 +91,9 @@ def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> 
     fields = _merged({"name": name}, defaults, _checked(table, f"[task.{name}]"))
     _check_names(fields, FIELDS - ARRAY_FIELDS, f"[task.{name}]")  # In quotes, a dotted name is not part of `array`.
     each = _as_texts(fields.pop("each")) if "each" in fields else None
+    has_entries = not {"numbers", "items"}.isdisjoint(fields.get("array", ()))
+    if each is not None and has_entries:
+        raise click.UsageError(f"[task.{name}]: `each` and `array` both list the tasks of a sweep: give one of them")
     after = _as_texts(fields.pop("after", []))
     task = with_address(TaskDraft(**fields, after=after))
     task = TaskDraft._make(map(_overridden, task, overrides))  # field by field
@@ -89,18 +103,23 @@ def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> 
 
 
 def _checked(table: Json, where: str) -> Json:
-    """The table, with a short `array = "1-3"` written out. Raises UsageError for an unknown name."""
+    """The table, with a short `array = "1-3"` written out. Raises UsageError for a wrong name or type."""
     array = table.get("array", {})
     if not isinstance(array, dict):
         array = {"numbers": str(array)}
         table = {**table, "array": array}
-    _check_names([*table, *(f"array.{key}" for key in array)], FIELDS, where)
+    fields = table | {f"array.{key}": value for key, value in array.items()}
+    _check_names(fields, FIELDS, where)
+    for name, wanted in _FIELD_TYPES.items():
+        if name in fields and not isinstance(fields[name], wanted):
+            raise click.UsageError(f"{where} {name}: {fields[name]!r} must be {_TYPE_NAMES[wanted]}")
     return table
 
 
-def _as_texts(value: str | Iterable[object]) -> list[str]:
-    """A list of texts, for which the file may also have a single text."""
-    return [value] if isinstance(value, str) else [str(item) for item in value]
+def _as_texts(value: object) -> list[str]:
+    """A list of texts, for which the file may also have a single value."""
+    items = value if isinstance(value, list) else [value]
+    return [str(item) for item in items]
 
 
 def _linked(step: PipelineStep, steps: dict[str, PipelineStep], more_conditions: Sequence[str]) -> PipelineStep:

@@ -1,12 +1,13 @@
-"""The table [defaults] of a TOML file takes what the table of a task takes."""
+"""Files of tasks: their defaults, their mistakes, and the options that the command line adds."""
 
 from pathlib import Path
 
 import click
 import pytest
 
-from taskd.cli.task_file import read_pipeline
+from taskd.cli.task_file import FIELDS, read_pipeline
 from taskd.client.draft import TaskDraft
+from tests.cli.conftest import Taskd
 
 
 def test_the_short_form_of_an_array_can_be_a_default(tmp_path: Path) -> None:
@@ -23,3 +24,13 @@ def test_a_text_in_place_of_a_table_is_refused(tmp_path: Path, table: str, field
     file.write_text(f'[{table}]\n{field} = "A=1"\n[task.a]\nshell = "true"\n')
     with pytest.raises(click.UsageError, match="'A=1' must be a table"):
         read_pipeline(str(file), TaskDraft(env={"B": "2"}))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("value", ["5", "true", '"x"', "[5]", "[[5]]", "{x = 5}", "2030-01-01"])
+@pytest.mark.usefixtures("daemon")
+def test_no_value_of_any_field_is_reported_as_a_bug(taskd: Taskd, tmp_path: Path, value: str) -> None:
+    file = tmp_path / "tasks.toml"
+    for field in FIELDS:
+        file.write_text(f'[defaults]\nargv = ["echo", "{{n}}"]\neach = "n=1"\n[task.a]\n{field} = {value}')
+        assert "bug in taskd" not in taskd("submit", "--from-toml", str(file), "--send", str(file)).err, field

@@ -213,7 +213,7 @@ def submit(
     _warn_of_unread_input(work, options)
     session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
-        return _show_plan(session, list(prepared.documents()), as_json=as_json)
+        return _show_plan(session, prepared, as_json=as_json)
     if key is not None and prepared.is_list:
         raise click.UsageError("--idempotency-key is for one task; in a file give each task an `id` of its own")
     accepted = _submit(session, prepared, key)
@@ -352,12 +352,13 @@ def _warn_of_cluster(session: Session, accepted: Json) -> None:
             warn(f"task {short(task_id)} waits: {clean(why['text'])}; see `taskd explain {short(task_id)}`")
 
 
-def _show_plan(session: Session, tasks: list[Json], *, as_json: bool) -> int:
+def _show_plan(session: Session, work: PreparedWork, *, as_json: bool) -> int:
     """For --dry-run: let the daemon check the tasks, and print what they would run. Returns the exit code."""
+    tasks = list(work.documents())
     try:
         plan = session.ask(endpoints.plan(json_of(tasks, "tasks")))
     except ApiError as error:
-        raise refusal(error) from None
+        raise refusal(error, names=work.names) from None
     if as_json:
         print_json(plan["tasks"] if len(tasks) > 1 else plan["tasks"][0])
     elif commands := plan.get("commands"):
