@@ -79,6 +79,7 @@ def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
         order = list(TopologicalSorter(upstreams).static_order())
     except CycleError as error:
         raise click.UsageError(f"{source}: these tasks wait for each other: {' → '.join(error.args[1])}") from None
+    _check_references({name: steps[name] for name in order}, upstreams)
     return Pipeline([_linked(steps[name], steps, options.after or ()) for name in order], run)
 
 
@@ -120,6 +121,24 @@ def _as_texts(value: object) -> list[str]:
     """A list of texts, for which the file may also have a single value."""
     items = value if isinstance(value, list) else [value]
     return [str(item) for item in items]
+
+
+def _check_references(ordered: dict[str, PipelineStep], upstreams: dict[str, list[str]]) -> None:
+    """Raise UsageError if a step would wait for the wrong task, because two tables set the same `name`.
+
+    The API refers to a task by its `name`, and takes the last such task before the waiting one.
+    """
+    last_table_by_name = dict[str, str]()
+    for table, step in ordered.items():
+        for wanted in upstreams[table]:
+            name = str(ordered[wanted].task.name)
+            found = last_table_by_name[name]
+            if found != wanted:
+                raise click.UsageError(
+                    f"[task.{table}] after: [task.{wanted}] and [task.{found}] are both named {name!r}: "
+                    "give each its own `name`"
+                )
+        last_table_by_name[str(step.task.name)] = table
 
 
 def _linked(step: PipelineStep, steps: dict[str, PipelineStep], more_conditions: Sequence[str]) -> PipelineStep:

@@ -34,3 +34,13 @@ def test_no_value_of_any_field_is_reported_as_a_bug(taskd: Taskd, tmp_path: Path
     for field in FIELDS:
         file.write_text(f'[defaults]\nargv = ["echo", "{{n}}"]\neach = "n=1"\n[task.a]\n{field} = {value}')
         assert "bug in taskd" not in taskd("submit", "--from-toml", str(file), "--send", str(file)).err, field
+
+
+def test_a_step_never_waits_for_another_task_of_the_same_name(tmp_path: Path) -> None:
+    file = tmp_path / "tasks.toml"
+    chain = '[defaults]\nname = "train"\n[task.a]\n[task.b]\nafter = "a"\n'
+    file.write_text(chain)
+    assert len(read_pipeline(str(file), TaskDraft()).steps) == 2
+    file.write_text(chain + "[task.other]")
+    with pytest.raises(click.UsageError, match="are both named 'train'"):
+        read_pipeline(str(file), TaskDraft())
