@@ -43,7 +43,7 @@ class PreparedWork(NamedTuple):
         if self.json_tasks is None:
             return (task.to_json() for task in self.tasks)
         defaults = self.task.to_json()
-        return (defaults | task for task in self.json_tasks)
+        return (_with_defaults(task, defaults) for task in self.json_tasks)
 
     def submit(self, session: Session, call: HttpRequest) -> Any:
         """Like `Session.ask`, for a request with these tasks. Sends the files that the leader lacks."""
@@ -64,3 +64,18 @@ class PreparedWork(NamedTuple):
 
         remove_partial_files_on_signals()
         return FetchedFiles(self.files, self.destination, is_single=is_single)
+
+
+def _with_defaults(task: Json, defaults: Json) -> Json:
+    """A task of --from-json with the options of the command line.
+
+    The task's own values win, but its variables, dependencies and the like do not remove those that were typed.
+    """
+    merged = defaults | task
+    for field in ("env", "labels", "secrets", "resources"):
+        if field in defaults and isinstance(task.get(field), dict):
+            merged[field] = defaults[field] | task[field]
+    for field in ("after", "fetch"):
+        if field in defaults and isinstance(task.get(field), list):
+            merged[field] = [*task[field], *defaults[field]]
+    return merged

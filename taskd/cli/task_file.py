@@ -66,7 +66,7 @@ def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
         raise click.UsageError(f"{source}: begin each task with a line such as [task.fetch]")
     run_name = document.get("name", "run") if options.name is None else options.name
     run = f"{run_name}-{os.urandom(2).hex()}"
-    # --name names the run, and --after adds conditions. All other options replace those in the file.
+    # --name names the run, and --after and --fetch add to the file. All other options replace those in the file.
     overrides = options._replace(name=None, after=None, labels={**(options.labels or {}), "run": run})
     steps = dict[str, PipelineStep]()
     upstreams = dict[str, list[str]]()
@@ -98,6 +98,8 @@ def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> 
     after = _as_texts(fields.pop("after", []))
     task = with_address(TaskDraft(**fields, after=after))
     task = TaskDraft._make(map(_overridden, task, overrides))  # field by field
+    if overrides.fetch:
+        task = task._replace(fetch=[*fields.get("fetch", ()), *overrides.fetch])
     if isinstance(task.at, str):
         task = task._replace(at=in_local_zone(task.at, time.time()))
     return PipelineStep(task, each)

@@ -8,6 +8,7 @@ import pytest
 from taskd.cli.task_file import FIELDS, read_pipeline
 from taskd.client.draft import TaskDraft
 from tests.cli.conftest import Taskd
+from tests.support.fake_daemon import FakeDaemon
 
 
 def test_the_short_form_of_an_array_can_be_a_default(tmp_path: Path) -> None:
@@ -44,3 +45,19 @@ def test_a_step_never_waits_for_another_task_of_the_same_name(tmp_path: Path) ->
     file.write_text(chain + "[task.other]")
     with pytest.raises(click.UsageError, match="are both named 'train'"):
         read_pipeline(str(file), TaskDraft())
+
+
+@pytest.mark.parametrize(
+    ("option", "text"),
+    [
+        ("--from-toml", 'task.a = {argv = ["true"], env = {A = "1"}, fetch = ["model"], after = []}'),
+        ("--from-json", '{"argv": ["true"], "env": {"A": "1"}, "fetch": ["model"], "after": []}'),
+    ],
+)
+def test_options_add_to_the_file(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, option: str, text: str) -> None:
+    file = tmp_path / "tasks"
+    file.write_text(text)
+    earlier = taskd("submit", "true").out.strip()
+    assert taskd("submit", "-q", option, str(file), "--env", "B=2", "--fetch", "log", "--after", earlier).code == 0
+    (task,) = daemon.bodies[-1]
+    assert (task["env"], task["fetch"], task["after"]) == ({"A": "1", "B": "2"}, ["model", "log"], [earlier])
