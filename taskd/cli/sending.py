@@ -17,7 +17,8 @@ from taskd.cli.prepared_work import PreparedWork
 from taskd.cli.session import Session
 from taskd.client.draft import TaskDraft
 from taskd.client.files.destination import Destination
-from taskd.client.files.fetch_directory import check_template
+from taskd.client.files.entry_files import numbered_items
+from taskd.client.files.fetch_directory import check_template, check_values
 from taskd.client.files.file_sets import FileSet, size_of
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.files.task_inputs import TaskInputs
@@ -86,6 +87,9 @@ def _check_to(to: str, tasks: Sequence[TaskDraft]) -> None:
         names = array.get("names", ())
     try:
         check_template(to, names)
+        for task in tasks:
+            if task.fetch and task.array and "names" in task.array:
+                check_values(to, task.array["names"], numbered_items(task.array))
     except InvalidRequest as error:
         raise click.UsageError(error.message) from None
 

@@ -322,6 +322,7 @@ def test_results_go_to_another_folder_in_one_command(
         ("run -n --to b", "--to is for the files of --fetch"),
         ("run -n --fetch a --to sim.sh/b", "is not a directory that you can write to"),
         ("submit --wait --each lr=1,2 -e A={lr} --fetch a --to {rate}", "{rate} is not known"),
+        ("submit --wait --dry-run --each m=a,/b -e A={m} --fetch a --to {m}", "'/b' cannot be a part of --to"),
         ("run -n --fetch ../a", "is not below the directory of the task"),
         ("run -n --fetch {a,../b}", "is not below the directory of the task"),
         ("run -n --fetch {a,/b}", "is not below the directory of the task"),

@@ -50,7 +50,7 @@ def find_paths(send: Sequence[str], array: ArrayField) -> EntryPaths:
     if not templates:
         return EntryPaths()
     paths: dict[str, None] = {}
-    for number, item in _items(array):
+    for number, item in numbered_items(array):
         paths |= dict.fromkeys(fill(template, number, item) for template in templates)
         if len(paths) > ENTRY_PATHS_MAX:
             raise InvalidRequest(f"the tasks of one sweep can have {ENTRY_PATHS_MAX:,} files: make several sweeps")
@@ -62,7 +62,7 @@ def find_paths(send: Sequence[str], array: ArrayField) -> EntryPaths:
 def of_first_entry(words: Sequence[str], array: ArrayField) -> list[str]:
     """`words` with the values of the first entry in their placeholders. Raises InvalidRequest."""
     fill = _filler(array.get("names", ()))
-    first = next(_items(array), None)
+    first = next(numbered_items(array), None)
     if first is None:
         return list(words)
     number, item = first
@@ -81,7 +81,7 @@ def _filler(names: Sequence[str]) -> Callable[[str, int, Any], str]:
     return fill
 
 
-def _items(array: ArrayField) -> Iterator[tuple[int, Any]]:
+def numbered_items(array: ArrayField) -> Iterator[tuple[int, Any]]:
     """The number and the item of each entry."""
     if "numbers" in array:
         return ((number, number) for number in _numbers(str(array["numbers"])))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from taskd.client.answers import Result
 from taskd.errors import InvalidRequest
@@ -24,7 +24,20 @@ def directory_for(template: str, result: Result) -> str:
     _check_placeholders(template, names)
     if result.index is None:
         return template.replace("{#}", result.id)
-    directory = Placeholders(names).fill(template, result.parameters, result.index, _checked_value)
+    return _filled(template, Placeholders(names), result.parameters, result.index)
+
+
+def check_values(template: str, names: Sequence[str], entries: Iterable[tuple[int, Sequence[str]]]) -> None:
+    """Raise the InvalidRequest of `directory_for` before a sweep runs. Each entry is a number and its values."""
+    placeholders = Placeholders(names)
+    if placeholders.names_in(template):
+        for number, values in entries:
+            _filled(template, placeholders, dict(zip(names, values, strict=True)), number)
+
+
+def _filled(template: str, placeholders: Placeholders, values: Mapping[str, str], number: int) -> str:
+    """The directory of one entry. Raises InvalidRequest if its values make the path unsafe."""
+    directory = placeholders.fill(template, values, number, _checked_value)
     has_new_parent = directory.split("/").count("..") > template.split("/").count("..")
     if has_new_parent or _count_hidden(directory) > _count_hidden(template):
         raise InvalidRequest(f"--to {template} would become {directory}: use {{#}}")

@@ -366,7 +366,7 @@ FILES = {
         "taskd run --send . ADVICE cp -t out .taskdignore && ls out/.taskdignore",
     ),
     "a value that hides a directory": Case(
-        "taskd submit --each v=. --fetch m --to 'o/{v}x' --wait --shell 'echo $v >m'",
+        "taskd submit --each v=. --fetch m --wait --shell 'echo $v >m'; taskd fetch last --to 'o/{v}x'",
         r"would become .*: use (\S+)",
         "taskd fetch last --to 'o/ADVICEx' && ls o/1x/m",
     ),
@@ -409,7 +409,7 @@ FILES = {
         "mv f1 g; cd d; taskd submit --array 1 --send ../g --send f{} --wait cat g f{}",
     ),
     "a value that leads out": Case(
-        "taskd submit --each v=../a.x --fetch m --to 'o/{v}' --wait --shell 'echo $v >m'",
+        "taskd submit --each v=../a.x --fetch m --wait --shell 'echo $v >m'; taskd fetch last --to 'o/{v}'",
         r"use (\S+), or the value's .stem",
         "taskd fetch last --to 'o/ADVICE' && taskd fetch last --to 'o/{v.stem}' && ls o/1/m o/a/m",
     ),
