@@ -18,6 +18,7 @@ from itertools import pairwise
 from typing import Literal, NamedTuple
 
 from taskd.formats.limits import METRIC_NAME_CHARS_MAX
+from taskd.formats.sizes import size_bytes
 
 Axis = Literal["epoch", "step"]
 
@@ -62,12 +63,28 @@ _NUMBER_IN_TEXT = re.compile(
 
 # -- The text after a number -------------------------------------------------------------------------------------------
 
+# Durations become seconds and sizes become bytes, so that "900ms" is less than "1.2s".
+_UNIT_FACTORS: dict[str, float] = {
+    "ns": 1e-9,
+    **dict.fromkeys(("us", "\N{MICRO SIGN}s", "\N{GREEK SMALL LETTER MU}s", "microseconds"), 1e-6),
+    **dict.fromkeys(("ms", "msec", "milliseconds"), 1e-3),
+    **dict.fromkeys(("s", "sec"), 1),
+    **dict.fromkeys(("min", "mins", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hour", "hours"), 3600),
+    **{unit: size_bytes(f"1{unit}") for unit in ("kB", "KB", "MB", "GB", "TB", "kiB", "KiB", "MiB", "GiB", "TiB")},
+}
+_ANY_UNIT = "|".join(_UNIT_FACTORS)
+_UNIT = re.compile(
+    r"(?! (?:min|h)[ /]+[-+.\w])"  # These words also begin names: "loss 0.3 min loss 0.2".
+    rf" ?(?P<unit>{_ANY_UNIT})"
+    r"(?![\w-]|\s*[=:])"  # not the next name, as in "ms-ssim" and "h=4"
+)
 # The number is only the start of a longer token.
 _CONTINUED = re.compile(
     r"[-:.][0-9]"  # a date, a time, a version or a place in a file
     r"|/[0-9]+/"  # a date with slashes
     r"|%\|"  # the percentage of a progress bar
-    r"|(?!(?:[mu]?s|[kKMG]i?B|x)\b)\w"  # letters that are not a unit, as in a hash
+    rf"|(?!(?:{_ANY_UNIT}|x)\b)\w"  # letters that are not a unit, as in a hash
 )
 _TO_NEXT_NUMBER = r"(?:,?\s+| (?:-|--?>|→|to|out of) )"
 _END_OF_VALUE = r"(?:\s*\Z|\s*[,;)\]]|\s+[-|0-9]|\s+\w+ ?[:=])"
@@ -81,7 +98,7 @@ _AMBIGUOUS = re.compile(
     rf"|%? (?:=|is) {_NUMBER}"  # a part of the name: "AP at IoU 0.5 = 0.71"
     r"|% CI\b|[ -]fold\b"  # "95% CI", "5-fold"
     r"| (?:[kKM]|million)(?:\Z|[ ,])"  # a multiplier
-    r"| (?:days?|h|hours?|m|mins?|minutes?),? [0-9]"  # a duration: "1 h 20 min"
+    r"| ?(?:days?|h|hours?|m|mins?|minutes?),? [0-9]"  # a duration: "1 h 20 min"
 )
 _TOTAL_AND_PERCENTAGE = re.compile(r" ?/ ?(?P<total>[1-9][0-9]{0,14}) *\( *(?P<percent>[0-9]+(?:\.[0-9]+)?) ?%\)")
 _SPLIT_BEHIND = re.compile(rf"%? ?\((?P<split>{'|'.join(sorted(_SPLITS))})\)", re.IGNORECASE)  # "0.9 (train)"
@@ -209,10 +226,12 @@ def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
             continue
         name = f"{data_split} {label.name}" if data_split and label.takes_split else label.name
         name = name[-METRIC_NAME_CHARS_MAX:]
-        if label.axis is None and _AMBIGUOUS.match(line, end):
+        if label.axis is not None:
+            yield name, label.axis, number
+        elif _AMBIGUOUS.match(line, end):
             yield name, None, _percentage(number, line[end:])
         else:
-            yield name, label.axis, number
+            yield name, None, _in_base_unit(name, number, line[end:])
 
 
 def _is_value(label: _Label, number: str, after: str) -> bool:
@@ -223,6 +242,18 @@ def _is_value(label: _Label, number: str, after: str) -> bool:
         return False
     is_duration = label.axis is not None and after[:1].isalpha()  # "Step: 33ms"
     return not is_duration
+
+
+def _in_base_unit(name: str, number: str, rest: str) -> str:
+    """The number in seconds or bytes, if the `rest` of its line begins with a unit.
+
+    A name that states this unit, such as "time_ms", keeps its number.
+    """
+    found = _UNIT.match(rest)
+    if found is None or found["unit"].lower() in _LETTERS.findall(name.lower()):
+        return number
+    value = float(number.replace(",", "")) * _UNIT_FACTORS[found["unit"]]
+    return f"{value:.15g}"  # without the rounding error of the product
 
 
 def _percentage(count: str, rest: str) -> str:
