@@ -89,8 +89,14 @@ def commands() -> dict[tuple[str, ...], click.Command]:
     return dict(found)
 
 
+def top_context() -> click.Context:
+    """The parent of each context here. click caches a command's help option, and `-h` is a setting of `taskd`."""
+    return click.Context(cli, **cli.context_settings)
+
+
 def options_of(command: click.Command) -> set[str]:
-    return {name for it in command.get_params(click.Context(command)) for name in (*it.opts, *it.secondary_opts)}
+    parameters = command.get_params(click.Context(command, top_context()))
+    return {name for it in parameters for name in (*it.opts, *it.secondary_opts)}
 
 
 @cache
@@ -104,7 +110,7 @@ def parse(words: list[str]) -> None:
     """Read the words after `taskd` with the parser of their command. Raises UsageError."""
     name = max((name for name in commands() if tuple(words[: len(name)]) == name), key=len)
     command = commands()[name]
-    context = click.Context(command, **command.context_settings)
+    context = click.Context(command, top_context(), **command.context_settings)
     values, rest, _ = command.make_parser(context).parse_args(words[len(name) :])
     if isinstance(command, click.Group) and rest and rest[0] != VALUE:
         raise click.UsageError(f"there is no command {rest[0]}")
@@ -159,6 +165,6 @@ def test_an_option_of_another_system_leads_only_to_options_of_the_same_command(n
     command = commands()[tuple(name.split())]
     for typed in ELSEWHERE.keys() - options_of(command):
         with pytest.raises(click.UsageError) as refused:
-            command.make_context(name, [typed])
+            command.make_context(name, [typed], top_context())
         advice = refused.value.message.partition("; ")[2].partition("taskd ")[0]
         assert set(_OPTION.findall(advice)) <= options_of(command), typed
