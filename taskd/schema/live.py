@@ -40,7 +40,8 @@ class LiveOwner(Answer, frozen=True):
 
 class LiveWait(Answer, frozen=True):
     """Tasks that wait for one reason. `reason` is one of the words of `explain`, and `text` explains it. `never`: no
-    machine could run them, even when idle. `first`: the id of one of them, if known."""
+    machine could run them, even when idle. `left_s`: always null, because taskd cannot know it. `first`: the id of
+    one of them, if known."""
 
     type: str  # empty if users may see only their own tasks
     queue: str
@@ -48,6 +49,7 @@ class LiveWait(Answer, frozen=True):
     reason: str
     text: str
     never: bool
+    left_s: float | None
     first: str = ""
 
 

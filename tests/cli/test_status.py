@@ -46,8 +46,8 @@ LIVE = Live(
     schedulers={"ada": True, "head": True},
     owners=[],
     waits=[
-        LiveWait("resize", "default", 811_950, "Resources", "all slots are busy", False),
-        LiveWait("", "fold", 4, "NoMatchingNode", "512 GB, best has 256", True),
+        LiveWait("resize", "default", 811_950, "Resources", "all slots are busy", False, 2280.0),
+        LiveWait("", "fold", 4, "NoMatchingNode", "512 GB, best has 256", True, None),
     ],
     curves=LiveCurves(5, [], [], [], []),
 )  # fmt: skip
@@ -125,7 +125,7 @@ def test_texts_of_other_people_cannot_control_the_terminal() -> None:
         LIVE, cluster=evil, problems=(ProblemView(evil, 1, evil, AT_S, evil, evil, evil),), leader=evil,
         reserved={evil: (1.0, 2.0)}, schedulers={},
         nodes=[LiveNode(1, evil, "lost", 1, 1, evil, {}, {evil: 1}, [evil])],
-        waits=[LiveWait(evil, evil, 1, evil, evil, False)],
+        waits=[LiveWait(evil, evil, 1, evil, evil, False, None)],
     )  # fmt: skip
     text = "".join(drawn(live, [Failure(1, evil, evil, evil, evil, "failed", [evil], "ann", AT_S, [])], 500))
     assert text.isprintable()

@@ -143,10 +143,10 @@ class MadeUp:
         busy = int(self.is_busy)
         waits = [
             ("fold", "default", 4, "never",
-             "no connected worker could ever run it: mallory has no GPU (the task needs 1)", True),
-            ("resize", "bulk", 811_950, "resources", "all slots are busy", False),
-            ("command", "render", 50, "resources", "needs 1 gpu, and 31 of 32 are in use", False),
-            ("command", "ci", 3, "queue", "the queue ci is paused", False),
+             "no connected worker could ever run it: mallory has no GPU (the task needs 1)", True, None),
+            ("resize", "bulk", 811_950, "resources", "all slots are busy", False, 2280.0),
+            ("command", "render", 50, "resources", "needs 1 gpu, and 31 of 32 are in use", False, 540.0),
+            ("command", "ci", 3, "queue", "the queue ci is paused", False, None),
         ]  # fmt: skip
         parts = zip(USERS, (48, 27, 14, 8, 3), (811_950, 50, 57, 7, 0), strict=True)
         owners = [(user, slots[0] * part // 100, part / 100, float(part // 8), count) for user, part, count in parts]
@@ -160,7 +160,7 @@ class MadeUp:
             "nodes": [{key: node[key] for key in shown} for node in self.nodes],
             "owners": [dict(zip(("owner", "running", "share", "gpus", "waiting"), owner, strict=True))
                        for owner in owners * busy],
-            "waits": [dict(zip(("type", "queue", "count", "reason", "text", "never"), wait, strict=True),
+            "waits": [dict(zip(("type", "queue", "count", "reason", "text", "never", "left_s"), wait, strict=True),
                            first=self.tasks[2]["id"]) for wait in waits * busy],
             "curves": {"step_s": 10, "running": [int(slots[0] * (0.8 + x / 5)) for x in wave],
                        "waiting": [int(busy * 9000 * (90 - n + 9 * x)) for n, x in enumerate(wave)],

@@ -204,13 +204,14 @@ def _wait_of_class(
         reason=why.reason,
         text=UNFIT if hides_types and why.reason in ("NoHandler", "NoMatchingNode") else why.text,
         never=bool(why.fits) and all(fit.ever is False for fit in why.fits),
+        left_s=None,
         first=id_text(first_id) if first_id else "",
     )
 
 
 def _general_wait(count: int, reason: str, text: str) -> LiveWait:
     """A group of waiting tasks of any type and queue."""
-    return LiveWait(type="", queue="", count=count, reason=reason, text=text, never=False)
+    return LiveWait(type="", queue="", count=count, reason=reason, text=text, never=False, left_s=None)
 
 
 def _merged(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
