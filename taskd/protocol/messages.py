@@ -15,7 +15,7 @@ from msgspec import Meta, Struct, json, structs
 
 from taskd.formats.limits import CONCURRENCY_MAX, METRIC_NAME_CHARS_MAX, METRICS_MAX, RETRIES_MAX, SIGNAL_MAX
 
-PROTOCOL_VERSION = 20  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 21  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
