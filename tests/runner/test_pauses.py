@@ -129,6 +129,29 @@ def test_programs_do_not_notice_pauses(shim: Shim, argv: tuple[str, ...]) -> Non
     shim.run(test)
 
 
+@pytest.mark.parametrize(
+    "argv",
+    [
+        pytest.param(("script", "-qec", "sh job", "/dev/null"), id="script"),
+        pytest.param(("gdb", "-batch", "-ex", "run", "--args", "sh", "job"), id="gdb", marks=pytest.mark.slow),
+    ],
+)
+def test_no_stop_is_sent_below_a_program_that_would_act_on_it(tmp_path: Path, argv: tuple[str, ...]) -> None:
+    if not shutil.which(argv[0]):
+        pytest.skip(f"needs {argv[0]}")
+    shim = Shim(None)
+    (tmp_path / "job").write_text("touch started; read line; echo got $line")
+
+    def test(pauses: Pauses) -> None:
+        program = shim.start(*argv, stdin=subprocess.PIPE, cwd=tmp_path)
+        eventually((tmp_path / "started").exists)
+        with pytest.raises(TaskdError, match=f"`{argv[0]}` cannot be paused"), pauses.paused():
+            pass
+        assert b"got this" in program.communicate(b"this\n")[0]
+
+    shim.run(test)
+
+
 def test_a_process_that_its_user_has_stopped_stays_so(shim: Shim) -> None:
     def test(pauses: Pauses) -> None:
         program = shim.start("sh", "-c", "kill -STOP $$")

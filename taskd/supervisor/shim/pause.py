@@ -23,10 +23,13 @@ POLL_S = 0.001
 # Open MPI's mpirun prints a line for each CONT, and passes it on to the ranks. It only relays their output, and does
 # not see them stop. So it is left running.
 _LEFT_RUNNING = frozenset({"orterun", "prterun", "prte"})
+# These learn of a child's STOP even after its CONT. `script` then stops itself for ever, and `gdb -batch` goes on to
+# its next command, and kills the program.
+_BROKEN_BY_STOP = frozenset({"script", "gdb", "cuda-gdb"})
 
 
 class Freezer(Protocol):
-    """A way to stop processes. Methods raise OSError."""
+    """A way to stop processes. Methods raise OSError, TaskdError."""
 
     def advance(self) -> bool:
         """Take the next step. Returns True if all processes were already standing still."""
@@ -71,6 +74,9 @@ class SignalFreezer:
 
     def advance(self) -> bool:
         """Send STOP to the next level of the process tree. Returns True once all processes are known to be stopped."""
+        for program in map(process_tree.program_of, process_tree.descendants()):
+            if program in _BROKEN_BY_STOP:
+                raise TaskdError(f"`{program}` cannot be paused on this worker, so run the program without it")
         still = [os.getpid()]
         has_running = False
         for parent in still:  # The loop also visits the items that it appends.
