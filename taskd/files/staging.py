@@ -219,32 +219,37 @@ class Staging:
             for name in (*directories, *files):
                 yield prefix + name, state_behind_link(f"{parent}/{name}")
 
-    def link_data(self, name: str, target: str, *, is_again: bool = False) -> None:
-        """Give the task a link to data that it shares with other tasks.
+    def link_data(self, name: str, target: str, modified_ns: int | None, *, is_again: bool = False) -> None:
+        """Give the task a link to data that it shares with other tasks. The link gets the time `modified_ns`, if any.
 
         `is_again` is for the directory of an earlier attempt. Its link is replaced, but not what its command has put
         in that place.
         """
         path = f"{self._directory}/{name}"
         if is_again and os.path.lexists(path):
-            if not os.path.islink(path) or os.readlink(path) == target:
+            if not os.path.islink(path):
+                return
+            if os.readlink(path) == target:
+                _set_time(path, modified_ns)
                 return
             os.unlink(path)
         os.makedirs(os.path.dirname(path), exist_ok=True)
         if os.path.lexists(path):
             raise InvalidRequest(f"{name!r} is in --data and in --send: give it only once")
         os.symlink(target, path)
+        _set_time(path, modified_ns)
 
-    def link_tree(self, source: str, destination: str) -> None:
-        """Copy a file or a directory with hard links, as `cp -al` does."""
+    def link_tree(self, source: str, destination: str, modified_ns: int | None) -> None:
+        """Copy a file or a directory with hard links, as `cp -al` does. Directories get `modified_ns`, if any."""
         self._on_bytes(0)
         if not stat.S_ISDIR(os.lstat(source).st_mode):
             os.link(source, destination, follow_symlinks=False)
             return
         os.mkdir(destination, 0o700)
         for name in os.listdir(source):
-            self.link_tree(f"{source}/{name}", f"{destination}/{name}")
+            self.link_tree(f"{source}/{name}", f"{destination}/{name}", modified_ns)
         shutil.copystat(source, destination)
+        _set_time(destination, modified_ns)
 
     def copy_input(self, descriptor: int, file: BinaryIO) -> None:
         """Copy a file that the command reads. The original belongs to the daemon, and must stay as it is."""
@@ -298,3 +303,8 @@ class Staging:
         if descriptor in self._archive_names:
             return verified(descriptor, self._archive_names[descriptor])
         return open(descriptor, "rb", closefd=False)
+
+
+def _set_time(path: str, modified_ns: int | None) -> None:
+    if modified_ns is not None:
+        os.utime(path, ns=(modified_ns, modified_ns), follow_symlinks=False)

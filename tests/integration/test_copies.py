@@ -202,6 +202,23 @@ def test_a_stored_path_leads_to_the_present_data(fresh: Cluster, data: str) -> N
     assert (len(list(worker.home.glob("worker/*/data-*/"))), list(worker.home.glob("worker/*/data-*-*"))) == (2, [])
 
 
+def test_data_keeps_its_times_on_another_worker_until_it_changes(fresh: Cluster) -> None:
+    fresh.start(2)
+    Path("sets/a").mkdir(parents=True)
+    Path("sets/a/label").write_text("wrong")
+    with Client(data=["sets"], resume=True) as client:
+        task = client.submit_command("stat -c %.9Y sets sets/ sets/a; exit 1")
+        task.wait()
+        crash(worker_of(fresh, task))
+        elsewhere = task.retry()
+        elsewhere.wait()
+        assert elsewhere.output() == task.output()
+        Path("sets/a/label").unlink()
+        changed = elsewhere.retry()
+        changed.wait()
+        assert min(map(float, changed.output().split())) > max(map(float, task.output().split()))
+
+
 @needs_root
 def test_another_user_reads_the_data_and_cannot_write_next_to_them() -> None:
     Path("sets/a").mkdir(parents=True)

@@ -93,12 +93,20 @@ class SentFile(Struct, array_like=True, frozen=True, gc=False):
         return status.st_mtime_ns == (self.laid_ns or self.modified_ns)
 
 
+class DataVersion(Struct, array_like=True, frozen=True):
+    """What one path of `--data` holds, and since when."""
+
+    parts: list[str]  # the names of its archives
+    laid_ns: int  # when the first attempt got this version
+
+
 class DirectoryHistory(Struct, array_like=True):
     """What a later attempt has to know, and cannot see in the directory."""
 
     sent: dict[bytes, SentFile] = {}
     declined: dict[bytes, SentFile] = {}  # sent files in whose place the task's own version has stayed
     tops: list[bytes] = []  # the paths that the top has had on all workers
+    data: dict[str, DataVersion] = {}  # by the name of the link to it
 
 
 class CopyIndex(Struct, array_like=True):

@@ -324,7 +324,8 @@ class ShimAttempt:
             worker_variables=self._worker_variables(),
             task_variables=self._command_line.environment,
         )
-        self._activation_variables = setup.run(self._stored_files)
+        data_times_ns = self._resumed.data_times_ns() if self._resumed is not None else {}
+        self._activation_variables = setup.run(self._stored_files, data_times_ns)
         self._close_unpacked_archives(
             {archive for parts in self._stored_files.data.values() for archive in parts.values()}
         )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+import time
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -17,7 +18,7 @@ from taskd.core.tasks.spec import ResumePlan, encodable
 from taskd.errors import ProtocolError, short_list
 from taskd.files.archive import OPEN_REGULAR
 from taskd.files.copies.former_paths import FormerPaths
-from taskd.files.copies.index import INDEX_BYTES_MAX, CopyIndex, DirectoryHistory, decode_index
+from taskd.files.copies.index import INDEX_BYTES_MAX, CopyIndex, DataVersion, DirectoryHistory, decode_index
 from taskd.files.copies.restore import restore, restored_bytes
 from taskd.files.copies.sent_files import SentFiles
 from taskd.files.left_files import HISTORY, WORK
@@ -86,11 +87,19 @@ class ResumedDirectory:
         staging.set_sent([_in_work(name) for name in sent.unchanged() if b"/" in name])
         history.tops = list(dict.fromkeys([*history.tops, os.fsencode(top)]))[-TOPS_MAX:]
         make_durable([f"{top}/{os.fsdecode(name)}" for name in sent.updated])  # The history says that they are there.
+        self._record_data_versions()
         self._save_history()
         if sent.updated:
             self._remarks.append(f"Your changes apply to {_listed(sent.updated)}")
         if sent.declined:
             self._remarks.append(f"The task keeps its own {_listed(sent.declined)}")
+
+    def data_times_ns(self) -> dict[str, int]:
+        """The modification time for each link to data, and for the directories behind it. Call this after `fill`.
+
+        Each worker makes these anew. With the present time, `make` would repeat all work that depends on them.
+        """
+        return {link: version.laid_ns for link, version in self.index.history.data.items()}
 
     def installed(self, known: Mapping[str, State]) -> dict[bytes, State]:
         """The state of each link to data and each file that the installation has made, by its name below the top.
@@ -131,6 +140,13 @@ class ResumedDirectory:
         pack_descriptors = self._stored.copy[1:]  # The first descriptor is the index.
         packs_by_name = dict(zip(self._plan.packs, pack_descriptors, strict=True))
         restore(self._directory.top, self.index, packs_by_name, sent, self._on_bytes)
+
+    def _record_data_versions(self) -> None:
+        """Note the present time in the history for all data that is new or has changed."""
+        versions = self.index.history.data
+        for link, parts in self._stored.data.items():
+            if link not in versions or versions[link].parts != list(parts):
+                versions[link] = DataVersion(list(parts), time.time_ns())
 
     def _save_history(self) -> None:
         """Write the history into the top, for an attempt that continues there."""

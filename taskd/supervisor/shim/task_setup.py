@@ -104,9 +104,12 @@ class TaskSetup:
         self._variables = {**worker_variables, **task_variables}
         self._own_variables = task_variables.keys() - {"PATH", "VIRTUAL_ENV", "CONDA_PREFIX"}
 
-    def run(self, stored: StoredFiles) -> dict[str, str]:
-        """Link the data and provide the environment. Returns the variables that activate the environment."""
-        self._link_data(stored)
+    def run(self, stored: StoredFiles, data_times_ns: Mapping[str, int]) -> dict[str, str]:
+        """Link the data and provide the environment. Returns the variables that activate the environment.
+
+        `data_times_ns` is the result of `ResumedDirectory.data_times_ns`, or empty for a task without `resume`.
+        """
+        self._link_data(stored, data_times_ns)
         project = self._transfer.project
         if project is None or stored.environment is None:
             return {}
@@ -115,7 +118,7 @@ class TaskSetup:
         # As after `conda activate` by hand, the variables of the command come last.
         return {name: value for name, value in activation.items() if name not in self._own_variables}
 
-    def _link_data(self, stored: StoredFiles) -> None:
+    def _link_data(self, stored: StoredFiles, data_times_ns: Mapping[str, int]) -> None:
         """Unpack each data set into the cache if necessary, and link it into the task's directory.
 
         With `resume`, the links lead through a view, whose path is the same in each attempt.
@@ -131,13 +134,14 @@ class TaskSetup:
             path = f"{self._ensure_unpacked(link, parts)}/{name}"
             if not os.path.lexists(path):
                 raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
+            modified_ns = data_times_ns.get(link)
             if link in links_in_view:
-                path = self._add_to_view(view, link, path)
-            self._staging.link_data(link, path, is_again=may_have_old_links)
+                path = self._add_to_view(view, link, path, modified_ns)
+            self._staging.link_data(link, path, modified_ns, is_again=may_have_old_links)
         for parent in {parent for link in links_in_view for parent in PurePath(link).parents}:
             os.chmod(f"{view}/{parent}", 0o500)  # What a program wrote there would be lost.
 
-    def _add_to_view(self, view: str, link: str, unpacked: str) -> str:
+    def _add_to_view(self, view: str, link: str, unpacked: str, modified_ns: int | None) -> str:
         """Hard-link unpacked data into `view`, and return its path there.
 
         Unlike a path in the cache, this one is the same in each attempt with `resume`: see `WorkerCache.make_view`.
@@ -145,7 +149,7 @@ class TaskSetup:
         self._host.report_step(SetupStep("unpacking", f"links the files of {link}"))
         path = f"{view}/{link}"
         os.makedirs(os.path.dirname(path), exist_ok=True)
-        self._staging.link_tree(unpacked, path)
+        self._staging.link_tree(unpacked, path, modified_ns)
         return path
 
     def _ensure_unpacked(self, what: str, parts: dict[str, int]) -> str:
