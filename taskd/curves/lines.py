@@ -30,6 +30,7 @@ _REPEATED = " (2)"  # ends the name of the second number with that name in a lin
 
 # -- Words -------------------------------------------------------------------------------------------------------------
 
+_WORD = r"[^\W\d][\w./@^-]*(?:'s)?"
 _AXES: dict[str, Axis] = {
     **dict.fromkeys(("epoch", "ep", "episode", "round", "generation"), "epoch"),
     **dict.fromkeys(("step", "iter", "iteration", "itr", "batch", "update", "timestep", "timesteps"), "step"),
@@ -77,7 +78,12 @@ _ANY_UNIT = "|".join(_UNIT_FACTORS)
 _UNIT = re.compile(
     r"(?! (?:min|h)[ /]+[-+.\w])"  # These words also begin names: "loss 0.3 min loss 0.2".
     rf" ?(?P<unit>{_ANY_UNIT})"
-    r"(?![\w-]|\s*[=:])"  # not the next name, as in "ms-ssim" and "h=4"
+    r"(?![\w-])"  # not the start of a word, as in "ms-ssim"
+)
+# The name of the next number follows. It may begin like a unit.
+_NEXT_NAME = re.compile(
+    rf" {_WORD}(?:\s*=|[(\[]| {_NUMBER})"  # "MB/s=120", "min(x)", "ms/batch 12"
+    rf"|(?: {_WORD}){{1,{_NAME_WORDS}}}(?: \(\w+\))?\s*:"  # "hours left: 4", "h (m): 4"
 )
 # The number is only the start of a longer token.
 _CONTINUED = re.compile(
@@ -114,7 +120,6 @@ _SEPARATOR = re.compile(
     rf"""(?:(?P<opening>['"\[#]|{_WRAPPER}) *)?\Z"""
 )
 _START_OF_RANGE = re.compile(r"\.[0-9]+:\Z")  # "mAP@0.5:", before "0.95"
-_WORD = r"[^\W\d][\w./@^-]*(?:'s)?"
 _LAST_WORDS = re.compile(rf"(?<![\w./@-]){_WORD}(?: {_WORD}){{0,9}}\Z")
 _WORD_OR_PATH = re.compile(r"[\w./-]+(?:'s)?")
 _END_OF_TRAINING = re.compile(r"(?:finished|done|after) training|training (?:finished|done|completed?)", re.IGNORECASE)
@@ -250,7 +255,9 @@ def _in_base_unit(name: str, number: str, rest: str) -> str:
     A name that states this unit, such as "time_ms", keeps its number.
     """
     found = _UNIT.match(rest)
-    if found is None or found["unit"].lower() in _LETTERS.findall(name.lower()):
+    if found is None or _NEXT_NAME.match(rest):
+        return number
+    if found["unit"].lower() in _LETTERS.findall(name.lower()):
         return number
     value = float(number.replace(",", "")) * _UNIT_FACTORS[found["unit"]]
     return f"{value:.15g}"  # without the rounding error of the product
