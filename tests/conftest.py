@@ -24,6 +24,8 @@ def pytest_configure(config: pytest.Config) -> None:
     Daemon.is_forked = True
     # Most tests move no files, and a file process costs more than the rest of a forked daemon.
     os.environ["ALTERED_LATE_FILE_PROCESS"] = "1"
+    for variable in ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"):  # They would hide the fake GPUs from workers.
+        os.environ.pop(variable, None)
     gc.set_threshold(20_000)
     # If a script starts the tests with `&`, they and all their child processes would ignore these signals.
     signal.signal(signal.SIGINT, signal.default_int_handler)
