@@ -471,8 +471,8 @@ class SupervisorClient:
                 stdout=log,
                 stderr=log,
                 cwd="/",
-                # Without the variables of the executable's loader: the supervisor outlives this process and its
-                # unpacked files, so it has to unpack its own.
+                # `take_loader_variables` has removed those of the executable from here. The supervisor outlives this
+                # process and its unpacked files, so it has to unpack its own.
                 env=os.environ,
                 start_new_session=True,  # Ctrl-C is for the worker, which decides what happens to tasks.
             )

@@ -48,7 +48,7 @@ def range_of(array: bytes) -> tuple[bytes, bytes]:
     return (entry_id(array, 0), entry_id(array, NUMBER_MAX) + b"\0") if array else (b"", TOP)
 
 
-def in_front_of_entries(end: bytes) -> bytes:
+def skip_array_entries(end: bytes) -> bytes:
     """Move the cursor of a descending search past the remaining entries of an array, if it stands on an entry.
 
     This is for searches that do not list entries, because an array can have a million of them.

@@ -253,11 +253,15 @@ class Outbox:
             return [self._next_commit()]
         effects = self._open_batch.effects
         self._open_batch.effects = []
-        if effects and self._awaiting_copy:
+        if not effects:
+            return []
+        if self._awaiting_copy:
             self._awaiting_copy[-1].effects += effects  # Keep the order: earlier effects are still waiting.
             return []
         # These effects depend only on earlier commits, so they have the durability of our last commit.
-        return self._with_durability(effects, is_copied=0 < self.lsn - 1 <= self._copied_lsn) if effects else effects
+        last_lsn = self.lsn - 1
+        is_last_commit_copied = 0 < last_lsn <= self._copied_lsn
+        return self._with_durability(effects, is_copied=is_last_commit_copied)
 
     def on_committed(self, seq: int) -> list[Effect]:
         """The commit in flight is durable. Return the effects that waited for it, unless they also wait for a copy."""

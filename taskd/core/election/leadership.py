@@ -283,14 +283,18 @@ class Leadership:
         self._common.stats.leader_changes += 1
         self._log("info", "leading", epoch=leader.term.epoch, tasks=len(leader.task_cache))
         self._outbox.at_once(AnnounceNode("leader.changed", self._node.node_id, f"term {leader.term.epoch}"))
-        # A previous leader that led only for a moment may itself have lacked some commits.
-        since = self._standby.in_sync_since
-        is_behind = since is None or now < since + self._common.settings.restart_grace_s
-        is_behind &= not self._common.is_shared
         if self._last_leader is not None and self._nodes.is_scheduler(self._last_leader.node.node_id):
             self._nodes.write_scheduler(*self._last_leader)
         self._last_leader = None
-        leader.begin(list(self.election.schedulers()), now, is_behind=is_behind)
+        leader.begin(list(self.election.schedulers()), now, is_behind=self._may_lack_commits(now))
+
+    def _may_lack_commits(self, now: float) -> bool:
+        """Whether an earlier leader may have made commits that we lack. Tasks that must not run twice then wait."""
+        if self._common.is_shared:
+            return False  # All schedulers use the same database.
+        # It is not enough to have been in sync for a moment: a leader that has just begun may itself lack commits.
+        in_sync_since = self._standby.in_sync_since
+        return in_sync_since is None or now < in_sync_since + self._common.settings.restart_grace_s
 
     def _drop_claim(self) -> None:
         """Abandon our claim, if we have one."""
@@ -323,7 +327,7 @@ class Leadership:
         self.quiesce.end(now)  # The deferred calls now find that we do not lead.
 
     def on_claim(self, sender: int, message: msg.Claim, now: float) -> None:
-        """Another scheduler wants to lead: obey its term, and send it the rows that it lacks."""
+        """Another scheduler wants to lead: obey its term. It gets the rows that it lacks once they are durable."""
         if message.term.node_id != sender:
             self._outbox.at_once(Disconnect(sender, "it claimed leadership for another node"))
             return

@@ -36,7 +36,7 @@ from taskd.store.postgres.queries import commit_id_values, read_commit_id
 from taskd.store.postgres.repair import plan_repair
 from taskd.store.postgres.schema import prepare_tables
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
-from taskd.store.searches import COLUMNS, TOP, has_labels, in_front_of_entries, newest_of, page_of, range_of
+from taskd.store.searches import COLUMNS, TOP, has_labels, newest_of, page_of, range_of, skip_array_entries
 from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSlice, add_up
 
 VERSION_MIN = 15
@@ -421,7 +421,7 @@ class PostgresStore:
         if len(found) == query.limit:
             end = found[-1].id
         elif not (query.array or query.with_entries):
-            end = in_front_of_entries(end)
+            end = skip_array_entries(end)
         return [row for row in found if has_labels(row.spec, query.labels)], end if end > first else None
 
     async def newest(self, owner: str, window_ms: int, now_utc: float, *, only_arrays: bool = False) -> bytes | None:

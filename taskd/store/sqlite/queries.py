@@ -28,7 +28,7 @@ from taskd.core.tasks.id_times import last_id_of
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, read_metadata
-from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, TOP, UNWELL, has_labels, in_front_of_entries, range_of
+from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, TOP, UNWELL, has_labels, range_of, skip_array_entries
 from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
@@ -172,11 +172,11 @@ def cover(version_vector: Sequence[CommitId]) -> bytes:
 def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[TaskRow], bytes]:
     """One slice of the matching tasks, newest first, at most `limit`; and `before` of the next slice, empty at the
     end."""
-    index, conditions, values = _conditions(query)
+    index_and_where, conditions, values = _conditions(query)
     first, top = range_of(query.array)
     before = min(query.before or TOP, top)
-    end = max(first, _end_of_slice(connection, index, before, SLICE_TASKS))
-    sql = f"SELECT {COLUMNS} FROM tasks {index} AND id < ? AND id >= ? {conditions} ORDER BY id DESC"
+    end = max(first, _end_of_slice(connection, index_and_where, before, SLICE_TASKS))  # the lowest id of this slice
+    sql = f"SELECT {COLUMNS} FROM tasks {index_and_where} AND id < ? AND id >= ? {conditions} ORDER BY id DESC"
     rows: list[TaskRow] = []
     size_bytes = 0
     for values_of_row in connection.execute(sql, (before, end, *values)):
@@ -188,7 +188,7 @@ def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[Ta
         if len(rows) >= limit or size_bytes >= SLICE_BYTES:
             return rows, row.id
     if not (query.array or query.with_entries):
-        end = in_front_of_entries(end)
+        end = skip_array_entries(end)
     return rows, end if end > first else b""
 
 
@@ -200,7 +200,7 @@ def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int
     sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? {_NO_ENTRIES} AND substr(hex(id), ?) = ?
         ORDER BY id DESC LIMIT ?"""
     found = connection.execute(sql, (before, end, -len(suffix), suffix.upper(), limit))
-    return [id for (id,) in found], in_front_of_entries(end)
+    return [id for (id,) in found], skip_array_entries(end)
 
 
 def count(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[dict[int, int], bytes]:
@@ -219,7 +219,7 @@ def submitted_last(connection: apsw.Connection, owner: str, first: bytes, before
     sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? {_NO_ENTRIES} AND owner = ?
         AND type != 'notify' ORDER BY submitted_s DESC, id DESC LIMIT 1"""
     found = connection.execute(sql, (before, max(first, end), owner))
-    end = in_front_of_entries(end)
+    end = skip_array_entries(end)
     return [id for (id,) in found], end if end > first else b""
 
 
