@@ -30,7 +30,7 @@ ItemKind = Literal["archive", "cache entry", "output", "directory"]
 
 
 class Rank(IntEnum):
-    """Lower ranks are deleted first."""
+    """Lower ranks are deleted first. Unsaved work is never deleted for its room, only above KEPT_PER_WORKER_MAX."""
 
     CACHE = 0  # can be made again: archives, data and environments
     RESULT = 1  # output, kept directories, and the old results of a scheduler on the same node
@@ -48,13 +48,6 @@ class StoredItem(Struct, array_like=True, frozen=True, gc=False):
     is_in_use: bool = False
     owner: str = ""  # empty for a cache
     ran_s: float = 0.0  # how long its command ran
-
-
-class RoomNeed(Struct, frozen=True):
-    """Free room that a task, the worker or a scheduler needs, and the highest rank that may be deleted for it."""
-
-    free: DiskUsage
-    rank_max: Rank = Rank.RESULT
 
 
 class DiskState(Struct, array_like=True, frozen=True):
@@ -90,14 +83,15 @@ def free_bytes_wanted(disk_bytes: int) -> int:
 
 
 def evict(
-    items: Sequence[StoredItem], disk: DiskState, needs: Sequence[RoomNeed] = (), passing: DiskUsage = NO_USAGE
+    items: Sequence[StoredItem], disk: DiskState, needs: Sequence[DiskUsage] = (), passing: DiskUsage = NO_USAGE
 ) -> list[StoredItem]:
     """What to delete next from one disk. The caller deletes it, measures again, and repeats until the list is empty.
 
     The goal is enough free space for `needs` and for the disk's threshold: first in bytes, then in inodes. Results are
-    deleted only for a goal that can be reached, and unsaved work is never deleted just for the threshold.
+    deleted only for a goal that can be reached, and unsaved work is never deleted.
 
     Args:
+        needs: The amounts of free room that tasks, the worker or a scheduler need.
         passing: Space that will be free soon, when copies and results have been uploaded. No result is deleted for it.
     """
     for_bytes = _evict_for(lambda usage: usage.size_bytes, items, disk, needs, passing)
@@ -131,12 +125,12 @@ def _evict_for(
     amount: Callable[[DiskUsage], int],
     items: Sequence[StoredItem],
     disk: DiskState,
-    needs: Sequence[RoomNeed],
+    needs: Sequence[DiskUsage],
     passing: DiskUsage,
 ) -> list[StoredItem]:
     """Choose the items to delete for one measure of space. `amount` selects the bytes or the inodes of a DiskUsage.
 
-    The goal is the largest need that can be met by deleting unused items of the ranks that this need allows.
+    The goal is the largest need that can be met by deleting unused caches and results.
     """
 
     def size(item: StoredItem) -> int:
@@ -146,14 +140,12 @@ def _evict_for(
     soon_free = free + amount(passing)
     threshold = amount(disk.threshold)
     if soon_free < threshold:
-        needs = [*needs, RoomNeed(disk.threshold), RoomNeed(disk.threshold.times(1 + EXTRA_PART))]
-    reachable_by_rank = {rank: soon_free + amount(unused(items, rank)) for rank in Rank}
-    goal = max(
-        (amount(need.free) for need in needs if amount(need.free) <= reachable_by_rank[need.rank_max]), default=0
-    )
+        needs = [*needs, disk.threshold, disk.threshold.times(1 + EXTRA_PART)]
+    reachable = soon_free + amount(unused(items, Rank.RESULT))
+    goal = max((amount(need) for need in needs if amount(need) <= reachable), default=0)
     # The sizes of caches are estimates, so the disk is measured again before anything else goes.
     caches = _take(_by_rank(items, [Rank.CACHE], size), max(goal, threshold) - free, size)
-    return caches or _take(_by_rank(items, Rank, size), goal - soon_free, size)
+    return caches or _take(_by_rank(items, [Rank.RESULT], size), goal - soon_free, size)
 
 
 def _take(candidates: Iterator[StoredItem], wanted: int, amount: Callable[[StoredItem], int]) -> list[StoredItem]:

@@ -111,7 +111,7 @@ class PrivateDirectories:
         return name in self._in_use
 
     def is_unsaved(self, name: str) -> bool:
-        """Whether the directory holds work that exists nowhere else, and so is evicted last (`Rank.UNSAVED`)."""
+        """Whether the directory holds work that exists nowhere else, and so is not evicted (`Rank.UNSAVED`)."""
         return name in self._kept and self._kept[name].is_unsaved
 
     def state(self, name: str) -> DirectoryState:

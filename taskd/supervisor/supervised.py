@@ -611,7 +611,7 @@ class SupervisedProcess:
         return is_kept
 
     def _leaves_unsaved_work(self, outcome: Outcome, report: Report) -> bool:
-        """Whether the directory holds work that exists nowhere else, and so should be evicted last.
+        """Whether the directory holds work that exists nowhere else, and so must not be evicted.
 
         Such work is a result that was not delivered, the state of a task with `resume` that has no final copy, or a
         change that `taskd exec` has made to such a state.

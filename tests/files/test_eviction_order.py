@@ -8,14 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from taskd.files.eviction import DiskState, Rank, RoomNeed, StoredItem, evict, free_bytes_wanted, surplus, unused
+from taskd.files.eviction import DiskState, Rank, StoredItem, evict, free_bytes_wanted, surplus, unused
 from taskd.files.left_files import DiskUsage
 from taskd.formats.limits import KEPT_PER_WORKER_MAX
 
 TOTAL = DiskUsage(2000, 2000)
 USAGES = st.builds(DiskUsage, st.integers(0, 150), st.integers(1, 150))
 ROOMS = st.builds(DiskUsage, st.integers(0, 400), st.integers(0, 400))
-NEEDS = st.builds(RoomNeed, ROOMS, st.sampled_from([Rank.RESULT, Rank.UNSAVED]))
 ITEM = st.builds(
     StoredItem,
     st.just("directory"),
@@ -38,10 +37,10 @@ def evicted(items: Sequence[StoredItem], free_bytes: int, free_inodes: int = 200
     return [item.name for item in evict(items, DiskState(0, TOTAL, DiskUsage(free_bytes, free_inodes)))]
 
 
-@given(st.lists(ITEM, max_size=12), ROOMS | USAGES, st.lists(NEEDS, max_size=2))
-def test_the_order(items: list[StoredItem], free: DiskUsage, needs: list[RoomNeed]) -> None:
+@given(st.lists(ITEM, max_size=12), ROOMS | USAGES, st.lists(ROOMS, max_size=2))
+def test_the_order(items: list[StoredItem], free: DiskUsage, needs: list[DiskUsage]) -> None:
     disk = DiskState(0, TOTAL, free)
-    goals = [disk.threshold, *(need.free for need in needs)]
+    goals = [disk.threshold, *needs]
 
     def reached(more: DiskUsage) -> set[tuple[int, int]]:
         """The goals that this much more room would reach, each with 0 for bytes or 1 for inodes."""
@@ -56,10 +55,7 @@ def test_the_order(items: list[StoredItem], free: DiskUsage, needs: list[RoomNee
         if highest > Rank.CACHE:
             assert reached(freed), "deleting helps"
             assert any(unused(items, Rank.CACHE)[unit] == 0 for unit, _ in reached(freed)), "no cache could help"
-        if highest is Rank.UNSAVED:
-            only_so = reached(freed) - reached(unused(items, Rank.RESULT))
-            firm = [need.free for need in needs if need.rank_max is Rank.UNSAVED]
-            assert any(need[unit] == goal for unit, goal in only_so for need in firm), "a task has no other way"
+        assert highest is not Rank.UNSAVED
         items = [item for item in items if item not in chosen]
         disk = replace(disk, free=DiskUsage.total([disk.free, freed]))
     assert not reached(unused(items, Rank.RESULT)), "each goal that can be reached is reached"
@@ -82,11 +78,12 @@ def test_small_results_stay_if_a_large_one_has_to_go_anyway() -> None:
     assert evicted([result("ann small", 1, 0), result("ann large", 500, 1)], 100) == ["ann large"]
 
 
-def test_unsaved_work_goes_only_for_a_need() -> None:
-    states = [replace(result(f"ann {number}", 900, number), rank=Rank.UNSAVED) for number in (1, 2)]
-    disk = DiskState(0, TOTAL, DiskUsage(0, 2000))
-    assert evict(states, disk, [RoomNeed(DiskUsage(1900), Rank.UNSAVED), RoomNeed(DiskUsage(500))]) == []
-    assert evict(states, disk, [RoomNeed(DiskUsage(500), Rank.UNSAVED)]) == states[:1]
+def test_no_result_goes_for_a_need_that_only_unsaved_work_could_meet() -> None:
+    model = result("bob", 100, 0)
+    state = replace(result("ann", 900, 0), rank=Rank.UNSAVED)
+    disk = DiskState(0, TOTAL, DiskUsage(300, 2000))
+    assert evict([model, state], disk, [DiskUsage(400)]) == [model]
+    assert evict([model, state], disk, [DiskUsage(401)]) == []
 
 
 def test_above_the_count_short_tasks_go_first() -> None:
@@ -105,7 +102,7 @@ def test_only_caches_go_for_room_that_is_about_to_be_free() -> None:
     model = result("ann", 900, 0)
     cache = replace(result("cache", 10, 0), rank=Rank.CACHE)
     disk = DiskState(0, TOTAL, DiskUsage(0, 2000))
-    needs = [RoomNeed(DiskUsage(500))]
+    needs = [DiskUsage(500)]
     assert evict([model, cache], disk, needs, passing=DiskUsage(500)) == [cache]
     assert evict([model], disk, needs, passing=DiskUsage(500)) == []
     assert evict([model], disk, needs, passing=DiskUsage(499)) == [model]

@@ -54,6 +54,12 @@ class TwoUsers(NamedTuple):
         yield
         os.kill(store, signal.SIGCONT)
 
+    @contextmanager
+    def paused(self, queue: str) -> Iterator[None]:
+        taskd(f"queue pause {queue} --socket {self.cluster.head.socket}")
+        yield
+        taskd(f"queue resume {queue} --socket {self.cluster.head.socket}")
+
     def caches(self) -> list[Path]:
         return [*self.disk.glob("worker/files/" + "?" * 64), *self.disk.glob("worker/*/data-*/")]
 
@@ -175,7 +181,7 @@ def test_kept_directories_give_way_to_a_download(tmp_path: Path) -> None:
         lab.ana.submit_command("true", send=["sent"]).result(60)
 
 
-def test_a_result_that_was_not_delivered_goes_last(tmp_path: Path) -> None:
+def test_a_result_that_was_not_delivered_stays(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
         undelivered = lab.ana.submit_command("head -c 50M /dev/urandom >out", retries=0)
         assert state_at_end(lab.cluster.head, undelivered.id) == "failed"
@@ -185,9 +191,23 @@ def test_a_result_that_was_not_delivered_goes_last(tmp_path: Path) -> None:
         assert list(undelivered.left_files()) == ["out"]
         assert state_at_end(lab.cluster.head, lab.bob.submit_command("yes >f", retries=0).id) == "failed"
         assert list(undelivered.left_files()) == ["out"]
-        Path("sent").write_bytes(os.urandom(12 * MIB))
-        lab.leave_free(15 * MIB)
-        lab.bob.submit_command("true", send=["sent"]).result(60)
+
+
+def test_a_download_waits_rather_than_delete_unsaved_work(tmp_path: Path) -> None:
+    with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
+        line = "test -e state || { head -c 50M /dev/urandom >state; false; }"  # The store is too small for a copy.
+        training = lab.ana.submit_command(line, resume=True, retries=0, queue="long", fetch=[])
+        assert state_at_end(lab.cluster.head, training.id) == "failed"
+        with lab.paused("long"):
+            retry = training.retry()
+            Path("sent").write_bytes(os.urandom(12 * MIB))
+            lab.leave_free(15 * MIB)
+            downloading = lab.bob.submit_command("true", send=["sent"], retries=0)
+            eventually(lambda: "is nearly full" in lab.view(downloading.id), 30)
+            assert list(training.left_files()) == ["state"]
+            (lab.disk / "other").unlink()
+        retry.result(60)
+        downloading.result(60)
 
 
 def test_unsaved_work_stays_on_a_disk_that_another_program_has_filled(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from taskd.core.tasks.spec import TaskSpec
 from taskd.daemon.files import Files
 from taskd.daemon.logs import log
 from taskd.daemon.worker.task_archives import TaskArchives
-from taskd.files.eviction import DiskState, Rank, RoomNeed, StoredItem, evict, surplus, unused
+from taskd.files.eviction import DiskState, Rank, StoredItem, evict, surplus, unused
 from taskd.files.left_files import NO_USAGE, DiskUsage
 from taskd.fileserver.blob_store import OldArchive
 from taskd.formats.sizes import format_size
@@ -131,9 +131,9 @@ class Evictor:
         if not (is_short or is_needed or self._output.is_too_much(self._output_bytes_max)):
             return
 
-        def needs_on(content: DiskContent) -> list[RoomNeed]:
+        def needs_on(content: DiskContent) -> list[DiskUsage]:
             """The requests for room that concern this disk."""
-            needs = [RoomNeed(request.need) for request in requests if request.device == content.disk.device]
+            needs = [request.need for request in requests if request.device == content.disk.device]
             if content.disk.device == archives_disk.device:
                 needs += self._archive_needs(of_archives, content)
             return needs
@@ -144,20 +144,16 @@ class Evictor:
             removable = unused(left[request.device].items, Rank.RESULT) if request.device in left else NO_USAGE
             self._supervisor.report_room(RoomMade(request.call, removable))
 
-    def _archive_needs(self, wanted: Sequence[DiskUsage], content: DiskContent) -> list[RoomNeed]:
-        """Turn the free room that is wanted for archives into needs, which also say what may be deleted for it.
-
-        A worker's download has a known size, so even unsaved work may go for it. On a scheduler that work stays,
-        because an upload is only announced, and the minimum of free space is a precaution.
-        """
+    def _archive_needs(self, wanted: Sequence[DiskUsage], content: DiskContent) -> list[DiskUsage]:
+        """The needs that follow from the amounts of free room that are wanted for archives."""
         if self._files.access.is_cache:
-            return [RoomNeed(free, Rank.UNSAVED) for free in wanted]
+            return list(wanted)
         # Passing files free no room for the store, because they are on their way into it.
         passing = DiskUsage(content.passing.size_bytes)
-        return [RoomNeed(free.plus(passing)) for free in wanted if free.exceeds(content.disk.free)]
+        return [free.plus(passing) for free in wanted if free.exceeds(content.disk.free)]
 
     async def _make_room(
-        self, assigned: Assigned, needs_on: Callable[[DiskContent], list[RoomNeed]]
+        self, assigned: Assigned, needs_on: Callable[[DiskContent], list[DiskUsage]]
     ) -> dict[int, DiskContent]:
         """Delete until nothing more is chosen. Returns what is left, by device. Raises OSError."""
         tried: set[str] = set()  # A directory that cannot be removed must not keep the next ones from going.
@@ -173,7 +169,7 @@ class Evictor:
                 return disks
 
     def _choose(
-        self, content: DiskContent, needs: Sequence[RoomNeed], *, is_complete: bool
+        self, content: DiskContent, needs: Sequence[DiskUsage], *, is_complete: bool
     ) -> tuple[list[StoredItem], str]:
         """What to delete next from one disk, and the reason for the log."""
         items = content.items
@@ -184,8 +180,7 @@ class Evictor:
         if not is_complete:  # The supervisor may have caches, which have to go before any output.
             items = [item for item in items if item.rank is Rank.CACHE]
         if self._stays_full(content.disk):
-            # Unsaved work stays, because whatever has filled the disk may take that room too.
-            needs = [*needs, RoomNeed(content.disk.minimum)]
+            needs = [*needs, content.disk.minimum]
         return evict(items, content.disk, needs, content.passing), "their room is needed"
 
     def _stays_full(self, disk: DiskState) -> bool:
