@@ -13,7 +13,7 @@ import secrets
 import shlex
 import socket
 import subprocess
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
@@ -27,7 +27,8 @@ from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import Overloaded, StoreError
 from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimVerdict, judge_claim
-from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, StoreLacksRoom
+from taskd.fileserver.local_worker import StoreRoomMade, StoreRoomWanted
+from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster
 from taskd.net.mesh import Mesh
@@ -50,7 +51,7 @@ _VARIABLES = {
     # The process trusts only the cluster key. aiohttp would spend a fifth of the start on the system's certificates.
     "SSL_CERT_FILE": os.devnull,
 }
-_decode_report = msgspec.msgpack.Decoder(Pong | Comparison | AttemptClaim | StoreLacksRoom).decode
+_decode_report = msgspec.msgpack.Decoder(Pong | Comparison | AttemptClaim | StoreRoomWanted).decode
 
 
 class FileProcessMonitor:
@@ -67,7 +68,6 @@ class FileProcessMonitor:
         self.port = 0  # 0: this node is not a scheduler
         self.leader_probe = LeaderProbe(node)
         self.config = config  # with finished_age_max from the last reload
-        self.make_room: Callable[[int], asyncio.Event] | None = None  # on a worker: see Evictor
         self.directory = directory
         self.node = node
         # The task user may lack access to the API, but tasks have keys. The file process itself rejects other users.
@@ -101,6 +101,7 @@ class FileProcessMonitor:
         self._comparison: Comparison | None = None  # the last report of the file process
         self._compared_at = monotonic()  # when no comparison was outstanding for the last time
         self._claims: asyncio.Queue[AttemptClaim] = asyncio.Queue(1)
+        self._room_requests: asyncio.Queue[StoreRoomWanted] = asyncio.Queue(1)
 
     @property
     def taken_port(self) -> int:
@@ -180,6 +181,14 @@ class FileProcessMonitor:
                     verdict = judge_claim(claim, rows[0])
             if self._control is not None:
                 self._send(CheckedClaim(claim, verdict))
+
+    async def keep_making_room(self, make_room: Callable[[int], Awaitable[int]]) -> None:
+        """Pass the store's requests for disk space to this daemon's worker, and answer them, until cancelled."""
+        while True:
+            request = await self._room_requests.get()
+            evictable_bytes = await make_room(request.free_bytes)
+            if self._control is not None:
+                self._send(StoreRoomMade(request, evictable_bytes))
 
     async def keep_socket(self) -> None:
         """Create files.sock again whenever it was removed, until cancelled."""
@@ -291,7 +300,7 @@ class FileProcessMonitor:
         self._hung_at = monotonic()
         self.reload()
 
-    def _send(self, message: Setup | Cluster | CheckedClaim) -> None:
+    def _send(self, message: Setup | Cluster | CheckedClaim | StoreRoomMade) -> None:
         self._send_bytes(msgspec.msgpack.encode(message))
 
     def _send_bytes(self, message: bytes) -> None:
@@ -315,9 +324,10 @@ class FileProcessMonitor:
             self._on_exit()
         elif isinstance(report := _decode_report(message), Pong):
             self._on_pong(report)
-        elif isinstance(report, StoreLacksRoom):
-            if self.make_room is not None:
-                self.make_room(report.free_bytes_needed)
+        elif isinstance(report, StoreRoomWanted):
+            if self._room_requests.full():
+                self._room_requests.get_nowait()  # The file process has given this request up.
+            self._room_requests.put_nowait(report)
         elif isinstance(report, AttemptClaim):
             if self._claims.full():
                 self._claims.get_nowait()  # The file process waits only for the answer to its last question.

@@ -510,6 +510,7 @@ def start_background_work(parts: Parts) -> None:
         start(work.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
         assert shell.node.worker is not None
         start(work.evictor.run(shell.node.worker.assigned))
+        start(files.process.keep_making_room(work.evictor.make_room_for_store))
         start(work.inputs.task_archives.keep_downloading_ahead())
         start(work.unpacked_data.keep_removing_archives())
         start(work.watch_health())

@@ -126,13 +126,14 @@ class ArchiveStore:
         self.node_name = config.node.name or os.uname().nodename
         self.tombstones = Tombstones(directory)
         self.old_bytes = Counter[str]()  # by owner. The evictor keeps this up to date.
+        self.worker_evictable_bytes = 0  # what a worker in the same daemon could delete. The evictor sets this too.
         self._directory = directory
         self._old_folders: dict[OldKind, Path] = {kind: directory / f"old-{kind}" for kind in get_args(OldKind)}
         self._folders = (directory, *self._old_folders.values())
         self._old_archive_cache: dict[str, OldArchive] = {}  # so that `all_old` reads each sender only once
         self._uploads: set[Upload] = set()
         self._files_max = config.node.files_max
-        self._free_min_bytes = config.scheduler.free_disk_min_bytes
+        self.free_min_bytes = config.scheduler.free_disk_min_bytes
         self._keep_s = config.scheduler.finished_age_max or FOR_EVER_S
         self._is_cache = is_cache
         self._sizes_and_senders: dict[str, tuple[int, Sender]] = {}  # by file name: the size on disk, and the sender
@@ -332,7 +333,7 @@ class ArchiveStore:
         """Whether an archive fits without any eviction, also by a worker on the same disk."""
         is_within_limit = self._used_bytes() + size_bytes <= self.bytes_max
         disk = self._disk()
-        wanted_bytes = max(DATABASE_MARGIN * self._free_min_bytes, free_bytes_wanted(disk.f_blocks * disk.f_frsize))
+        wanted_bytes = max(DATABASE_MARGIN * self.free_min_bytes, free_bytes_wanted(disk.f_blocks * disk.f_frsize))
         return is_within_limit and size_bytes + wanted_bytes <= disk.f_bavail * disk.f_frsize
 
     def bytes_to_evict(self, arriving_bytes: int) -> int:
@@ -347,7 +348,7 @@ class ArchiveStore:
         disk = self._disk()
         if disk.f_files and disk.f_favail < FREE_INODES_MIN <= disk.f_favail + len(self._old_archive_cache):
             excess_bytes = max(excess_bytes, FILE_BYTES)
-        for wanted_bytes in (DATABASE_MARGIN * self._free_min_bytes, self._free_min_bytes):
+        for wanted_bytes in (DATABASE_MARGIN * self.free_min_bytes, self.free_min_bytes):
             lacking_bytes = wanted_bytes + arriving_bytes - disk.f_bavail * disk.f_frsize
             if lacking_bytes <= self.old_bytes.total():
                 return max(excess_bytes, lacking_bytes)
@@ -481,9 +482,9 @@ class ArchiveStore:
             self._uncharge(name)
 
     def _require_room(self, size: int, sender: Sender, is_result: bool) -> list[str]:
-        """Raise TooLarge or DiskFull unless `size` bytes fit, at least after deleting obsolete directory copies.
+        """Raise TooLarge or DiskFull unless `size` bytes fit, at least after all possible deletions.
 
-        Returns the archives of those copies in the order in which to delete them; none if the bytes already fit.
+        Returns the archives of obsolete directory copies in the order of deletion; none if the bytes already fit.
         """
         self._check_size(size, sender, is_result)
         if self._refusal(size, sender, is_result) is None:
@@ -491,14 +492,17 @@ class ArchiveStore:
         if time.monotonic() - self._counted_at > RECOUNT_S:
             self.recount()
         obsolete, superseded = self._replaceable_copies(sender)
-        if refusal := self._refusal(size, sender, is_result, deleted=obsolete, uncounted=superseded):
+        refusal = self._refusal(
+            size, sender, is_result, deleted=obsolete, uncounted=superseded, freed_bytes=self.worker_evictable_bytes
+        )
+        if refusal is not None:
             raise refusal
         return obsolete
 
-    def _disk_room(self) -> int:
+    def disk_room(self) -> int:
         """The free bytes on the disk, minus the reserve for the database."""
         disk = self._disk()
-        return disk.f_bavail * disk.f_frsize - self._free_min_bytes
+        return disk.f_bavail * disk.f_frsize - self.free_min_bytes
 
     def _replaceable_copies(self, sender: Sender) -> tuple[list[str], list[str]]:
         """Return two lists of archives of directory copies whose space an upload from this sender may take.
@@ -528,12 +532,19 @@ class ArchiveStore:
         return sorted(obsolete, key=obsolete.__getitem__), superseded
 
     def _refusal(
-        self, size: int, sender: Sender, is_result: bool, deleted: Sequence[str] = (), uncounted: Sequence[str] = ()
+        self,
+        size: int,
+        sender: Sender,
+        is_result: bool,
+        *,
+        deleted: Sequence[str] = (),
+        uncounted: Sequence[str] = (),
+        freed_bytes: int = 0,
     ) -> DiskFull | None:
         """Return the error with which `size` more bytes would be refused, or None if they fit. Changes nothing.
 
         The answer assumes that the archives in `deleted` are gone, and that those in `uncounted` still take disk space
-        but count against no quota.
+        but count against no quota. It also assumes that `freed_bytes` of files outside the store are gone.
         """
         left_out = {name: self._uncharge(name) for name in (*deleted, *uncounted)}
         try:
@@ -546,9 +557,9 @@ class ArchiveStore:
                 return self._store_full_error(
                     size, part, FREE_ADVICE, {} if part == _WHOLE_STORE else {"owner": sender.user}
                 )
-        # The disk comes last, because a worker on this node deletes files after that refusal.
-        free = self._disk_room() + self.old_bytes.total() + sum(self._sizes_and_senders[name][0] for name in deleted)
-        return self._disk_full_error(size, free) if free < size else None
+        deleted_bytes = sum(self._sizes_and_senders[name][0] for name in deleted)
+        free = self.disk_room() + self.old_bytes.total() + freed_bytes + deleted_bytes
+        return self.disk_full_error(size, free) if free < size else None
 
     def _begin_upload(self, name: str, size: int, sender: Sender, used_utc: float) -> Upload:
         """Create the temporary file of an upload, and charge its sender for the whole size in advance."""
@@ -601,7 +612,7 @@ class ArchiveStore:
         room = free + self._charged_bytes[None, None] - size
         limit = min(self.bytes_max, room)
         if room < size <= self.bytes_max:
-            raise self._disk_full_error(2 * size, free)  # The archive is unpacked on this disk too.
+            raise self.disk_full_error(2 * size, free)  # The archive is unpacked on this disk too.
         if size <= limit < self._charged_bytes[None, None] + size:
             for old, _, _ in self.all():
                 if self._charged_bytes[None, None] + size > limit:
@@ -632,17 +643,15 @@ class ArchiveStore:
             details=details,
         )
 
-    def _disk_full_error(self, size: int, free: int) -> DiskFull:
-        """The error for a disk that has only `free` bytes for an archive, counting old archives as free.
+    def disk_full_error(self, size: int, free: int) -> DiskFull:
+        """The error for a disk that has only `free` bytes for an archive.
 
-        `free_bytes_needed` tells a worker on this node how much free space to make. That figure does not count old
-        archives as free, because the worker may delete them to reach it.
+        After a refused download, `free_bytes_needed` is how much free space the worker has to make.
         """
-        disk = self._disk()
         return DiskFull(
             f"the disk of {self._directory} on {self.node_name} is nearly full: these files need "
             f"{format_size(size)}, and it has room for {format_size(max(0, free))}. Make room there",
-            details={"free_bytes_needed": disk.f_bavail * disk.f_frsize + size - free + self.old_bytes.total()},
+            details={"free_bytes_needed": size} if self._is_cache else {},
         )
 
     def end(self, upload: Upload) -> None:

@@ -1,7 +1,8 @@
 """Deletes the old results and states of a scheduler's file store when their room is needed, and not before.
 
 The owner who has most loses the oldest archive, states before results. Room is made while the bytes of an upload
-arrive, so an upload that is announced and given up costs nobody a result.
+arrive, so an upload that is announced and given up costs nobody a result. The same holds for the files of a worker
+in the same daemon.
 """
 
 from __future__ import annotations
@@ -13,10 +14,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from math import inf
 
-from taskd.fileserver.blob_store import ArchiveStore, OldArchive
+from taskd.fileserver.blob_store import FILE_BYTES, ArchiveStore, OldArchive
+from taskd.fileserver.local_worker import LocalWorker
 
 CHECK_S = 2.0  # Other programs can fill the disk too.
 REREAD_S = 60.0
+WORKER_STEP_BYTES = 64 << 20  # The worker lists all its files for each request, so it is not asked for each part.
 
 
 class EvictionQueue:
@@ -49,8 +52,9 @@ class EvictionQueue:
 class StoreEvictor:
     """Evicts old archives when uploads or the disk need space. Runs in the file process. Methods raise OSError."""
 
-    def __init__(self, store: ArchiveStore) -> None:
+    def __init__(self, store: ArchiveStore, worker: LocalWorker | None = None) -> None:
         self._store = store
+        self._worker = worker
         self._queue = EvictionQueue(())
         self._read_version: tuple[int, ...] = ()  # the `ArchiveStore.old_version` that the queue shows
         self._reread_at = inf  # monotonic
@@ -94,3 +98,19 @@ class StoreEvictor:
             # Reading everything after each eviction would be slow. But the daemon may have changed something meanwhile.
             self._read_version = self._store.old_version()
             self._reread_at = min(self._reread_at, time.monotonic() + REREAD_S)
+
+    async def count_worker_files(self, announced_bytes: int) -> None:
+        """If the disk lacks room for an upload, let the store know how much the worker could delete for it."""
+        if self._worker is not None and self._store.disk_room() < announced_bytes + FILE_BYTES:
+            self._store.worker_evictable_bytes = await self._worker.evictable_bytes()
+
+    async def take_room_from_worker(self, arriving_bytes: int, missing_bytes: int) -> None:
+        """Have the worker delete files if the next part of an upload does not fit. Raises DiskFull if that fails.
+
+        `missing_bytes` is the rest of the upload, including this part.
+        """
+        if self._worker is None or arriving_bytes <= self._store.disk_room():
+            return
+        await self._worker.make_room(self._store.free_min_bytes + min(missing_bytes, WORKER_STEP_BYTES))
+        if (room := self._store.disk_room()) < arriving_bytes:
+            raise self._store.disk_full_error(missing_bytes, room)

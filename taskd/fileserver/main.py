@@ -58,6 +58,7 @@ from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimChe
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
 from taskd.fileserver.download import send_stored, send_while_fetching
 from taskd.fileserver.eviction import StoreEvictor
+from taskd.fileserver.local_worker import LocalWorker, StoreRoomMade, StoreRoomWanted
 from taskd.fileserver.old_replication import LISTING_NAME, LOOKUP_NAME, ArchiveLookup, OldReplicas
 from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
 from taskd.fileserver.streams import StreamRelay
@@ -90,6 +91,8 @@ _ADMIN_HEADER = "X-Taskd-Admin"  # The user in USER_HEADER is an administrator.
 _WORKER_HEADER = "X-Taskd-Worker-Origin"  # A worker key may have invented the user in USER_HEADER.
 _RESULT_HEADER = "X-Taskd-Result"  # The archive is the result of a task. The value is the ticket of its attempt.
 
+_decode_news = msgspec.msgpack.Decoder(Cluster | CheckedClaim | StoreRoomMade).decode
+
 
 class Setup(Struct, frozen=True):
     """The first message from the daemon."""
@@ -106,12 +109,6 @@ class Pong(Struct, frozen=True, tag=True):
 
     fault: str  # Why this process cannot store or move files. Empty if it can.
     problems: tuple[Problem, ...] = ()
-
-
-class StoreLacksRoom(Struct, frozen=True, tag=True):
-    """A scheduler has refused an archive for lack of disk space. A worker on the same node may be able to make room."""
-
-    free_bytes_needed: int
 
 
 class FilesConnection(HttpConnection):
@@ -227,7 +224,9 @@ class FileProcess:
         self._directory = Path(setup.directory)
         self._store = ArchiveStore(self._directory, setup.config, is_cache=self._is_cache)
         self._other_schedulers = OtherSchedulers(setup.node.node_id, self.ring)
-        self._evictor = StoreEvictor(self._store)
+        self._worker = LocalWorker(self._send_to_daemon)
+        has_both_roles = "worker" in setup.node.roles and not self._is_cache
+        self._evictor = StoreEvictor(self._store, self._worker if has_both_roles else None)
         self._replicas = replication.Copies(self._store, self._other_schedulers, self._evictor)
         self._old_replicas = OldReplicas(self._store, self._other_schedulers, self._replicas, self._evictor)
         self._streams = StreamRelay(self._other_schedulers)
@@ -251,14 +250,16 @@ class FileProcess:
             if message == PING:
                 problems = (*self._users.problems(), *self.failures.problems())
                 self._send_to_daemon(Pong(_fault(self._directory), tuple(problem.bounded() for problem in problems)))
-            elif isinstance(news := msgspec.msgpack.decode(message, type=Cluster | CheckedClaim), CheckedClaim):
+            elif isinstance(news := _decode_news(message), CheckedClaim):
                 self._claims.on_answer(news)
+            elif isinstance(news, StoreRoomMade):
+                self._worker.on_answer(news)
             else:
                 await self._other_schedulers.change(news)
                 self._old_replicas.compare_now.set()
                 self._replicas.compare_now.set()
 
-    def _send_to_daemon(self, message: Pong | replication.Comparison | AttemptClaim | StoreLacksRoom) -> None:
+    def _send_to_daemon(self, message: Pong | replication.Comparison | AttemptClaim | StoreRoomWanted) -> None:
         with contextlib.suppress(OSError):
             self._control.send(msgspec.msgpack.encode(message))
 
@@ -281,8 +282,6 @@ class FileProcess:
                 self.failures.succeeded(kind)
             return response
         self.failures.failed(kind, failure)
-        if not self._is_cache and (needed_bytes := failure.details.get("free_bytes_needed")):
-            self._send_to_daemon(StoreLacksRoom(needed_bytes))
         return web.json_response(error_document(failure), status=failure.status)
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -356,6 +355,7 @@ class FileProcess:
 
     async def _check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
         """Raise TooLarge or DiskFull unless the store would accept `size` bytes from this sender."""
+        await self._evictor.count_worker_files(size)
         try:
             self._store.check_room(size, sender, is_result=is_result)
         except DiskFull:
@@ -488,7 +488,9 @@ class FileProcess:
         """Store an archive that the leader replicates to this scheduler, unless it is already here."""
         if not self._store.path(name).exists():
             sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
-            upload = self._store.receive_copy(name, archive_size(request), sender, used_utc)
+            size = archive_size(request)
+            await self._evictor.count_worker_files(size)
+            upload = self._store.receive_copy(name, size, sender, used_utc)
             accept_body(request)
             await self._replicas.fill(upload, request.content)
         return web.Response()

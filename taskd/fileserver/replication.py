@@ -87,6 +87,7 @@ class Copies:
                 if not part:
                     break
                 await self._evictor.make_room(len(part))
+                await self._evictor.take_room_from_worker(len(part), upload.missing_bytes)
                 await asyncio.to_thread(upload.write, part)
             await asyncio.to_thread(upload.keep)
         except TimeoutError:
@@ -200,7 +201,9 @@ class Copies:
             if self._store.is_expired(theirs_utc):
                 used_utc = theirs_utc  # Merely reading an old result does not make it safe.
             sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
-            upload = self._store.receive_copy(name, response.content_length or 0, sender, used_utc)
+            size = response.content_length or 0
+            await self._evictor.count_worker_files(size)
+            upload = self._store.receive_copy(name, size, sender, used_utc)
             self._download_targets[name] = upload
             try:
                 await self.fill(upload, response.content)

@@ -110,16 +110,15 @@ def test_a_cache_removes_the_oldest_first(tmp_path: Path) -> None:
     assert [store.path(name).exists() for name in names] == [True, True, False, True]
 
 
-def test_a_refusal_asks_for_the_whole_room_and_only_within_the_shares(tmp_path: Path) -> None:
+def test_the_files_of_a_worker_count_as_room_but_only_within_the_shares(tmp_path: Path) -> None:
     add(opened(tmp_path), content(0, 15))
     store = opened(tmp_path, free_min_bytes=1 << 49)
-    store.old_bytes["ana"] = 1 << 40
-    with pytest.raises(DiskFull) as refusal:
-        add(store, content(1, 10))
-    assert "free_bytes_needed" not in refusal.value.details
-    with pytest.raises(DiskFull) as refusal:
+    with pytest.raises(DiskFull, match="nearly full"):
         add(store, content(1))
-    assert refusal.value.details["free_bytes_needed"] == pytest.approx(1 << 49, abs=1 << 30)
+    store.worker_evictable_bytes = 1 << 49
+    add(store, content(1))
+    with pytest.raises(DiskFull, match="files_max"):
+        add(store, content(2, 10))
 
 
 def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

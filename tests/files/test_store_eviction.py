@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.config.settings import Config, NodeSection
+from taskd.config.settings import Config, NodeSection, SchedulerSection
+from taskd.errors import DiskFull
 from taskd.fileserver.blob_store import ArchiveStore, OldArchive
-from taskd.fileserver.eviction import EvictionQueue, StoreEvictor
+from taskd.fileserver.eviction import WORKER_STEP_BYTES, EvictionQueue, StoreEvictor
+from taskd.fileserver.local_worker import LocalWorker, StoreRoomMade, StoreRoomWanted
 from tests.support.file_nodes import named
 
 OWNERS = st.sampled_from(["ana", "bob", "cleo"])
@@ -48,3 +51,20 @@ async def test_an_upload_evicts_only_for_the_bytes_that_have_arrived(tmp_path: P
         upload.write(bytes(300_000))
         assert store.path(old).exists() == is_kept
     upload.drop()
+
+
+async def test_an_upload_asks_the_worker_for_one_step_and_ends_if_no_room_is_made(tmp_path: Path) -> None:
+    reserve_bytes = 1 << 49
+    asked_bytes = []
+
+    def answer_without_deleting(request: StoreRoomWanted) -> None:
+        asked_bytes.append(request.free_bytes)
+        worker.on_answer(StoreRoomMade(request, evictable_bytes=1 << 50))
+
+    worker = LocalWorker(answer_without_deleting)
+    store = ArchiveStore(tmp_path, Config(scheduler=SchedulerSection(free_disk_min_bytes=reserve_bytes)))
+    evictor = StoreEvictor(store, worker)
+    await evictor.count_worker_files(1 << 40)
+    with pytest.raises(DiskFull):
+        await evictor.take_room_from_worker(1000, missing_bytes=1 << 40)
+    assert asked_bytes == [0, reserve_bytes + WORKER_STEP_BYTES]

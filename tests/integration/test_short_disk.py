@@ -15,6 +15,7 @@ from typing import NamedTuple
 import pytest
 
 from taskd.client import ApiError, Client
+from taskd.client.files import archives
 from taskd.files.eviction import free_bytes_wanted
 from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.file_processes import file_process
@@ -291,6 +292,35 @@ def test_kept_directories_give_way_to_the_store_of_the_same_node(tmp_path: Path)
         stored.result()
         client.submit_command("head -c 70M /dev/urandom >out").result(60)
         assert stored.fetch()
+
+
+def test_an_upload_that_is_only_announced_deletes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archives, "CHECKED_BYTES", MIB)
+    with both_roles(tmp_path, TASKD_NODE_FILES_MAX="1GiB") as (_, client):
+        Path("sent").write_bytes(os.urandom(70 * MIB))
+        client.submit_command("true", send=["sent"], delay=3600)
+        kept = client.submit_command("fallocate -l 260M model")
+        kept.result()
+        # The client asks whether this size fits, before it learns that the store already has the file.
+        client.submit_command("true", send=["sent"], delay=3600)
+        client.submit_command("true").result()
+        assert list(kept.left_files()) == ["model"]
+
+
+def test_an_upload_is_refused_only_if_kept_directories_cannot_make_its_room(tmp_path: Path) -> None:
+    with both_roles(tmp_path, TASKD_NODE_FILES_MAX="1GiB") as (node, client):
+        kept = client.submit_command("fallocate -l 30M model")
+        kept.result()
+        run("fallocate", "-l", str(shutil.disk_usage(node.home).free - 45 * MIB), node.home / "other")
+        Path("sent").write_bytes(os.urandom(60 * MIB))
+        with pytest.raises(ApiError, match="is nearly full"):
+            client.submit_command("true", send=["sent"])
+        assert list(kept.left_files()) == ["model"]
+
+        os.truncate("sent", 48 * MIB)
+        client.submit_command("true", send=["sent"], delay=3600)
+        with pytest.raises(ApiError, match="when its disk needs the room"):
+            kept.left_files()
 
 
 def test_unsaved_work_does_not_give_way_to_the_minimum_of_a_scheduler(tmp_path: Path) -> None:

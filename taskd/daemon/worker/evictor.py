@@ -63,6 +63,7 @@ class Evictor:
         self._requests: list[RoomWanted] = []
         self._for_archives: dict[DiskUsage, asyncio.Event] = {}  # by the free room that is needed
         self._passing = NO_USAGE  # on the disk of the archives, as of the last listing: see DiskContent
+        self._evictable = NO_USAGE  # on the same disk and as of the same listing, without the archives
         self._full_since: dict[int, float] = {}  # by device; monotonic
         self._has_work = asyncio.Event()
 
@@ -76,10 +77,13 @@ class Evictor:
         if self._output.is_too_much(self._output_bytes_max):
             self._has_work.set()
 
-    def make_room_for_archive(self, free_bytes: int) -> asyncio.Event:
-        """Ask for `free_bytes` on the disk of the archives. The event is set after the eviction, even if it failed."""
-        self._has_work.set()
-        return self._for_archives.setdefault(DiskUsage(free_bytes), asyncio.Event())
+    async def make_room_for_store(self, free_bytes: int) -> int:
+        """Evict until the disk of this node's file store has `free_bytes`, if that is possible.
+
+        Returns how many more bytes could be evicted there, apart from the store's own archives.
+        """
+        await self._request_room_for_archive(free_bytes)
+        return self._evictable.size_bytes
 
     async def make_room_for_download(self, free_bytes: int) -> None:
         """Evict until the disk of the archives has `free_bytes`, as far as possible. Raises OSError.
@@ -87,11 +91,16 @@ class Evictor:
         If the passing files would free what is still missing, this also waits for them.
         """
         while True:
-            await self.make_room_for_archive(free_bytes).wait()
+            await self._request_room_for_archive(free_bytes)
             disk, _ = await asyncio.to_thread(self._measure_disks)
             if not 0 < free_bytes - disk.free.size_bytes <= self._passing.size_bytes:
                 return
             await asyncio.sleep(DOWNLOAD_CHECK_S)
+
+    async def _request_room_for_archive(self, free_bytes: int) -> None:
+        """Ask `run` for `free_bytes` on the disk of the archives, and wait until it has tried to free them."""
+        self._has_work.set()
+        await self._for_archives.setdefault(DiskUsage(free_bytes), asyncio.Event()).wait()
 
     async def run(self, assigned: Assigned) -> None:
         """Check the disks every CHECK_S and on request, and evict what is necessary.
@@ -123,11 +132,12 @@ class Evictor:
         """
         await asyncio.to_thread(self._output.save)
         archives_disk, output_disk = await asyncio.to_thread(self._measure_disks)
+        is_requested = bool(requests or of_archives)
         if not self._files.access.is_cache:
             of_scheduler = DiskUsage(self._files.process.config.scheduler.free_disk_min_bytes).times(SCHEDULER_MARGIN)
             of_archives = [*of_archives, of_scheduler]
         is_short = archives_disk.is_short or output_disk.is_short or bool(self._full_since)
-        is_needed = bool(requests) or any(need.exceeds(archives_disk.free) for need in of_archives)
+        is_needed = is_requested or any(need.exceeds(archives_disk.free) for need in of_archives)
         if not (is_short or is_needed or self._output.is_too_much(self._output_bytes_max)):
             return
 
@@ -139,7 +149,9 @@ class Evictor:
             return needs
 
         left = await self._make_room(assigned, needs_on)
-        self._passing = left[archives_disk.device].passing if archives_disk.device in left else NO_USAGE
+        on_archives_disk = left.get(archives_disk.device, DiskContent(archives_disk, []))
+        self._passing = on_archives_disk.passing
+        self._evictable = unused((item for item in on_archives_disk.items if item.kind != "archive"), Rank.RESULT)
         for request in requests:
             removable = unused(left[request.device].items, Rank.RESULT) if request.device in left else NO_USAGE
             self._supervisor.report_room(RoomMade(request.call, removable))

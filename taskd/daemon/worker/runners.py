@@ -134,7 +134,6 @@ class WorkerRunners:
         self.evictor = Evictor(
             files, self.inputs.task_archives, self.output.archive, self.supervisor, settings.output_bytes_max
         )
-        files.process.make_room = self.evictor.make_room_for_archive
         files.access.wait_for_room = self.evictor.make_room_for_download
         self.supervisor.on_room_wanted = self.evictor.on_room_wanted
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
