@@ -156,12 +156,12 @@ def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
 
 
 async def states_of(
-    directories: Mapping[DirectoryId, int], service: Service, *, removes: bool = False
+    directories: Mapping[DirectoryId, int], service: Service, *, removes: bool = False, protects: bool = False
 ) -> dict[DirectoryId, KnownState]:
     """Ask the workers, in parallel, whether they still have these directories.
 
     `directories` maps each directory to the node id of its worker. With `removes`, the workers also delete the
-    directories that they report as "kept".
+    directories that they report as "kept". With `protects`, they treat the directories as unsaved work.
     """
     states: dict[DirectoryId, KnownState] = dict.fromkeys(directories, "unreachable")
     by_worker = defaultdict[int, list[DirectoryId]](list)
@@ -173,7 +173,7 @@ async def states_of(
         for start in range(0, len(wanted), STATES_AT_ONCE):
             part = wanted[start : start + STATES_AT_ONCE]
             try:
-                found = await ask_worker(worker, StateQuery(part, removes), list[DirectoryState], service)
+                found = await ask_worker(worker, StateQuery(part, removes, protects), list[DirectoryState], service)
             except (WorkerUnreachable, NotFound):
                 return
             states.update(zip(part, found, strict=False))

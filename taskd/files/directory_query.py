@@ -25,10 +25,14 @@ class DirectoryId(Struct, array_like=True, frozen=True):
 
 
 class StateQuery(Struct, array_like=True, frozen=True, tag=True):
-    """Asks for the DirectoryState of each directory. With `removes`, those that were "kept" are then removed."""
+    """Asks for the DirectoryState of each directory.
+
+    With `removes`, those that were "kept" are then removed. With `protects`, those that exist count as unsaved work.
+    """
 
     directories: list[DirectoryId]
     removes: bool = False
+    protects: bool = False
 
 
 class UseQuery(Struct, array_like=True, frozen=True):

@@ -43,7 +43,7 @@ class KeptDirectory(Struct, array_like=True, gc=False):
     owner: str
     usage: DiskUsage
     ran_s: float  # how long its command ran
-    kept_utc: float  # when its command ended
+    kept_utc: float  # when its command ended, or a retry protected it
     is_unsaved: bool = False  # see `Rank.UNSAVED`
 
 
@@ -197,6 +197,12 @@ class PrivateDirectories:
         self._is_index_saved = False
         if usage is None:
             self.unmeasured.add(name)
+
+    def protect(self, name: str) -> None:
+        """Count a kept directory as unsaved work for the next UNSAVED_S_MAX, because a retry depends on it."""
+        self._kept[name].is_unsaved = True
+        self._kept[name].kept_utc = time.time()
+        self._is_index_saved = False
 
     def give_up(self, name: str) -> None:
         """Mark a directory for removal by the next `tidy`. Until then, `make` may reuse it for the same owner."""

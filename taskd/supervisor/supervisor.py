@@ -266,13 +266,15 @@ class Supervisor:
     def check_directories(self, query: StateQuery) -> list[DirectoryState]:
         """Return the state of each queried directory.
 
-        With `query.removes`, also remove those that are kept and unused.
+        With `query.removes`, also remove those that are kept and unused. With `query.protects`, protect them instead.
         """
         states: list[DirectoryState] = []
         for name in map(self._private_directories.find, query.directories):
             states.append(self._private_directories.state(name))
             if query.removes and states[-1] == "kept":
                 self._private_directories.remove(name)
+            elif query.protects and states[-1] != "gone":
+                self._private_directories.protect(name)
         return states
 
     def last_uses(self, query: UseQuery) -> list[LastUse | None]:

@@ -332,6 +332,27 @@ def test_unsaved_work_does_not_give_way_to_the_minimum_of_a_scheduler(tmp_path: 
         assert list(undelivered.left_files()) == ["out"]
 
 
+def test_a_waiting_retry_protects_a_directory_whose_copy_is_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with both_roles(tmp_path, TASKD_SCHEDULER_FINISHED_AGE_MAX="3s", TASKD_NODE_FILES_MAX="30MiB") as (node, client):
+        monkeypatch.setenv("TASKD_SOCKET", str(node.socket))
+        line = "test -e state || { head -c 15M /dev/urandom >state; false; }"
+        training = client.submit_command(line, resume=True, retries=0, queue="long", fetch=[])
+        assert state_at_end(node, training.id) == "failed"
+        eventually(lambda: not list(node.home.glob("scheduler/files/" + "?" * 64)), 60)
+        client.submit_command("head -c 20M /dev/urandom >out; fallocate -l 15M newer").result(60)
+        eventually(lambda: "their room was needed" in taskd(f"show {training.id}").stdout, 30)
+
+        taskd("queue pause long")
+        retry = training.retry()
+        run("fallocate", "-l", str(shutil.disk_usage(node.home).free - 35 * MIB), node.home / "other")
+        eventually(lambda: shutil.disk_usage(node.home).free >= 40 * MIB, 30)
+        assert list(training.left_files()) == ["state"]
+        taskd("queue resume long")
+        retry.result(60)
+
+
 def test_old_results_of_the_same_node_go_after_caches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # With this minimum, the store itself deletes nothing above 2 MiB.
     env = {"TASKD_SCHEDULER_FINISHED_AGE_MAX": "3s", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "1MiB"}

@@ -80,6 +80,17 @@ def test_the_directory_that_an_assigned_task_needs_is_in_use(tmp_path: Path) -> 
     assert [item.is_in_use for item in directories.items(needs)] == [True, False]
 
 
+def test_a_protected_directory_survives_an_earlier_listing_and_a_restart(tmp_path: Path) -> None:
+    directories = directories_in(tmp_path)
+    name = keep(directories, "1")
+    directories.save()
+    listed = directories.items()
+    directories.protect(name)
+    directories.evict(listed)
+    directories.save()
+    assert [item.rank for item in directories_in(tmp_path).items()] == [Rank.UNSAVED]
+
+
 def test_a_directory_that_was_used_after_the_listing_stays(tmp_path: Path) -> None:
     directories = directories_in(tmp_path)
     idle, entered, changed = (keep(directories, fence) for fence in "123")

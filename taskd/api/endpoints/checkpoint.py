@@ -13,6 +13,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.stored_files import deletion_among, final_deletions
 from taskd.core.tasks.checkpoints import resume_state
 from taskd.core.tasks.spec import KeptCopy, Outcome, ResumeState, decode_record, decode_report, decode_spec
+from taskd.files.directory_query import DirectoryId
 from taskd.protocol.messages import TaskRow
 from taskd.schema.tasks import Checkpoint, CopyView, UsedDirectoryView
 from taskd.store.base import Query
@@ -94,3 +95,17 @@ async def without_deleted_copies(
                 states[task_id], newest=None, while_running=(), fallback=None, only_on=place.attempt.worker
             )
     return usable
+
+
+async def protect_only_states(states: dict[bytes, ResumeState], rows: list[TaskRow], service: Service) -> None:
+    """Ask the workers to keep the directories that hold the only state of these tasks, which are being retried.
+
+    A worker does not know the retries that wait at the leader, nor that the copy of a directory was deleted.
+    """
+    workers = {}  # by directory
+    for row in rows:
+        state = states.get(row.id)
+        if state is not None and state.only_on:
+            directory = DirectoryId(row.owner, decode_spec(row.spec).origin, state.chain.hex())
+            workers[directory] = state.only_on
+    await states_of(workers, service, protects=True)

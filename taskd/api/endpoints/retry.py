@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from taskd.api.bodies import answer, decode
 from taskd.api.conditions import conditions
-from taskd.api.endpoints.checkpoint import find_repairs, without_deleted_copies
+from taskd.api.endpoints.checkpoint import find_repairs, protect_only_states, without_deleted_copies
 from taskd.api.endpoints.tasks import SELECTED_MAX, some_tasks
 from taskd.api.ids import RequestIds
 from taskd.api.selection import ROWS_AT_ONCE, find_own_row, selected
@@ -394,6 +394,7 @@ class _RetryBuilder:
                     "the newest state of the task is only in its directory, which a retry from here may not enter: "
                     "retry it on a machine with a scheduler"
                 )
+            await protect_only_states(found, rows, self._service)
             states |= dict.fromkeys(row.id for row in rows) | found
         return states
 
