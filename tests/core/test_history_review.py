@@ -102,6 +102,14 @@ def test_the_same_sweeps_stay_if_they_are_judged_in_several_steps(
     assert listed(world) == set().union(*notable[-3:]), "three sweeps of three rows fit into ROWS_MAX"
 
 
+def test_tasks_from_a_worker_key_share_the_count_of_their_owner(world: World) -> None:
+    """A known limit: see docs/explanation/security.md."""
+    finished(world, owner="bob", origin="scheduler")
+    in_his_name = finished_sweep(world, ROWS_MAX - 1, owner="bob", origin="worker")
+    world.run(2 * AGE_S + LATE_S)
+    assert listed(world) == in_his_name
+
+
 def test_tasks_without_files_do_not_displace_a_result(world: World) -> None:
     with_files = finished(world)
     long = [finished(world, Report(), 60.0) for _ in range(ROWS_MAX)]

@@ -74,6 +74,16 @@ def test_the_owner_who_has_most_loses_the_oldest() -> None:
     assert [item.name for item in surplus(items, bytes_max=169)] == ["ann 1"]
 
 
+def test_a_disk_that_fills_slowly_loses_all_results_but_no_unsaved_work() -> None:
+    """A known limit: see docs/explanation/limitations.md."""
+    state = replace(result("ann state", 50, 0), rank=Rank.UNSAVED)
+    items = [state, result("ann model", 50, 1), result("bob model", 50, 2)]
+    assert evicted(items, free_bytes=0) == []
+    while names := evicted(items, free_bytes=199):  # Another program takes the room of each deleted result.
+        items = [item for item in items if item.name not in names]
+    assert items == [state]
+
+
 def test_small_results_stay_if_a_large_one_has_to_go_anyway() -> None:
     assert evicted([result("ann small", 1, 0), result("ann large", 500, 1)], 100) == ["ann large"]
 
