@@ -492,8 +492,11 @@ class ArchiveStore:
         if time.monotonic() - self._counted_at > RECOUNT_S:
             self.recount()
         obsolete, superseded = self._replaceable_copies(sender)
+        # Two uploads that count on the same files of the worker would delete them all, and then fail.
+        promised_bytes = sum(upload.missing_bytes for upload in self._uploads)
+        freed_bytes = max(0, self.worker_evictable_bytes - promised_bytes)
         refusal = self._refusal(
-            size, sender, is_result, deleted=obsolete, uncounted=superseded, freed_bytes=self.worker_evictable_bytes
+            size, sender, is_result, deleted=obsolete, uncounted=superseded, freed_bytes=freed_bytes
         )
         if refusal is not None:
             raise refusal

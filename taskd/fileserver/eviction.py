@@ -20,6 +20,7 @@ from taskd.fileserver.local_worker import LocalWorker
 CHECK_S = 2.0  # Other programs can fill the disk too.
 REREAD_S = 60.0
 WORKER_STEP_BYTES = 64 << 20  # The worker lists all its files for each request, so it is not asked for each part.
+WORKER_TRIES = 3  # Another writer may take the room that the worker has just made.
 
 
 class EvictionQueue:
@@ -101,7 +102,10 @@ class StoreEvictor:
 
     async def count_worker_files(self, announced_bytes: int) -> None:
         """If the disk lacks room for an upload, let the store know how much the worker could delete for it."""
-        if self._worker is not None and self._store.disk_room() < announced_bytes + FILE_BYTES:
+        if self._worker is None or announced_bytes > self._store.bytes_max:
+            return
+        room_without_worker = self._store.disk_room() + self._store.old_bytes.total()
+        if room_without_worker < announced_bytes + FILE_BYTES:
             self._store.worker_evictable_bytes = await self._worker.evictable_bytes()
 
     async def take_room_from_worker(self, arriving_bytes: int, missing_bytes: int) -> None:
@@ -111,6 +115,8 @@ class StoreEvictor:
         """
         if self._worker is None or arriving_bytes <= self._store.disk_room():
             return
-        await self._worker.make_room(self._store.free_min_bytes + min(missing_bytes, WORKER_STEP_BYTES))
-        if (room := self._store.disk_room()) < arriving_bytes:
-            raise self._store.disk_full_error(missing_bytes, room)
+        for _ in range(WORKER_TRIES):
+            await self._worker.make_room(self._store.free_min_bytes + min(missing_bytes, WORKER_STEP_BYTES))
+            if arriving_bytes <= self._store.disk_room():
+                return
+        raise self._store.disk_full_error(missing_bytes, self._store.disk_room())

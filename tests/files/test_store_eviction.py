@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.errors import DiskFull
 from taskd.fileserver.blob_store import ArchiveStore, OldArchive
-from taskd.fileserver.eviction import WORKER_STEP_BYTES, EvictionQueue, StoreEvictor
+from taskd.fileserver.eviction import WORKER_STEP_BYTES, WORKER_TRIES, EvictionQueue, StoreEvictor
 from taskd.fileserver.local_worker import LocalWorker, StoreRoomMade, StoreRoomWanted
 from tests.support.file_nodes import named
 
@@ -64,7 +64,19 @@ async def test_an_upload_asks_the_worker_for_one_step_and_ends_if_no_room_is_mad
     worker = LocalWorker(answer_without_deleting)
     store = ArchiveStore(tmp_path, Config(scheduler=SchedulerSection(free_disk_min_bytes=reserve_bytes)))
     evictor = StoreEvictor(store, worker)
-    await evictor.count_worker_files(1 << 40)
+    await evictor.count_worker_files(store.bytes_max + 1)
+    assert not asked_bytes, "no deletion makes this one fit"
+    await evictor.count_worker_files(store.bytes_max)
     with pytest.raises(DiskFull):
         await evictor.take_room_from_worker(1000, missing_bytes=1 << 40)
-    assert asked_bytes == [0, reserve_bytes + WORKER_STEP_BYTES]
+    assert asked_bytes == [0] + [reserve_bytes + WORKER_STEP_BYTES] * WORKER_TRIES
+
+
+def test_the_files_of_a_worker_are_promised_to_only_one_upload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = ArchiveStore(tmp_path, Config())
+    monkeypatch.setattr(store, "disk_room", lambda: 0)
+    store.worker_evictable_bytes = 1_000_000
+    first = store.receive(named(b"first"), 800_000)
+    with pytest.raises(DiskFull):
+        store.receive(named(b"second"), 800_000)
+    first.drop()
