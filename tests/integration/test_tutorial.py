@@ -162,6 +162,7 @@ SMALLER_SWEEP = {
     "1e7": "1e4",
     "echo numpy >": "echo >",
     "taskd: lab3 installs 1 package": "…",  # Without packages, the installation may end before the client asks.
+    "sending 2 files": "sending 3 files",
     " 1 package": " 0 packages",
     " --project ": f" --project -e PYTHONPATH={sysconfig.get_path('platlib')} ",
     "94 of 300  94 succeeded  9 running  5.7/s\n": "",  # The final count overwrites this line.
@@ -179,6 +180,7 @@ def test_the_first_sweep(lab: Lab) -> None:
     text = read("docs/tutorials/first-sweep.md", SMALLER_SWEEP)
     (program,) = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     (lab.work / "sim.py").write_text(program)
+    (lab.work / ".python-version").write_text(sysconfig.get_python_version())  # Our NumPy is built for this one.
     for step in steps_of(text):
         if "lab4 worker 0 lost" in [" ".join(line.split()) for line in step.shown or ()]:
             lab.switch_off("lab4")

@@ -40,6 +40,9 @@ pytestmark = [
     pytest.mark.skipif(bool(why_not()), reason=why_not()),
     pytest.mark.timeout(1200),  # The first time, a Debian is fetched.
 ]
+needs_client = pytest.mark.skipif(
+    sys.version_info[:2] != (3, 11), reason="our msgspec is not built for the Python of the machine"
+)
 
 
 @pytest.fixture(scope="module")
@@ -144,6 +147,7 @@ def test_only_members_of_the_group_may_use_the_service(machine: Machine) -> None
     assert "sudo gpasswd -a bert taskd" in machine.fails("runuser -u bert -- taskd run -- echo hello")
 
 
+@needs_client
 @pytest.mark.parametrize("lines", [3, 30_000], ids=["read by the scheduler", "read by the worker"])
 def test_the_sandbox_lets_both_daemons_read_curves(machine: Machine, lines: int) -> None:
     machine.run(f"runuser -u anna -- taskd run -- seq -f loss=%g {lines} >/dev/null")
@@ -170,7 +174,7 @@ def test_tasks_of_one_user_cannot_reach_those_of_another(machine: Machine) -> No
     assert machine.run("runuser -u anna -- taskd run --shell 'cat $HOME/cache'") == "cached"
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="our msgspec is not built for the Python of the machine")
+@needs_client
 def test_no_task_gets_its_code_into_the_executor_of_another_user(machine: Machine) -> None:
     """The process of an Executor imports zipfile, and its client unpickles what that process returns."""
     plant = "for d in $(find /var/lib/taskd-tasks /tmp -type d); do echo raise SystemExit > $d/zipfile.py; done; true"
