@@ -162,6 +162,7 @@ SMALLER_SWEEP = {
     "1e7": "1e4",
     "echo numpy >": "echo >",
     "taskd: lab3 installs 1 package": "…",  # Without packages, the installation may end before the client asks.
+    "sending 3 files": "sending 4 files",  # with .python-version
     "sending 2 files": "sending 3 files",
     " 1 package": " 0 packages",
     " --project ": f" --project -e PYTHONPATH={sysconfig.get_path('platlib')} ",

@@ -47,7 +47,7 @@ class Upstream:
         assert self._listener is not None
         self._listener.close()
         await self._http.shutdown(0.01)
-        self.path.unlink()
+        self.path.unlink(missing_ok=True)  # From Python 3.13 on, asyncio has removed it.
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         self.asked.append(Asked(request.method, request.raw_path, dict(request.headers), await request.read()))
