@@ -9,7 +9,7 @@ import pytest
 
 from taskd.cli.commands.list import took_s
 from taskd.core.tasks.spec import FilesSpec, Outcome, ProjectSpec, Report, TaskState
-from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus
+from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, id_text
 from taskd.schema.tasks import TaskView
 from tests.support.fake_service import BOB, ROOT, FakeService
 
@@ -104,3 +104,22 @@ async def test_a_task_that_resumes_is_not_retried_twice_at_once(service: FakeSer
     assert (await service.ask("POST", f"/v1/tasks/{task}/retry"))[0] == 200
     status, answer = await service.ask("POST", f"/v1/tasks/{task}/retry")
     assert (status, "it is being retried" in answer["error"]["message"]) == (409, True)
+
+
+async def test_a_checkpoint_survives_a_retry_that_was_cancelled_before_the_entry_ran(service: FakeService) -> None:
+    sweep = await service.add({**TASK, "array": {"numbers": "1"}})
+    (entry,) = service.write(sweep, 1)
+    copy = CheckpointCopy(1, NEW, (), OLD, 10240, 1.0, 1.0, is_final=True)
+    report = Report(exit_code=1, copies=CopyStatus(AttemptOrigin("beginning", "", ""), copy))
+    service.end(entry, report, Outcome.EXIT_NONZERO, TaskState.FAILED)
+    service.change(sweep, TaskState.FAILED)
+
+    async def retry() -> str:
+        status, answer = await service.ask("POST", f"/v1/tasks/{sweep}/retry")
+        assert status == 200, answer
+        return id_text(service.submissions[-1][0].id)
+
+    service.change(await retry(), TaskState.CANCELLED, cancel_wanted=True)
+    (entry,) = service.write(await retry(), 1)
+    _, checkpoint = await service.ask("GET", f"/v1/tasks/{entry}/checkpoint")
+    assert [it["index"] for it in checkpoint["copies"]] == [NEW]

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.checkpoints import after_repairs, resume_state
+from taskd.core.tasks.checkpoints import CopyId, after_repairs, is_settled, resume_state
 from taskd.core.tasks.spec import (
     Attempt,
     FilesSpec,
@@ -206,3 +206,14 @@ def test_after_a_power_cut_a_recent_copy_wins(
 ) -> None:
     use = LastUse(uncopied_s, has_booted)
     assert is_better_replaced(UsedDirectoryView("", 0, is_lost), use) == is_replaced
+
+
+def test_a_result_may_still_be_needed_if_its_attempt_is_lost_or_unknown() -> None:
+    task = bytes(16)
+    lost = Attempt(1, msg.Term(1, 1, 1), 1, 11, 1.0, outcome=Outcome.LOST)
+    later = Attempt(2, msg.Term(1, 1, 1), 2, 12, 2.0)
+    later.copies = (msg.CheckpointCopy(1, "index", (), "output", 1, 1.0, 1000.0, is_final=False),)
+    result = CopyId(task.hex(), lost.key(task).fence, 0)
+    assert not is_settled(result, [lost, later])
+    assert not is_settled(result, [later])
+    assert is_settled(result, [replace(lost, outcome=Outcome.OK), later])

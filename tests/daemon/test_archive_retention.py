@@ -14,9 +14,10 @@ from taskd.core import events as ev
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import Condition, FilesSpec
 from taskd.fileserver.schedulers import Cluster
+from taskd.store.base import Query
 from tests.support.cluster import free_port
 from tests.support.file_nodes import named
-from tests.support.lab import DAY_S, SimulatedLab, simulated_lab
+from tests.support.lab import DAY_S, RowsOfHost, SimulatedLab, simulated_lab
 
 KIB = 1 << 10
 
@@ -211,3 +212,30 @@ async def test_a_released_archive_stays_only_for_an_unfinished_task_or_a_schedul
         await lab.leader.ask("DELETE", name)
     await lab.pass_days(1)
     assert stored(lab) == {named(b"model"), running, nightly}
+
+
+async def test_a_submission_that_comes_and_goes_during_a_clean_keeps_its_inputs(
+    lab: SimulatedLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task = await lab.run("ana", b"model")
+    scan = RowsOfHost.scan
+
+    async def scan_during_a_submission(store: RowsOfHost, query: Query) -> object:
+        with lab.leader.files.deletion.pins.pin({named(b"model")}):
+            return await scan(store, query)
+
+    monkeypatch.setattr(RowsOfHost, "scan", scan_during_a_submission)
+    assert await lab.clean(task) == {named(b"model")}
+
+
+async def test_a_clean_on_another_scheduler_spares_a_task_that_has_ended_since(lab: SimulatedLab) -> None:
+    needed = await lab.send("ana", b"code")
+    (task,) = lab.world.submit(owner="ana", files=FilesSpec((needed,)))
+    unneeded = await result(lab, "ana", 1)
+    lab.world.run(10.0)
+    for name in (needed, unneeded):
+        lab.leader.files.access.store.apply_remote_clean(name, lab.world.utc)
+    lab.world.run(10.0)
+    lab.world.end(task)
+    await lab.leader.retention.purge()
+    assert set(lab.leader.stored()) == {needed}

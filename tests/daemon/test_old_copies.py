@@ -26,7 +26,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.daemon import old_copies
 from taskd.files.upload import COPY_HEADER
-from taskd.fileserver.blob_store import NAME, SPARE_UTC, ArchiveStore
+from taskd.fileserver.blob_store import EXPIRED_UTC, NAME, SPARE_UTC, ArchiveStore
 from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, TaskRow, Term
 from taskd.store.sqlite.store import SQLiteStore
 from tests.support.file_nodes import TASK, Node, named
@@ -217,3 +217,20 @@ async def test_the_newest_copy_of_a_second_retry_is_never_spare(pair: Pair, has_
     for _ in range(3):
         await leader.prune(rounds=1)
         assert not leader.is_spare(b"P")
+
+
+async def test_an_expired_copy_is_renewed_if_a_retry_turns_up_that_needs_it(pair: Pair) -> None:
+    leader, _ = pair
+    first = failed_training(leader)
+    retry = Training(2, leader, first)
+    retry.save(b"b", pack=b"P")
+    await leader.learn(retry)
+    await leader.prune()
+    pack = leader.node.files / named(b"P")
+    retry.succeed(b"r")
+    await leader.learn(retry)
+    await leader.prune(rounds=1)
+    assert pack.stat().st_mtime == EXPIRED_UTC
+    await leader.learn(Training(3, leader, first))
+    assert b"P" in await leader.prune()
+    assert pack.stat().st_mtime not in (EXPIRED_UTC, SPARE_UTC)

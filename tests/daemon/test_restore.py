@@ -194,3 +194,19 @@ async def test_an_obsolete_backup_is_refused_before_a_directory_is_made(tmp_path
 async def test_a_file_that_is_not_there(tmp_path):
     with pytest.raises(StoreError, match="cannot be read"):
         BackupFile(tmp_path / "none")
+
+
+async def test_a_backup_of_a_damaged_database_replaces_nothing(backup, tmp_path):
+    directory = restore(backup, tmp_path / "new", is_forced=False, is_new_node=False).directory
+    before = files_of(directory)
+    database = tmp_path / "old" / "taskd.db"
+    with contextlib.closing(apsw.Connection(str(database))) as connection:
+        connection.execute("CREATE TABLE damaged (value); INSERT INTO damaged VALUES (NULL)")
+        connection.pragma("writable_schema", "on")
+        connection.execute(
+            "UPDATE sqlite_schema SET sql = 'CREATE TABLE damaged (value NOT NULL)' WHERE name = 'damaged'"
+        )
+    damaged = backup_of(database, tmp_path / "damaged.tar")
+    with pytest.raises(StoreError, match="the database in it is damaged"):
+        restore(damaged, tmp_path / "new", is_forced=True, is_new_node=False)
+    assert files_of(directory) == before

@@ -20,6 +20,7 @@ from taskd.core.effects import Change
 from taskd.core.election.other_versions import OtherVersions
 from taskd.core.replication.flaps import Flaps
 from taskd.core.replication.standby_tracker import StandbyView
+from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
 from taskd.daemon import service as service_module
@@ -83,6 +84,7 @@ class FakeScheduler:
         self.leadership = SimpleNamespace(files_port=0)
         self.outbox = Outbox()
         self.registry = FakeRoster()
+        self.settings = SchedulerSettings()
         self.lacks_copies = False
         self.is_being_copied = lambda commit_id: False
         self.flaps = Flaps()
@@ -144,8 +146,9 @@ class Stage:
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
+        self.keep_files = AsyncMock(return_value=True)  # returns whether a standby has the files
         files: Any = SimpleNamespace(
-            deletion=SimpleNamespace(keep_for=AsyncMock(return_value=True)),
+            deletion=SimpleNamespace(keep_for=self.keep_files),
             process=SimpleNamespace(copies_problems=dict, taken_port=0),
         )
         unused: Any = None
@@ -422,6 +425,30 @@ async def test_known_tasks_are_not_submitted_again_and_wait_for_their_copy(stage
     assert (await stage.service.api.tasks.submit(new(1))).durability == "replicated"
     sent = [[task.id[-1] for task in event.tasks] for event in stage.told if isinstance(event, ev.Submitted)]
     assert sent == [[5, 6], [7], []]
+
+
+async def test_min_replicas_refuses_a_task_whose_files_have_no_copy(stage: Stage) -> None:
+    stage.lead()
+    stage.scheduler.settings = SchedulerSettings(min_replicas=1)
+    stage.keep_files.return_value = False
+    with pytest.raises(Unavailable, match="a copy of their files"):
+        await stage.service.api.tasks.submit(new(1))
+    assert stage.told == []
+
+
+async def test_a_task_is_not_accepted_if_another_leader_may_have_stored_it_during_the_lookup(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def existing(ids: list[bytes]) -> set[bytes]:
+        stage.shell.term = Term(5, OWN, 1)  # This node has lost the lead and won it again.
+        return set()
+
+    stage.lead()
+    stage.shell.newest_id = (4).to_bytes(16)
+    monkeypatch.setattr(stage.store, "existing", existing)
+    with pytest.raises(NoLeader):
+        await stage.service.api.tasks.submit(new(1))
+    assert stage.told == []
 
 
 async def test_ids_above_the_newest_id_are_not_looked_up(stage: Stage) -> None:
