@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import closing
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
@@ -136,6 +136,11 @@ class ResultStream(Generic[Decoded]):
             self._on_early_end()
         return results
 
+    def withdraw(self, task_ids: Collection[str]) -> None:
+        """Take these tasks out of a list that still has to be submitted, for example because the queue was full."""
+        if not self.is_open:
+            self._reader.withdraw(task_ids)
+
     def close(self) -> None:
         """Stop reading."""
         if self._stream is not None:
@@ -183,6 +188,14 @@ class ResultReader(Generic[Decoded]):
         if self._submission is not None:
             return endpoints.submit(self._submission, is_stream=True)
         return endpoints.wait(list(self.pending_ids), left_s)
+
+    def withdraw(self, task_ids: Collection[str]) -> None:
+        """Neither submit these tasks of the list nor wait for them. Does nothing once the list is accepted."""
+        if self._submission is None or self.pending_ids.keys().isdisjoint(task_ids):
+            return
+        remaining = [task for task in json.loads(self._submission) if task["id"] not in task_ids]
+        self._submission = endpoints.encode(remaining)
+        self.pending_ids = dict.fromkeys(task["id"] for task in remaining)
 
     def silence_s(self, deadline: Deadline) -> float | None:
         """The timeout for the next read: the time left, but never zero. None without a deadline.

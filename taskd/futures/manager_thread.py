@@ -243,6 +243,9 @@ class ManagerThread:
         ended = [batch for batch in batches if self._in_flight.pop(batch.task_id, None) is not None]
         for batch in ended:
             self._finish(batch, None)
+        if ended_ids := {batch.task_id for batch in ended}:
+            for stream in self._streams:  # The daemon cannot cancel a task that it has not accepted yet.
+                stream.withdraw(ended_ids)
         with suppress(TaskdError):
             self._client.cancel(batch.task_id for batch in ended)
             if cancels_queued:

@@ -128,6 +128,10 @@ class FakeDaemon:
         error.status, error.code = status, code
         self.answer(path, error_response(error), times)
 
+    def answer_normally(self, path: str) -> None:
+        """Drop what is left of `answer` and `refuse` for this path."""
+        self._answers[path] = []
+
     def break_stream(self, *lines: int) -> None:
         """Cut the connection of the next streams of JSON lines after so many lines each, 0 for at once."""
         self._break_after += lines
