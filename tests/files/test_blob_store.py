@@ -15,6 +15,7 @@ from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.core.tasks.checkpoints import CopyId
 from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.fileserver.blob_store import (
+    EXPIRED_UTC,
     FILE_BYTES,
     SENDER_SUFFIX,
     SPARE_UTC,
@@ -24,6 +25,7 @@ from taskd.fileserver.blob_store import (
     Upload,
     parse_sender,
 )
+from taskd.fileserver.eviction import StoreEvictor
 from taskd.schema.cluster import FileStore, OwnerFiles
 from tests.support.file_nodes import named
 
@@ -231,3 +233,45 @@ def test_a_result_takes_the_room_only_of_its_own_copies_and_deletes_none(tmp_pat
         add_for_copy(store, "b", 0, 8)
     result = add_for_copy(store, "a", 0, 8)
     assert {name for name, _, _ in store.all()} == {copy, result}
+
+
+async def test_unreferenced_copies_go_before_old_results_but_spare_copies_stay(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    result = add(store, content(0, 16), is_result=True)
+    store.renew(result, 100.0)
+    store.retire(result, "results", 100.0)
+    store.recount()
+    unreferenced, spare, newest = (add_for_copy(store, "a", number, 1) for number in (1, 2, 3))
+    store.renew(unreferenced, EXPIRED_UTC)
+    store.renew(spare, SPARE_UTC)
+    await StoreEvictor(store).refresh()
+    store.receive(named(b"new"), 4 * MIB).drop()
+    assert {name for name, _, _ in store.all()} == {spare, newest}
+    assert store.path(result).exists()
+
+
+def test_an_archive_that_is_used_just_as_it_is_retired_stays_safe(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = opened(tmp_path)
+    name = add(store, b"result", source="lab1")
+    store.renew(name, 100.0)
+    rename = Path.rename
+
+    def renew_and_rename(source: Path, target: Path) -> Path:
+        os.utime(source)  # as the file process does, while the daemon retires the archive
+        return rename(source, target)
+
+    monkeypatch.setattr(Path, "rename", renew_and_rename)
+    store.retire(name, "results", 100.0)
+    assert not store.is_old(name)
+    assert not store.expired()
+    assert store.sender(name) == Sender(machine="lab1")
+
+
+def test_a_restart_removes_only_the_sender_files_without_an_archive(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    kept = add(store, b"kept", source="lab1")
+    store.path(add(store, b"half deleted", source="lab1")).unlink()
+    opened(tmp_path)
+    assert sorted(os.listdir(tmp_path / "files")) == [kept, f"{kept}{SENDER_SUFFIX}"]

@@ -74,6 +74,17 @@ def test_a_forged_index_is_refused(name: bytes, pack: str, chunks: dict[bytes, C
         CopiedResults(io.BytesIO(index), "", ["*"]).begin(io.BytesIO())
 
 
+def test_a_pack_that_is_too_short_does_not_become_a_file_of_zeros(top: CopiedTop) -> None:
+    top.begin()
+    (top.work / "model").write_text("weights")
+    with (top.store.path / top.copy().index_name).open("rb") as index:
+        found = CopiedResults(index, "", ["model"])
+    found.begin(archive := io.BytesIO())
+    (pack,) = found.packs
+    with pytest.raises(ProtocolError):
+        found.fill(archive, pack, io.BytesIO((top.store.path / pack).read_bytes()[:-1]))
+
+
 @pytest.mark.slow
 def test_links_cannot_make_the_search_endless(top: CopiedTop) -> None:
     script = "for n in $(seq 35); do mkdir $n; ln -s ../$((n + 1)) $n/a; ln -s ../$((n + 1)) $n/b; done"

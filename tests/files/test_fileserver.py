@@ -20,11 +20,12 @@ import pytest
 from taskd.api.server.https import HANDSHAKES_MAX
 from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.config.settings import Config, NodeSection, SchedulerSection
+from taskd.core.tasks.checkpoints import CopyId
 from taskd.errors import DiskFull, Forbidden, TaskdError
 from taskd.files.archive import Member
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
-from taskd.files.upload import DeliveryProgress, ResultUpload
+from taskd.files.upload import CopyUpload, DeliveryProgress, ResultUpload, StoreConnection
 from taskd.fileserver import blob_store, download, main, replication, schedulers
 from taskd.fileserver.blob_store import Sender
 from taskd.fileserver.eviction import StoreEvictor
@@ -555,3 +556,37 @@ def test_a_full_store_names_the_node_and_says_whose_share_is_full(tmp_path: Path
             store.check_room(size, Sender("ana"))
         assert raised.value.details == details
     upload.drop()
+
+
+def copy_upload(node: Node, owner: str, number: int) -> CopyUpload:
+    """The store as a shim on this node sees it, during the copy with this number."""
+    transfer = FileTransfer(node.socket, task_key(SECRET, owner, "scheduler"))
+    copy = CopyId("a" * 32, f"1.1.1.1.1.{'a' * 32}", number)
+    return CopyUpload(StoreConnection(transfer, copy), on_progress=lambda _: None, wait=lambda _: None)
+
+
+def test_a_pack_is_released_only_by_the_copy_that_has_sent_it(make: Make) -> None:
+    head, standby = cluster(make, 2, 0)
+    upload = copy_upload(standby, "ana", 1)
+    assert not upload.has(named(b"pack"))
+    name = upload.put(4, lambda file: file.write(b"pack"))
+    assert upload.has(name)
+    copy_upload(standby, "ana", 2).release(name)
+    copy_upload(standby, "bob", 1).release(name)
+    assert (head.files / name).stat().st_mtime != blob_store.RELEASED_UTC
+    upload.release(name)
+    assert (head.files / name).stat().st_mtime == blob_store.RELEASED_UTC
+
+
+def test_an_old_archive_is_safe_again_if_another_scheduler_has_used_it(make: Make) -> None:
+    head = make(1, "scheduler")
+    standby = make(2, "scheduler")
+    for node in (head, standby):
+        node.tell(node)
+        assert node.ask("PUT", named(b"result"), b"result", **TASK)[0] == 200
+    store = blob_store.ArchiveStore(standby.files, Config())
+    store.renew(named(b"result"), 100.0)
+    store.retire(named(b"result"), "results", 100.0)
+    assert store.is_old(named(b"result"))
+    standby.tell(head, head, standby)
+    eventually(lambda: standby.has(b"result") and not store.expired())

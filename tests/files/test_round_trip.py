@@ -16,11 +16,12 @@ import pytest
 
 from taskd.errors import ProtocolError, TaskdError
 from taskd.files.archive import FETCHED_LIST
-from taskd.files.copies import capture
+from taskd.files.copies import capture, chunks
 from taskd.files.copies.chunks import PACKS_MERGED_ABOVE, ChunkSet, SpoolFull
 from taskd.files.copies.former_paths import FormerPaths
 from taskd.files.copies.index import CHUNK_BYTES, CopyIndex, DirectoryHistory, SentFile, TreeNode
 from taskd.files.copies.tree import digest_of
+from taskd.files.staging import FileTransfer, Staging
 from taskd.system import mounts
 from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree
 
@@ -126,6 +127,43 @@ def test_a_pack_that_the_store_has_lost_is_sent_again(tmp_path: Path, first: Cop
     assert texts(second.work) == {"model": "1"}
 
 
+def test_large_files_without_a_pack_of_their_own_are_copied_too(
+    tmp_path: Path, first: CopiedTop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chunks, "OWN_PACK_BYTES_MIN", 100)
+    first.begin()
+    write(first.work, {f"shard-{number}": str(number) * 100 for number in range(chunks.OWN_PACKS_MAX + 2)})
+    write(first.work, {"log": "small"})
+    copy = first.copy()
+    assert len(copy.packs) == chunks.OWN_PACKS_MAX + 1
+    second = CopiedTop(tmp_path / "second", first.store)
+    second.begin(copy.index_name)
+    assert texts(second.work) == texts(first.work)
+
+
+def test_only_packs_that_no_complete_copy_names_are_released(first: CopiedTop) -> None:
+    first.begin()
+    write(first.work, {"model": "1"})
+    older = first.copy()
+    write(first.work, {"model": "22"})
+    first.capture.read_ahead(first.store)
+    first.chunks.store_spool(first.store)
+    write(first.work, {"model": "333"})
+    newer = first.copy()
+    assert set(os.listdir(first.store.path)) == {older.index_name, *older.packs, newer.index_name, *newer.packs}
+
+
+@pytest.mark.parametrize("part", ["index", "pack"])
+def test_no_attempt_starts_from_a_copy_that_is_cut_off(tmp_path: Path, first: CopiedTop, part: str) -> None:
+    first.begin()
+    write(first.work, {"model": "weights"})
+    copy = first.copy()
+    path = first.store.path / (copy.index_name if part == "index" else copy.packs[0])
+    os.truncate(path, path.stat().st_size - 1)
+    with pytest.raises(ProtocolError):
+        CopiedTop(tmp_path / "second", first.store).begin(copy.index_name)
+
+
 def test_a_writer_that_was_not_paused_is_noticed(first: CopiedTop) -> None:
     first.begin()
     first.capture.capture()
@@ -177,6 +215,35 @@ def test_mended_code_wins_and_fetched_files_do_not(tmp_path: Path, first: Copied
     assert not {"old", "epoch-1"} & set(os.listdir(second.work))
     assert (second.work / "train.py").stat().st_mtime >= began_s
     assert sorted(laid.declined) == [b"work/latest/weights", b"work/synced.out"]
+
+
+def test_mended_code_arrives_in_a_directory_that_the_task_has_made_read_only(first: CopiedTop) -> None:
+    write(first.sent, {"src/train.py": "first"})
+    first.begin()
+    (first.work / "src").chmod(0o555)
+    write(first.sent, {"src/train.py": "mended"})
+    (first.sent / "src/empty").mkdir()
+    first.begin()
+    assert texts(first.work) == {"src/train.py": "mended"}
+    assert (first.work / "src/empty").is_dir()
+    assert stat.S_IMODE((first.work / "src").stat().st_mode) == 0o555
+
+
+def test_a_file_of_the_task_is_not_replaced_by_a_sent_directory(first: CopiedTop) -> None:
+    first.begin()
+    write(first.work, {"model": "weights"})
+    write(first.sent, {"model/layers/dense.py": "code"})
+    assert first.begin().declined == [b"work/model/layers/dense.py"]
+    assert texts(first.work) == {"model": "weights"}
+
+
+def test_new_data_replaces_the_old_link_but_not_a_file_of_the_task(tmp_path: Path) -> None:
+    write(tmp_path, {"cache/old": "old", "cache/new": "new", "work/rewritten": "task"})
+    (tmp_path / "work/linked").symlink_to(tmp_path / "cache/old")
+    staging = Staging(FileTransfer(socket="", key=""), str(tmp_path / "work"), names={}, on_bytes=lambda _: None)
+    for name in ("linked", "rewritten"):
+        staging.link_data(name, str(tmp_path / "cache/new"), modified_ns=None, is_again=True)
+    assert texts(tmp_path) == {"cache/old": "old", "cache/new": "new", "work/linked": "new", "work/rewritten": "task"}
 
 
 DIRECTORY = TreeNode(stat.S_IFDIR | 0o755, 0, 0, 1, 0)

@@ -1,0 +1,98 @@
+"""A fetch from the directory on a worker either brings whole files, or reports what is missing."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import tarfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from taskd.api.service import ApiResponse
+from taskd.client import Client
+from taskd.client.answers import Result
+from taskd.client.files.destination import Destination
+from taskd.client.files.fetched_files import FetchedFiles
+from taskd.client.files.kept_files import TRIES_MAX, KeptFiles
+from taskd.client.files.task_files import TaskFiles
+from taskd.errors import Unavailable
+from taskd.schema.directories import Directories, DirectoryView, PackedFiles
+from taskd.schema.tasks import FilesView
+from tests.support.fake_daemon import FakeDaemon
+
+KEPT = {"log": "text", "model": "weights"}
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(TaskFiles, "resumes", lambda *_: False)  # The daemon does not know the tasks of `fetch`.
+
+
+def archive_of(files: dict[str, str]) -> bytes:
+    file = io.BytesIO()
+    with tarfile.open(fileobj=file, mode="w", format=tarfile.GNU_FORMAT) as archive:
+        for name, text in files.items():
+            info = tarfile.TarInfo(name)
+            info.size = len(text)
+            archive.addfile(info, io.BytesIO(text.encode()))
+    return file.getvalue()
+
+
+def offer(daemon: FakeDaemon, download: ApiResponse) -> None:
+    """Let the worker of the task "one" announce the files of KEPT once, and then answer with `download`."""
+    packed = PackedFiles(len(KEPT), len(archive_of(KEPT)), unmatched=[], warnings=[], stream="kept")
+    daemon.answer("/v1/tasks/one/directory/archive", ApiResponse(body=msgspec.json.encode(packed)))
+    daemon.answer("/v1/streams/kept", download)
+
+
+async def only_first_file() -> AsyncIterator[bytes]:
+    yield archive_of(KEPT)[: 2 * tarfile.BLOCKSIZE]
+    raise Unavailable("the leader has failed")
+
+
+def fetch(daemon: FakeDaemon, *task_ids: str) -> FetchedFiles:
+    """Fetch all files of failed tasks, each of which has returned one file with its id as the name."""
+    results = []
+    for task_id in task_ids:
+        returned = FilesView("archive", 1, 1, data=gzip.compress(archive_of({task_id: "returned"})))
+        results.append(Result(task_id, "failed", attempts=1, files=returned))
+    with Client(socket=daemon.path) as client, FetchedFiles(client.files, Destination(["*"], "out")) as fetched:
+        task = client.submit("echo").info()
+        KeptFiles(client.transport, fetched, lambda *_: None, task).take(results)
+    return fetched
+
+
+def written() -> dict[str, str]:
+    return {path.name: path.read_text() for path in Path("out").rglob("*") if path.is_file()}
+
+
+def test_a_download_that_breaks_off_is_repeated(daemon: FakeDaemon) -> None:
+    offer(daemon, ApiResponse(stream=only_first_file()))
+    offer(daemon, ApiResponse(body=archive_of(KEPT)))
+    assert not fetch(daemon, "one").problem
+    assert written() == KEPT
+
+
+def test_the_returned_files_are_written_if_every_download_breaks_off(daemon: FakeDaemon) -> None:
+    for _ in range(TRIES_MAX):
+        offer(daemon, ApiResponse(stream=only_first_file()))
+    assert f"did not arrive after {TRIES_MAX} tries" in fetch(daemon, "one").problem
+    assert written() == {"one": "returned"}
+
+
+def test_a_file_that_was_announced_but_not_sent_is_a_problem(daemon: FakeDaemon) -> None:
+    offer(daemon, ApiResponse(body=archive_of({"log": "text"})))
+    assert "removed on the worker" in fetch(daemon, "one").problem
+    assert written() == {"log": "text"}
+
+
+def test_a_worker_that_is_off_does_not_stop_the_fetch_from_another(daemon: FakeDaemon) -> None:
+    located = Directories([DirectoryView("two", "lab2", "unreachable"), DirectoryView("one", "lab1", "kept")])
+    daemon.answer("/v1/tasks/directories", ApiResponse(body=msgspec.json.encode(located)))
+    offer(daemon, ApiResponse(body=archive_of(KEPT)))
+    assert "lab2, which does not answer" in fetch(daemon, "two", "one").problem
+    assert written() == {"two": "returned", **KEPT}
