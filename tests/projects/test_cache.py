@@ -33,7 +33,7 @@ def shim_of(owner: str, origin: str = "scheduler") -> ShimKey:
 class Machine:
     """A cache whose directories are removed at once."""
 
-    leaving = frozenset[str]()
+    being_removed = frozenset[str]()
 
     def __init__(self, directory: Path) -> None:
         self.paths: dict[str, Path] = {}
