@@ -17,6 +17,7 @@ from taskd.client import Client
 from taskd.client.project import package_list
 from taskd.system.uv_program import find_uv
 from tests.projects.samples import FLIT, OBSERVER, OWN, Files, below, script
+from tests.support.notes import SECOND_PYTHON_NOTE
 from tests.support.package_index import (
     Index,
     Taskd,
@@ -270,6 +271,7 @@ def _as_task(client: Client, command: list[str] = OBSERVE) -> tuple[str, list[st
     """The output of the command, and the notes at its submission."""
     with warnings.catch_warnings(record=True) as notes:
         warnings.simplefilter("always")
+        warnings.filterwarnings("ignore", SECOND_PYTHON_NOTE)
         task = client.submit_command(command)
     task.result()
     return task.output().decode(), [str(note.message) for note in notes if "not sent" not in str(note.message)]

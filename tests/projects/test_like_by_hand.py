@@ -11,7 +11,7 @@ import pytest
 
 from taskd.system.uv_program import find_uv
 from tests.projects.samples import OBSERVER, SAMPLES, Sample
-from tests.support.notes import without_wait_notes
+from tests.support.notes import SECOND_PYTHON_NOTE, without_wait_notes
 from tests.support.package_index import Index, Taskd, fill, installed_wheels, running_index, source_archive, wheel
 
 BACKENDS = ("editables", "flit-core", "hatch-vcs", "hatchling", "pdm-backend", "poetry-core", "setuptools-scm")
@@ -68,7 +68,8 @@ def test_a_task_sees_what_the_same_command_sees_by_hand(
         else:
             assert (ran.returncode, ran.stdout) == (0, by_hand), ran.stderr
             lines = without_wait_notes(ran.stderr).splitlines()
-            remarks = [line for line in lines if not line.startswith(("taskd: sending", "taskd: worker"))]
+            usual = ("taskd: sending", "taskd: worker", SECOND_PYTHON_NOTE)
+            remarks = [line for line in lines if not line.startswith(usual)]
             assert remarks == []
 
 

@@ -6,6 +6,8 @@ import re
 
 # Why the task waits, or which step of its start a worker is at.
 _WAIT_NOTE = re.compile(r"^taskd: (task \w{8} is \w+:|\w+ (waits for|gets|unpacks|checks|enters)) .*\n", re.MULTILINE)
+# A project gets this note if the tests run with another Python than the system's, because workers then offer both.
+SECOND_PYTHON_NOTE = "taskd: a worker without Python"
 
 
 def without_wait_notes(stderr: str) -> str:
