@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -58,6 +59,8 @@ def test_a_task_sees_what_the_same_command_sees_by_hand(
 
     # Before, the client resolves alone. Afterwards there is an environment, and perhaps a lock file.
     before = [taskd(*task)] if sample.is_listed else []
+    for ran in before:  # Without an environment, a task gets the workers' oldest Python, which may not be ours.
+        ran.stdout = re.sub(r"cpython-\d+", sys.implementation.cache_tag, ran.stdout)
     by_hand = _by_hand(sample, command, root, index)
     after = taskd(*task)
 
