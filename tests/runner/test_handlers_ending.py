@@ -219,6 +219,20 @@ async def test_a_call_that_waits_for_a_process_never_begins(stage: HandlerStage)
     assert await stage.result("add", left=1) == 2
 
 
+async def test_calls_that_wait_for_a_process_are_given_back_and_do_not_run(stage: HandlerStage, tmp_path: Path) -> None:
+    mark = tmp_path / "mark"
+    os.kill(*stage.pids, signal.SIGKILL)
+    await until(lambda: not stage.children)
+    given_back = stage.start("vanish", mark=str(mark))
+    stage.pool.give_back()
+    taken_back, staying = stage.start_all(stage.begin("vanish", mark=str(mark)), stage.begin("add", left=1))
+    stage.pool.take_back([taken_back])
+    for key in (given_back, taken_back):
+        assert (await stage.end_of(key)).outcome is Outcome.PREEMPTED
+    assert result_of(await stage.end_of(staying)) == 2
+    assert not mark.exists()
+
+
 async def test_a_terminated_call_does_not_start_in_another_process(stage: HandlerStage, tmp_path: Path) -> None:
     """Its process dies before it can answer."""
     mark = tmp_path / "mark"
