@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from taskd.supervisor.process_tree import command_line_of, name_of
 from taskd.supervisor.shim.process import SHIM_NAME
+from taskd.system import linux
 from taskd.system.subprograms import PROGRAMS
 from tests.faults.fault import Around, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
@@ -150,13 +151,13 @@ def stopped(pids: Iterable[int]) -> Iterator[None]:
     with ExitStack() as stack:
         for pid in pids:
             with suppress(ProcessLookupError):
-                process = os.pidfd_open(pid)  # If the process is killed meanwhile, another one may get its id.
+                process = linux.pidfd_open(pid)  # If the process is killed meanwhile, another one may get its id.
                 stack.callback(os.close, process)
                 stack.callback(_resume, process)
-                signal.pidfd_send_signal(process, signal.SIGSTOP)
+                linux.pidfd_send_signal(process, signal.SIGSTOP)
         yield
 
 
 def _resume(process: int) -> None:
     with suppress(ProcessLookupError):
-        signal.pidfd_send_signal(process, signal.SIGCONT)
+        linux.pidfd_send_signal(process, signal.SIGCONT)

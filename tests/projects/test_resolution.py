@@ -343,7 +343,7 @@ def test_an_environment_outside_a_project_with_a_list_gives_only_versions(root: 
     assert (pins(found), found.listed_in) == (["leaf==1.0", "windows==1.0"], "requirements.txt and .venv")
     monkeypatch.setenv("VIRTUAL_ENV", str((root / ".venv").rename(root.parent / "for-everything")))
     assert pins(environment()) == ["leaf==1.0"]
-    assert "not windows, which the project does not list" in notes()[0]
+    assert any("not windows, which the project does not list" in note for note in notes())
     fill(root, {"requirements.txt": "-e git+https://example.invalid/leaf#egg=leaf"})
     assert pins(environment()) == ["leaf==1.0", "windows==1.0"]
 

@@ -18,7 +18,7 @@ from taskd.core.effects import Commit, Purge
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
 from taskd.store.sqlite.store import SQLiteStore
-from taskd.system import failpoints
+from taskd.system import failpoints, linux
 from tests.support.store_samples import commit, commit_id, task_id, task_row
 
 ROOT = Path(__file__).parents[2]
@@ -103,7 +103,7 @@ def start(path: Path, **environment: str) -> tuple[subprocess.Popen[bytes], int]
         env={**os.environ, "PYTHONPATH": str(ROOT), **environment},
     )
     assert daemon.stdout is not None
-    return daemon, os.pidfd_open(int(daemon.stdout.readline()))
+    return daemon, linux.pidfd_open(int(daemon.stdout.readline()))
 
 
 def wait_for_end(pidfd: int) -> None:
@@ -124,7 +124,7 @@ def test_acknowledged_commits_survive_a_kill(tmp_path: Path, victim: str, commit
         if victim == "daemon":
             daemon.kill()
         else:
-            signal.pidfd_send_signal(writer, signal.SIGKILL)
+            linux.pidfd_send_signal(writer, signal.SIGKILL)
         output, complaint = daemon.communicate()
     acknowledged = int((output.split() or [acknowledged])[-1])  # What was acknowledged until it died.
     assert victim == "daemon" or b"StoreError" in complaint
