@@ -18,7 +18,8 @@ class Histogram:
     __slots__ = ("counts", "sum")
 
     def __init__(self) -> None:
-        self.counts = [0] * (len(SECONDS_BOUNDS) + 1)
+        bucket_count = len(SECONDS_BOUNDS) + 1  # The last bucket has the values above all bounds.
+        self.counts = [0] * bucket_count
         self.sum = 0.0
 
     def observe(self, value: float) -> None:

@@ -214,7 +214,7 @@ class _ProgressLines:
         return changes
 
     async def changes_of_held_up(self) -> list[bytes]:
-        """A line for each task that is newly held up, is held up in another way, or is no longer held up."""
+        """A line for each task whose delay has begun, changed or ended."""
         ids = await _held_up(self._awaited_ids, self.watched, self._service)
         current = {task_id: self._service.tasks.reported_progress(task_id) for task_id in ids}
         changes = []

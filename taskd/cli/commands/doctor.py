@@ -136,7 +136,7 @@ def _check_cluster(session: Session, cluster: ClusterView) -> Iterator[Finding]:
 
 
 def _check_local_worker(cluster: ClusterView, path: str) -> Iterator[Finding]:
-    """Check the supervisor of this machine's worker, which is the daemon at `path` or a daemon beside it."""
+    """Check the supervisor of this machine's worker, whether that is the daemon at `path` or a separate one."""
     worker: ClusterView | None = cluster
     if "worker" not in cluster.roles and (other := daemon_beside(path, "worker")):
         with other:

@@ -81,7 +81,9 @@ class ArrayCounts:
         """Mark the counts for this array prefix as changed, and return them. They are created if needed."""
         tally = self._by_prefix.get(prefix)
         if tally is None:
-            tally = self._by_prefix[prefix] = ArrayCount(prefix, [0] * (max(TaskState) + 1))
+            state_count = max(TaskState) + 1
+            tally = ArrayCount(prefix, [0] * state_count)
+            self._by_prefix[prefix] = tally
         self.dirty[tally] = None
         return tally
 

@@ -97,7 +97,7 @@ class ResumedDirectory:
     def data_times_ns(self) -> dict[str, int]:
         """The modification time for each link to data, and for the directories behind it. Call this after `fill`.
 
-        Each worker makes these anew. With the present time, `make` would repeat all work that depends on them.
+        Each worker recreates them. If they got a new time, `make` would rebuild everything that depends on them.
         """
         return {link: version.laid_ns for link, version in self.index.history.data.items()}
 
