@@ -91,6 +91,13 @@ class ResultStream(Generic[Decoded]):
         return self._stream is not None
 
     @property
+    def unsubmitted(self) -> list[str]:
+        """The ids of the tasks that still have to be submitted, for example because the queue was full."""
+        if self.is_open or self._reader.is_accepted:
+            return []
+        return self.missing
+
+    @property
     def has_data(self) -> bool:
         """Whether `read` will not block."""
         return self._stream is not None and self._stream.has_data
@@ -137,7 +144,7 @@ class ResultStream(Generic[Decoded]):
         return results
 
     def withdraw(self, task_ids: Collection[str]) -> None:
-        """Take these tasks out of a list that still has to be submitted, for example because the queue was full."""
+        """Do not submit these tasks, if they are still `unsubmitted`."""
         if not self.is_open:
             self._reader.withdraw(task_ids)
 
@@ -175,6 +182,11 @@ class ResultReader(Generic[Decoded]):
         self.has_progressed = False  # whether a result or a progress report has arrived since the last request
         self._has_sent_request = False
         self._ends_at_deadline = False  # whether the daemon ends its response at the deadline
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the cluster is known to have the tasks."""
+        return self._submission is None
 
     def next_call(self, deadline: Deadline) -> HttpRequest:
         """The next request: first the submission, then waits for the missing results. Raises TimeoutError if the time

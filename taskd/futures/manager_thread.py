@@ -240,7 +240,10 @@ class ManagerThread:
 
     def _cancel_tasks(self, batches: list[CallBatch], cancels_queued: bool) -> None:
         """Finish these cancelled batches, and cancel their tasks. With `cancels_queued`, also all queued tasks."""
-        ended = [batch for batch in batches if self._in_flight.pop(batch.task_id, None) is not None]
+        task_ids = [batch.task_id for batch in batches]
+        if cancels_queued:
+            task_ids += chain.from_iterable(stream.unsubmitted for stream in self._streams)
+        ended = [self._in_flight.pop(task_id) for task_id in task_ids if task_id in self._in_flight]
         for batch in ended:
             self._finish(batch, None)
         if ended_ids := {batch.task_id for batch in ended}:

@@ -108,6 +108,19 @@ def test_calls_that_are_cancelled_while_the_queue_is_full_do_not_run_later(daemo
         assert [wanted.result(WAIT_S)] == list(daemon.tasks)
 
 
+def test_a_shutdown_cancels_the_calls_that_a_full_queue_has_refused(daemon, monkeypatch):
+    monkeypatch.setattr(manager_thread, "FULL_DELAY_S", 0.01)
+    daemon.refuse("/v1/tasks", 429, "overloaded", times=10_000)
+    with manager_for(daemon) as manager:
+        refused = submit(manager, "echo")
+        eventually(lambda: refused.task_id)
+        manager.cancel_queued()
+        daemon.wait_for(lambda: "POST /v1/tasks/cancel" in daemon.requests)
+        daemon.answer_normally("/v1/tasks")
+        assert refused.cancelled()
+    assert not daemon.tasks
+
+
 def test_calls_fail_when_the_daemon_is_gone_and_new_calls_run_when_it_is_back(daemon):
     with manager_for(daemon) as manager:
         calls = [start_held_call(manager, daemon) for _ in range(2)]
