@@ -17,6 +17,7 @@ import pytest
 
 from taskd.cli.main import run as taskd
 from taskd.client import ApiError, Client
+from taskd.client.arrays import entry_id
 from taskd.supervisor import process_tree
 from tests.support.cluster import Cluster, Daemon, eventually, supervisor_pid
 from tests.support.copies import new_control_group
@@ -162,6 +163,23 @@ def test_a_repair_is_copied_at_once_and_no_option_leaves_it_behind(fresh: Cluste
         crash(worker)
         eventually(lambda: again.info().worker_name not in (None, worker.home.name), 60)
         assert output_of_retry(again) == ["state"]
+
+
+def test_a_repair_counts_for_an_entry_whose_last_retry_ended_before_its_turn(fresh: Cluster) -> None:
+    fresh.start(1)
+    with Client(resume=True, queue="long") as client:
+        sweep = client.array(["sh", "-c", "touch state lock; exit 1"], numbers="1-3", at_once=1)
+        sweep.wait()
+        last = entry_id(sweep.id, 3)
+        assert taskd(["queue", "pause", "long"]) == 0
+        cancelled = sweep.retry()
+        cancelled.cancel()
+        cancelled.wait()
+        assert taskd(["queue", "resume", "long"]) == 0
+        entering = [sys.executable, "-m", "taskd", "exec", last, "--", "rm", "lock"]
+        subprocess.run(entering, stdin=subprocess.DEVNULL, check=True, timeout=60)
+        with pytest.raises(ApiError, match="the changes of `taskd exec` are only on"):
+            sweep.retry(constraints=["node=elsewhere"])
 
 
 def test_a_look_at_the_directory_is_not_a_repair(fresh: Cluster) -> None:

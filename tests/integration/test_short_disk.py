@@ -332,19 +332,24 @@ def test_unsaved_work_does_not_give_way_to_the_minimum_of_a_scheduler(tmp_path: 
         assert list(undelivered.left_files()) == ["out"]
 
 
+@pytest.mark.parametrize("has_cancelled_retry", [False, True])
 def test_a_waiting_retry_protects_a_directory_whose_copy_is_gone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_cancelled_retry: bool
 ) -> None:
     with both_roles(tmp_path, TASKD_SCHEDULER_FINISHED_AGE_MAX="3s", TASKD_NODE_FILES_MAX="30MiB") as (node, client):
         monkeypatch.setenv("TASKD_SOCKET", str(node.socket))
         line = "test -e state || { head -c 15M /dev/urandom >state; false; }"
         training = client.submit_command(line, resume=True, retries=0, queue="long", fetch=[])
         assert state_at_end(node, training.id) == "failed"
+        taskd("queue pause long")
+        newest = training
+        if has_cancelled_retry:
+            newest = training.retry()
+            newest.cancel()
         eventually(lambda: not list(node.home.glob("scheduler/files/" + "?" * 64)), 60)
         client.submit_command("head -c 20M /dev/urandom >out; fallocate -l 15M newer").result(60)
-        eventually(lambda: "their room was needed" in taskd(f"show {training.id}").stdout, 30)
+        eventually(lambda: "their room was needed" in taskd(f"show {newest.id}").stdout, 30)
 
-        taskd("queue pause long")
         retry = training.retry()
         run("fallocate", "-l", str(shutil.disk_usage(node.home).free - 35 * MIB), node.home / "other")
         eventually(lambda: shutil.disk_usage(node.home).free >= 40 * MIB, 30)

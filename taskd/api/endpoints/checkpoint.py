@@ -8,13 +8,13 @@ from msgspec.structs import replace
 
 from taskd.api.bodies import answer
 from taskd.api.directories import AttemptPlace, places_of, states_of
-from taskd.api.selection import find_own_row, scan_rows
+from taskd.api.selection import ROWS_AT_ONCE, find_own_row, scan_rows
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.stored_files import deletion_among, final_deletions
-from taskd.core.tasks.checkpoints import resume_state
-from taskd.core.tasks.spec import KeptCopy, Outcome, ResumeState, decode_record, decode_report, decode_spec
+from taskd.core.tasks.archives import inherited_states
+from taskd.core.tasks.checkpoints import resume_state, task_of_fence
+from taskd.core.tasks.spec import KeptCopy, Outcome, ResumeState, TaskSpec, decode_record, decode_report, decode_spec
 from taskd.files.directory_query import DirectoryId
-from taskd.protocol.messages import TaskRow
 from taskd.schema.tasks import Checkpoint, CopyView, UsedDirectoryView
 from taskd.store.base import Query
 
@@ -61,14 +61,12 @@ async def find_repairs(owners: Iterable[str], since_utc: float, service: Service
     return repaired
 
 
-async def without_deleted_copies(
-    states: dict[bytes, ResumeState], rows: list[TaskRow], service: Service
-) -> dict[bytes, ResumeState]:
+async def without_deleted_copies(states: dict[bytes, ResumeState], service: Service) -> dict[bytes, ResumeState]:
     """The resume states of finished tasks, corrected for copies that the file store has deleted.
 
-    `states` is by task id, and `rows` has the rows of these tasks as far as they exist. If a task's newest copy was
-    deleted, its retry continues in the directory on its worker. If that is gone too, the state is dropped, unless an
-    offline scheduler may still have the copy. A copy that is missing without a recorded deletion changes nothing.
+    `states` is by task id. If a task's newest copy was deleted, its retry continues in the directory on its worker. If
+    that is gone too, the state is dropped, unless an offline scheduler may still have the copy. A copy that is missing
+    without a recorded deletion changes nothing.
     """
     newest_archives = {
         task_id: set(state.newest.copy.archives) for task_id, state in states.items() if state.newest is not None
@@ -82,10 +80,7 @@ async def without_deleted_copies(
         task_id for task_id in with_deleted_copy if any(name in deleted_everywhere for name in newest_archives[task_id])
     }
     usable = {task_id: state for task_id, state in states.items() if task_id not in with_lost_copy}
-    last_places: dict[bytes, AttemptPlace] = {}  # where the last attempt with a directory ran, by task id
-    for row in rows:
-        if row.id in with_deleted_copy:
-            last_places.update((row.id, place) for place in places_of(row) if place.attempt.origin is not None)
+    last_places = await _last_places({task_id: states[task_id] for task_id in with_deleted_copy}, service)
     directory_states = await states_of(
         {place.directory: place.attempt.worker for place in last_places.values()}, service
     )
@@ -97,15 +92,33 @@ async def without_deleted_copies(
     return usable
 
 
-async def protect_only_states(states: dict[bytes, ResumeState], rows: list[TaskRow], service: Service) -> None:
-    """Ask the workers to keep the directories that hold the only state of these tasks, which are being retried.
+async def _last_places(states: dict[bytes, ResumeState], service: Service) -> dict[bytes, AttemptPlace]:
+    """For each of these states, by task id, the last attempt that has run in its directory, if that is still listed.
+
+    The attempt can belong to an earlier task, because a retry that never started only passes on what it has inherited.
+    """
+    fences = [directory.fence for state in states.values() for directory in state.directories]
+    task_ids = list(set(map(task_of_fence, fences)))
+    started: dict[str, AttemptPlace] = {}  # by fencing token
+    for start in range(0, len(task_ids), ROWS_AT_ONCE):
+        for row in await service.tasks.rows(task_ids[start : start + ROWS_AT_ONCE]):
+            started |= {place.directory.fence: place for place in places_of(row) if place.attempt.origin is not None}
+    last_places = {}
+    for task_id, state in states.items():
+        for directory in state.directories:  # oldest first
+            if directory.fence in started:
+                last_places[task_id] = started[directory.fence]
+    return last_places
+
+
+async def protect_only_states(retries: Iterable[TaskSpec], service: Service) -> None:
+    """Ask the workers to keep the directories that hold the only state from which these retries can resume.
 
     A worker does not know the retries that wait at the leader, nor that the copy of a directory was deleted.
     """
     workers = {}  # by directory
-    for row in rows:
-        state = states.get(row.id)
-        if state is not None and state.only_on:
-            directory = DirectoryId(row.owner, decode_spec(row.spec).origin, state.chain.hex())
-            workers[directory] = state.only_on
+    for spec in retries:
+        for state in inherited_states(spec):
+            if state.only_on:
+                workers[DirectoryId(spec.owner, spec.origin, state.chain.hex())] = state.only_on
     await states_of(workers, service, protects=True)

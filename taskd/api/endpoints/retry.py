@@ -8,7 +8,7 @@ with `resume` passes its saved *state* on to its retry. A *repair* is a change t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import aclosing
 from graphlib import TopologicalSorter
 
@@ -139,6 +139,7 @@ async def _submit_retries(
         if new:
             tasks = await each(lambda pair: NewTask(*pair, encode(pair[1])), new)
             tasks += notifications_for(tasks, but=await repeats.with_coming_message())
+            await protect_only_states(repeats.new.values(), service)
             await submit_with_inputs(tasks, service, may_use_reserve=request.may_use_reserve)
     retries = earlier + new
     with_old_files = [
@@ -364,19 +365,13 @@ class _RetryBuilder:
         ids = [entry_id(part.id, number) for part, number in zip(parts, numbers, strict=True)]
         of_rows = await self._resume_states_of(ids)
         passed_on = {}
+        origins = {}
         for part, number, task_id in zip(parts, numbers, ids, strict=True):
             if task_id not in of_rows and number in part.array.inherited:
                 passed_on[task_id] = part.array.inherited[number]
-        states = of_rows | await self._drop_deleted_states(passed_on, [])
+                origins[task_id] = part.spec.origin
+        states = of_rows | await self._usable_states(passed_on, origins)
         return {number_of(task_id): state for task_id, state in states.items() if state is not None}
-
-    async def _drop_deleted_states(
-        self, states: dict[bytes, ResumeState], rows: list[TaskRow]
-    ) -> dict[bytes, ResumeState]:
-        """The states that a retry can still resume from. The others are counted in `without_state`."""
-        left = await without_deleted_copies(states, rows, self._service)
-        self.without_state += len(states) - len(left)
-        return left
 
     async def _resume_states_of(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
         """The saved state that each of these tasks passes on to its retry, or None if there is none.
@@ -386,17 +381,30 @@ class _RetryBuilder:
         states: dict[bytes, ResumeState | None] = {}
         for start in range(0, len(ids), ROWS_AT_ONCE):
             rows = await self._service.tasks.rows(ids[start : start + ROWS_AT_ONCE])
-            found = {row.id: after_repairs(state, self._repairs) for row in rows if (state := state_for_retry(row))}
-            found = await self._drop_deleted_states(found, rows)
-            only_in_directory = (row for row in rows if row.id in found and found[row.id].only_on)
-            if self._origin == "worker" and any(decode_spec(row.spec).origin != "worker" for row in only_in_directory):
+            recorded = {row.id: state for row in rows if (state := state_for_retry(row))}
+            origins = {row.id: decode_spec(row.spec).origin for row in rows if row.id in recorded}
+            states |= dict.fromkeys(row.id for row in rows) | await self._usable_states(recorded, origins)
+        return states
+
+    async def _usable_states(
+        self, recorded: dict[bytes, ResumeState], origins: Mapping[bytes, str]
+    ) -> dict[bytes, ResumeState]:
+        """The recorded states of old tasks, corrected for later repairs and for copies that were deleted.
+
+        `origins` has the origin of each of these tasks. States of which nothing is left are dropped, and counted in
+        `without_state`. Raises Forbidden.
+        """
+        repaired = {task_id: after_repairs(state, self._repairs) for task_id, state in recorded.items()}
+        usable = await without_deleted_copies(repaired, self._service)
+        self.without_state += len(recorded) - len(usable)
+        for task_id, state in usable.items():
+            is_less_trusted = self._origin == "worker" and origins[task_id] != "worker"
+            if state.only_on and is_less_trusted:
                 raise Forbidden(
                     "the newest state of the task is only in its directory, which a retry from here may not enter: "
                     "retry it on a machine with a scheduler"
                 )
-            await protect_only_states(found, rows, self._service)
-            states |= dict.fromkeys(row.id for row in rows) | found
-        return states
+        return usable
 
     async def with_coming_message(self) -> set[bytes]:
         """The new arrays that need no `notify` task of their own, because another will report the end of their sweep.

@@ -67,13 +67,17 @@ class CopyId(NamedTuple):
 
     @property
     def task_id(self) -> bytes:
-        """The id of the task, which is the last part of the fencing token."""
-        return bytes.fromhex(self.fence.rpartition(".")[2])
+        return task_of_fence(self.fence)
 
     @property
     def is_result(self) -> bool:
         """Whether the archive holds the files that the attempt returns, instead of a checkpoint."""
         return self.number == 0
+
+
+def task_of_fence(fence: str) -> bytes:
+    """The id of the task, which is the last part of an attempt's fencing token."""
+    return bytes.fromhex(fence.rpartition(".")[2])
 
 
 # -- Recording ---------------------------------------------------------------------------------------------------------
