@@ -73,6 +73,7 @@ class ResultStream(Generic[Decoded]):
         self._reader = ResultReader(chunk, decode)
         self._deadline = deadline
         self._stream: Stream | None = None
+        self._was_opened = False
         self._retry_budget = RetryBudget(transport.retry_timeout_s)
 
     @property
@@ -92,8 +93,8 @@ class ResultStream(Generic[Decoded]):
 
     @property
     def unsubmitted(self) -> list[str]:
-        """The ids of the tasks that still have to be submitted, for example because the queue was full."""
-        if self.is_open or self._reader.is_accepted:
+        """The ids of the tasks whose submission has not been sent yet, or has only been refused so far."""
+        if self._was_opened or self._reader.is_accepted:
             return []
         return self.missing
 
@@ -116,6 +117,7 @@ class ResultStream(Generic[Decoded]):
         """Send the request, unless a stream is open. Raises ApiError, NoDaemon, TimeoutError."""
         if self._stream is None:
             self._stream = self._transport.open(self._reader.next_call(self._deadline), self._deadline)
+            self._was_opened = True
 
     def read(self) -> list[Decoded]:
         """The next results; the list can be empty. Raises TimeoutError, ApiError, NoDaemon."""
@@ -144,7 +146,7 @@ class ResultStream(Generic[Decoded]):
         return results
 
     def withdraw(self, task_ids: Collection[str]) -> None:
-        """Do not submit these tasks, if they are still `unsubmitted`."""
+        """Take these tasks out of a list that still has to be submitted, for example because the queue was full."""
         if not self.is_open:
             self._reader.withdraw(task_ids)
 

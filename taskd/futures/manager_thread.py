@@ -189,6 +189,8 @@ class ManagerThread:
                     self._clean_up()
                 return False
         self._submit(new)
+        if cancels_queued:
+            self._cancel_tasks(self._unsubmitted_batches(), cancels_queued=False)
         self._open_streams()
         self._cancel_tasks(cancelled, cancels_queued)
         return True
@@ -238,17 +240,21 @@ class ManagerThread:
             if time.monotonic() >= self._paused_until:
                 self._try_stream(stream, stream.open)
 
+    def _unsubmitted_batches(self) -> list[CallBatch]:
+        """The batches that the cluster has not accepted yet. A batch that is submitted again may already be running."""
+        task_ids = chain.from_iterable(stream.unsubmitted for stream in self._streams)
+        batches = [self._in_flight[task_id] for task_id in task_ids if task_id in self._in_flight]
+        return [batch for batch in batches if batch.submissions == 1]
+
     def _cancel_tasks(self, batches: list[CallBatch], cancels_queued: bool) -> None:
         """Finish these cancelled batches, and cancel their tasks. With `cancels_queued`, also all queued tasks."""
-        task_ids = [batch.task_id for batch in batches]
-        if cancels_queued:
-            task_ids += chain.from_iterable(stream.unsubmitted for stream in self._streams)
-        ended = [self._in_flight.pop(task_id) for task_id in task_ids if task_id in self._in_flight]
+        ended = [batch for batch in batches if self._in_flight.pop(batch.task_id, None) is not None]
         for batch in ended:
             self._finish(batch, None)
         if ended_ids := {batch.task_id for batch in ended}:
             for stream in self._streams:  # The daemon cannot cancel a task that it has not accepted yet.
                 stream.withdraw(ended_ids)
+            self._close_streams([stream for stream in self._streams if stream.is_done])
         with suppress(TaskdError):
             self._client.cancel(batch.task_id for batch in ended)
             if cancels_queued:
