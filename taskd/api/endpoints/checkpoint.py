@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -61,12 +61,14 @@ async def find_repairs(owners: Iterable[str], since_utc: float, service: Service
     return repaired
 
 
-async def without_deleted_copies(states: dict[bytes, ResumeState], service: Service) -> dict[bytes, ResumeState]:
+async def without_deleted_copies(
+    states: dict[bytes, ResumeState], origins: Mapping[bytes, str], service: Service
+) -> dict[bytes, ResumeState]:
     """The resume states of finished tasks, corrected for copies that the file store has deleted.
 
-    `states` is by task id. If a task's newest copy was deleted, its retry continues in the directory on its worker. If
-    that is gone too, the state is dropped, unless an offline scheduler may still have the copy. A copy that is missing
-    without a recorded deletion changes nothing.
+    `states` and `origins` are by task id. If a task's newest copy was deleted, its retry continues in the directory on
+    its worker. If that is gone too, or belongs to another origin, the state is dropped, unless an offline scheduler may
+    still have the copy. A copy that is missing without a recorded deletion changes nothing.
     """
     newest_archives = {
         task_id: set(state.newest.copy.archives) for task_id, state in states.items() if state.newest is not None
@@ -85,7 +87,8 @@ async def without_deleted_copies(states: dict[bytes, ResumeState], service: Serv
         {place.directory: place.attempt.worker for place in last_places.values()}, service
     )
     for task_id, place in last_places.items():
-        if directory_states[place.directory] != "gone":
+        may_enter = place.directory.origin == origins[task_id]
+        if may_enter and directory_states[place.directory] != "gone":
             usable[task_id] = replace(
                 states[task_id], newest=None, while_running=(), fallback=None, only_on=place.attempt.worker
             )

@@ -363,14 +363,15 @@ class _RetryBuilder:
         """
         parts = await self._service.time_slicer.each(sweep.part_with, numbers)
         ids = [entry_id(part.id, number) for part, number in zip(parts, numbers, strict=True)]
-        of_rows = await self._resume_states_of(ids)
-        passed_on = {}
+        states = await self._resume_states_of(ids)
+        passed_on = []
         origins = {}
         for part, number, task_id in zip(parts, numbers, ids, strict=True):
-            if task_id not in of_rows and number in part.array.inherited:
-                passed_on[task_id] = part.array.inherited[number]
+            if task_id not in states and number in part.array.inherited:
+                passed_on.append((task_id, part.array.inherited[number]))
                 origins[task_id] = part.spec.origin
-        states = of_rows | await self._usable_states(passed_on, origins)
+        for start in range(0, len(passed_on), ROWS_AT_ONCE):
+            states |= await self._usable_states(dict(passed_on[start : start + ROWS_AT_ONCE]), origins)
         return {number_of(task_id): state for task_id, state in states.items() if state is not None}
 
     async def _resume_states_of(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
@@ -395,7 +396,7 @@ class _RetryBuilder:
         `without_state`. Raises Forbidden.
         """
         repaired = {task_id: after_repairs(state, self._repairs) for task_id, state in recorded.items()}
-        usable = await without_deleted_copies(repaired, self._service)
+        usable = await without_deleted_copies(repaired, origins, self._service)
         self.without_state += len(recorded) - len(usable)
         for task_id, state in usable.items():
             is_less_trusted = self._origin == "worker" and origins[task_id] != "worker"
