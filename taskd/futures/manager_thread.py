@@ -190,9 +190,11 @@ class ManagerThread:
                 return False
         self._submit(new)
         if cancels_queued:
-            self._cancel_tasks(self._unsubmitted_batches(), cancels_queued=False)
+            self._cancel_tasks(self._unsubmitted_batches())
         self._open_streams()
-        self._cancel_tasks(cancelled, cancels_queued)
+        self._cancel_tasks(cancelled)
+        if cancels_queued:
+            self._cancel_queued_tasks()
         return True
 
     def _submit(self, batches: list[CallBatch]) -> None:
@@ -246,8 +248,8 @@ class ManagerThread:
         batches = [self._in_flight[task_id] for task_id in task_ids if task_id in self._in_flight]
         return [batch for batch in batches if batch.submissions == 1]
 
-    def _cancel_tasks(self, batches: list[CallBatch], cancels_queued: bool) -> None:
-        """Finish these cancelled batches, and cancel their tasks. With `cancels_queued`, also all queued tasks."""
+    def _cancel_tasks(self, batches: list[CallBatch]) -> None:
+        """Finish these batches as cancelled, and cancel their tasks."""
         ended = [batch for batch in batches if self._in_flight.pop(batch.task_id, None) is not None]
         for batch in ended:
             self._finish(batch, None)
@@ -257,9 +259,12 @@ class ManagerThread:
             self._close_streams([stream for stream in self._streams if stream.is_done])
         with suppress(TaskdError):
             self._client.cancel(batch.task_id for batch in ended)
-            if cancels_queued:
-                for group in groups_of(self._in_flight):
-                    self._client.transport.request(endpoints.cancel({"ids": group.ids, "states": ["queued"]}))
+
+    def _cancel_queued_tasks(self) -> None:
+        """Ask the cluster to cancel the tasks that have not started. Their results then arrive as usual."""
+        with suppress(TaskdError):
+            for group in groups_of(self._in_flight):
+                self._client.transport.request(endpoints.cancel({"ids": group.ids, "states": ["queued"]}))
 
     def _read(self, reader: socket.socket, writer: socket.socket) -> None:
         """Read what has arrived. Sleeps until there is something to read or to do.
