@@ -36,6 +36,14 @@ NOTHING = "#!/bin/sh"
 PROJECT = {"requirements.txt": "six", "train.py": "import six"}
 HANDLER = "from taskd import task\n\n\n@task\ndef confirm() -> None: ...\n"
 SIM = "import sys\nopen(f'result-{sys.argv[-1]}.csv', 'w').close()"
+# Its first run leaves a state and a lock. A later run succeeds only with that state, and without the lock.
+CRASHING_TRAINING = """import os
+os.makedirs(".snakemake/locks")
+if not os.path.exists("state"):
+    open("state", "w").close()
+    raise SystemExit("crashed")
+os.rename("state", "model.pt")
+"""
 READY = "is ready for tasks"
 # The machines of the lab share no disk. With this line, all tasks run on lab1.
 ONE_DISK = "taskd node drain lab2 && taskd node drain lab3"
@@ -88,8 +96,10 @@ HTTPServer(("", 8099), Handler).serve_forever()
 
 IN_THE_CLUSTER = {
     "checkpoints.md": Story(
-        files={"requirements.txt": "", "train.py": "import os\nos.makedirs('checkpoints/last')"},
-        check="test -d checkpoints/last",
+        files={"requirements.txt": "", "train.py": CRASHING_TRAINING},
+        failing=("taskd run",),
+        check="taskd wait train && taskd fetch train && test -f model.pt",
+        has_failed_tasks=True,
     ),
     "choose-machines.md": Story(files={"assemble": NOTHING}),
     "coming-from-celery.md": Story(
