@@ -67,6 +67,15 @@ def client() -> Iterator[Client]:
     assert run(f"systemctl show -p MainPID {UNITS}") == pids
 
 
+@pytest.fixture(autouse=True)
+def _leaves_no_task(client: Client) -> Iterator[None]:
+    """The tasks of a failed test would keep their memory, and the next test would wait for it without end."""
+    yield
+    left = [client.handle(task.id) for task in client.tasks(state="unfinished")]
+    client.cancel(left)
+    assert not client.wait(left, timeout=120).pending
+
+
 @pytest.fixture
 def stays_connected(client: Client) -> Iterator[None]:
     began_s = int(time.time())
@@ -124,7 +133,6 @@ def fill_the_memory(client: Client) -> None:
     killed = sum(bool(attempt.started) for entry in entries for attempt in entry.attempts[:-1])
     print(f"\nkilled attempts: {killed}")
     assert [attempt["outcome"] for attempt in attempts_of(colleague)] == [None]
-    run(f"taskd cancel {colleague}")
     assert killed <= SLOTS
 
 
@@ -177,7 +185,6 @@ def assert_dies_alone_when_it_grows(client: Client, old: str, pid: int) -> None:
         time.sleep(1)
     assert first["error"]["type"] == "MemoryFull"
     assert [attempt.outcome for handle in (reserved, small) for attempt in handle.info().attempts] == [None, None]
-    run(f"taskd cancel {old} {reserved.id} {small.id}")
 
 
 def test_a_reserved_task_that_grows_outlives_an_old_run(client: Client) -> None:
@@ -190,7 +197,6 @@ def test_a_reserved_task_that_grows_outlives_an_old_run(client: Client) -> None:
     reserved.wait()
     assert [attempt["outcome"] for attempt in attempts_of(reserved.id)] == ["ok"]
     assert attempts_of(old)[0]["error"]["type"] == "MemoryFull"
-    run(f"taskd cancel {old}")
 
 
 @pytest.mark.usefixtures("stays_connected")
