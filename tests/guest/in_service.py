@@ -71,7 +71,7 @@ def client() -> Iterator[Client]:
 def _leaves_no_task(client: Client) -> Iterator[None]:
     """The tasks of a failed test would keep their memory, and the next test would wait for it without end."""
     yield
-    left = [client.handle(task.id) for task in client.tasks(state="unfinished")]
+    left = [client.handle(task.id) for task in client.tasks(states=["unfinished"])]
     client.cancel(left)
     assert not client.wait(left, timeout=120).pending
 
