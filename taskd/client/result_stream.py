@@ -73,7 +73,7 @@ class ResultStream(Generic[Decoded]):
         self._reader = ResultReader(chunk, decode)
         self._deadline = deadline
         self._stream: Stream | None = None
-        self._was_opened = False
+        self._may_be_accepted = chunk.body is None  # Without a body, the tasks were submitted earlier.
         self._retry_budget = RetryBudget(transport.retry_timeout_s)
 
     @property
@@ -94,7 +94,7 @@ class ResultStream(Generic[Decoded]):
     @property
     def unsubmitted(self) -> list[str]:
         """The ids of the tasks whose submission has not been sent yet, or has only been refused so far."""
-        if self._was_opened or self._reader.is_accepted:
+        if self._may_be_accepted:
             return []
         return self.missing
 
@@ -117,7 +117,7 @@ class ResultStream(Generic[Decoded]):
         """Send the request, unless a stream is open. Raises ApiError, NoDaemon, TimeoutError."""
         if self._stream is None:
             self._stream = self._transport.open(self._reader.next_call(self._deadline), self._deadline)
-            self._was_opened = True
+            self._may_be_accepted = True
 
     def read(self) -> list[Decoded]:
         """The next results; the list can be empty. Raises TimeoutError, ApiError, NoDaemon."""
@@ -184,11 +184,6 @@ class ResultReader(Generic[Decoded]):
         self.has_progressed = False  # whether a result or a progress report has arrived since the last request
         self._has_sent_request = False
         self._ends_at_deadline = False  # whether the daemon ends its response at the deadline
-
-    @property
-    def is_accepted(self) -> bool:
-        """Whether the cluster is known to have the tasks."""
-        return self._submission is None
 
     def next_call(self, deadline: Deadline) -> HttpRequest:
         """The next request: first the submission, then waits for the missing results. Raises TimeoutError if the time

@@ -291,8 +291,7 @@ class _RetryBuilder:
 
         Also notes in `replaceable` whether the caller could replace its files. Raises Forbidden, InvalidRequest.
         """
-        is_less_trusted = self._origin == "worker" and spec.origin != "worker"
-        if is_less_trusted and (old in self.replacements or self._options.constraints):
+        if self._is_less_trusted_than(spec.origin) and (old in self.replacements or self._options.constraints):
             raise Forbidden(  # The retry's files and results take the place of the task's.
                 "the task was submitted on a machine with a scheduler, so its files and constraints can be changed "
                 "only there. Here: taskd retry --same-files, without --constraint"
@@ -303,6 +302,10 @@ class _RetryBuilder:
         if old in self.replacements:
             spec = with_replaced_files(spec, self.replacements[old], self._user)
         return with_retry_options(spec, self._options)
+
+    def _is_less_trusted_than(self, origin: str) -> bool:
+        """Whether this request comes from a machine with only the worker key, and a task of this origin did not."""
+        return self._origin == "worker" and origin != "worker"
 
     def _add_retry(self, old: bytes, spec: TaskSpec) -> bytes:
         """Add a retry of the task `old`, and return its id. It has no delay, and its deadline counts from now."""
@@ -399,8 +402,7 @@ class _RetryBuilder:
         usable = await without_deleted_copies(repaired, origins, self._service)
         self.without_state += len(recorded) - len(usable)
         for task_id, state in usable.items():
-            is_less_trusted = self._origin == "worker" and origins[task_id] != "worker"
-            if state.only_on and is_less_trusted:
+            if state.only_on and self._is_less_trusted_than(origins[task_id]):
                 raise Forbidden(
                     "the newest state of the task is only in its directory, which a retry from here may not enter: "
                     "retry it on a machine with a scheduler"
