@@ -133,6 +133,7 @@ def fill_the_memory(client: Client) -> None:
     killed = sum(bool(attempt.started) for entry in entries for attempt in entry.attempts[:-1])
     print(f"\nkilled attempts: {killed}")
     assert [attempt["outcome"] for attempt in attempts_of(colleague)] == [None]
+    run(f"taskd cancel {colleague}")
     assert killed <= SLOTS
 
 
