@@ -418,7 +418,7 @@ class SupervisorClient:
 
     def _is_current(self, welcome: msg.Welcome) -> bool:
         """Whether the supervisor runs the same version and installation of taskd as this worker."""
-        own = (self._connect_message.version, msg.PROTOCOL, subprograms.CODE_DIRECTORY)
+        own = (self._connect_message.version, msg.PROTOCOL, subprograms.INSTALLED_PATH)
         return (welcome.version, welcome.protocol, welcome.code_directory) == own
 
     async def _dismiss(self, stream: FrameStream, protocol: int) -> None:

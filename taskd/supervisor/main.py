@@ -32,7 +32,7 @@ from taskd.supervisor.process_tree import end_leftovers
 from taskd.supervisor.supervisor import STOP_GRACE_S, Supervisor
 from taskd.supervisor.users import TaskIdentity, prepare
 from taskd.system import linux, subprograms, user_pool
-from taskd.system.subprograms import CODE_DIRECTORY
+from taskd.system.subprograms import INSTALLED_PATH
 from taskd.version import VERSION
 
 LISTEN_FD = 3  # The first file descriptor that the service manager passes.
@@ -237,7 +237,7 @@ class SupervisorServer:
             killed=killed,
             submitters=self._settings.submitters,
             protocol=msg.PROTOCOL,
-            code_directory=CODE_DIRECTORY,
+            code_directory=INSTALLED_PATH,
         )
         self._send(welcome)
         self._supervisor.on_connect(message)

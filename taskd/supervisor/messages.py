@@ -308,7 +308,7 @@ class Welcome(SupervisorMessage, frozen=True):
     killed: int = 0  # processes of an earlier supervisor that were ended
     submitters: str = ""  # the group whose members' tasks run as their submitters. Empty: none
     protocol: int = 0
-    code_directory: str = ""  # Tells two installations of one version apart.
+    code_directory: str = ""  # the package or the executable. Tells two installations of one version apart.
 
 
 class Declined(SupervisorMessage, frozen=True):

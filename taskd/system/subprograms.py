@@ -18,8 +18,6 @@ from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 
 INTERNAL_OPTION = "--internal-process"
-# Resolved at the start, because an upgrade can change the links on the way.
-CODE_DIRECTORY = os.path.realpath(Path(__file__).parents[1])
 
 # The internal programs. Each of these modules has `main(arguments)`.
 PROGRAMS = {
@@ -53,6 +51,11 @@ _loader_variables: dict[str, str] = {}
 def is_self_contained() -> bool:
     """Whether this is the executable that needs no installed Python."""
     return bool(getattr(sys, "frozen", False))
+
+
+# Where this taskd is installed. The modules of the one-file executable do not tell, because it unpacks them to a new
+# place each time. Resolved at the start, because an upgrade can change the links on the way.
+INSTALLED_PATH = os.path.realpath(sys.executable if is_self_contained() else Path(__file__).parents[1])
 
 
 def command(program: str, *arguments: object) -> list[str]:

@@ -92,6 +92,7 @@ def test_the_binary_works_without_python(root):
         daemon.start()
         unpacked = sorted(os.listdir(root.path / "tmp"))
         assert len(unpacked) <= 2  # Only the supervisor unpacks its own files, because it outlives the daemon.
+        assert "before the upgrade" not in daemon.log.read_text()
 
         submitted = root.taskd("submit", "-q", "--", "/usr/bin/taskd", "--version")
         assert submitted.returncode == 0, submitted.stderr
