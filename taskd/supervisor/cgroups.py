@@ -3,6 +3,7 @@
     daemon/             the supervisor
     tasks/              limited to the machine's memory less a reserve
         shim-PID/       a shim, and the attempt that it runs
+        shims/          the shims that have left their groups to large attempts: see shim/shim_group.py
         attempt-NAME/   an attempt that asks for cpus, memory or a number of processes, or that has `resume`
 
 `memory` becomes memory.max (without swap; the whole task is killed together), and `pids` becomes pids.max. `cpus`
@@ -30,10 +31,11 @@ _CPU_QUOTA_US_MIN = 1000  # The smallest quota that the kernel accepts.
 _DAEMON_LEAF = "daemon"
 _PREFIX = "attempt-"
 _SHIM_PREFIX = "shim-"
+_OUTSIDE_SHIMS = "shims"
 
 
 class Group:
-    """The group of one attempt, or of one shim."""
+    """The group of one attempt, or of shims."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -49,6 +51,11 @@ class Group:
             return os.open(self.path / "cgroup.freeze", os.O_WRONLY | os.O_CLOEXEC)
         except FileNotFoundError:
             return None
+
+    def open_oom_group(self) -> int:
+        """A descriptor to which any user writes "1", so that the kernel kills all of the group's processes together
+        when memory runs out. Needs the memory controller. Raises OSError."""
+        return os.open(self.path / "memory.oom.group", os.O_WRONLY | os.O_CLOEXEC)
 
     def kill(self) -> None:
         """Kill every process in the group."""
@@ -110,6 +117,13 @@ class Cgroups:
         with contextlib.suppress(FileExistsError):
             _create_readable_group(group.path)
         _write(group.path / "cgroup.procs", "0")
+
+    def outside_shims(self) -> Group:
+        """The group for shims that have left their own. Creates it if needed. Raises OSError."""
+        group = Group(self.path / _OUTSIDE_SHIMS)
+        with contextlib.suppress(FileExistsError):
+            _create_readable_group(group.path)
+        return group
 
     def remove_unused(self) -> None:
         """Remove the groups of shims that have ended."""

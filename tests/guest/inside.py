@@ -21,7 +21,7 @@ from taskd.core.effects import ConnectStream
 from taskd.core.tasks.spec import Outcome
 from taskd.ipc.stream_frames import SWITCHED, FrameKind
 from taskd.supervisor.cgroups import Cgroups, delegated
-from tests.support.stage import USER, Stage, is_there, open_directory, until
+from tests.support.stage import USER, Stage, is_alive, is_there, open_directory, until
 
 ROOT = Path("/sys/fs/cgroup")
 PEOPLE, SLICE = ROOT / "user.slice", ROOT / "taskd.slice"
@@ -81,6 +81,35 @@ async def test_memory_beyond_the_limit_ends_the_task_as_out_of_memory(stage: Sta
     assert ended.report.memory_peak_bytes <= limit * 1.2
     within = await stage.run(sys.executable, "-c", GROW.format(bytes=limit // 4), resources={"memory": limit * 1000})
     assert (within.outcome, within.stdout) == (Outcome.OK, f"{limit // 4}\n"), within.report
+
+
+async def test_the_kernel_kills_a_large_task_whole_and_spares_its_shim(stage: Stage) -> None:
+    """The kernel would not wait for processes that the shim kills, and could kill another task while they exit."""
+    holds = f"import signal; kept = b'x' * {100 * MIB}; signal.pause()"
+    key = stage.start(shell=f'sleep 1000 & echo $PPID $!; {sys.executable} -c "{holds}"; wait')
+    shim, helper = map(int, (await stage.follow(key).line()).split())
+    (group,) = SLICE.glob(f"*/tasks/shim-{shim}")
+    await until(lambda: (group / "memory.oom.group").read_text() == "1\n")
+    os.kill(shim, signal.SIGSTOP)
+    try:
+        (group / "memory.max").write_text(str(48 * MIB))
+        await until(lambda: not is_alive(helper))
+    finally:
+        (group / "memory.max").write_text("max")
+        os.kill(shim, signal.SIGCONT)
+    assert (await stage.end_of(key)).outcome is Outcome.OOM
+
+
+async def test_a_shim_returns_to_its_group_after_a_large_task(stage: Stage) -> None:
+    own_group = f"{SLICE}/taskd-tasks.service/tasks/shim-$PPID"
+    waits = f"until grep -q 1 {own_group}/memory.oom.group; do sleep 0.1; done"
+    holds = f"import os; kept = b'x' * {100 * MIB}; os.system('{waits}')"
+    script = f'echo $PPID $(cat /proc/self/cgroup {own_group}/memory.oom.group); {sys.executable} -c "{holds}"'
+    shims: list[str] = []
+    while len(set(shims)) == len(shims):  # Go on until a shim has been used again.
+        shim, membership, is_killed_whole = (await stage.run(shell=script)).stdout.split()
+        assert (Path(membership).name, is_killed_whole) == (f"shim-{shim}", "0")
+        shims.append(shim)
 
 
 async def test_another_failure_is_not_reported_as_out_of_memory(stage: Stage) -> None:

@@ -59,11 +59,10 @@ from taskd.supervisor.shim.copier import Copier, briefly_for_room
 from taskd.supervisor.shim.descendants import Descendants
 from taskd.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage
 from taskd.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
-from taskd.supervisor.shim.memory_meter import MemoryMeter
-from taskd.supervisor.shim.oom_score import OomScore
+from taskd.supervisor.shim.memory_meter import LIKELY_VICTIM_BYTES, MemoryMeter
 from taskd.supervisor.shim.output import OutputCopier, OutputLost
 from taskd.supervisor.shim.pause import Freezer, GroupFreezer, Pauses, SignalFreezer
-from taskd.supervisor.shim.process import SupervisorConnection
+from taskd.supervisor.shim.process import OomControls, SupervisorConnection
 from taskd.supervisor.shim.reader import read_directory
 from taskd.supervisor.shim.resumed_directory import ResumedDirectory
 from taskd.supervisor.shim.sessions import Sessions
@@ -93,7 +92,7 @@ PERHAPS_KILLED = "the machine ran out of memory just when a large process of thi
 NO_FILES = FileTransfer(socket="", key="")
 
 
-def serve(supervisor: SupervisorConnection, oom_score: OomScore, directory: str, common: ProcessEnvironment) -> None:
+def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, common: ProcessEnvironment) -> None:
     """Run assignments in turn, until the connection closes or an assignment leaves something behind."""
     while (received := supervisor.next_assignment()) is not None:
         assignment, files = received
@@ -101,7 +100,7 @@ def serve(supervisor: SupervisorConnection, oom_score: OomScore, directory: str,
             supervisor.send(read_directory(supervisor, assignment, files))
         else:
             paths = AttemptDirectory(directory, assignment.private_top)
-            attempt = ShimAttempt(supervisor, oom_score, paths, common, assignment, files)
+            attempt = ShimAttempt(supervisor, oom, paths, common, assignment, files)
             supervisor.send(attempt.run())
             if not remove_contents(directory) or attempt.processes.are_alive:
                 return
@@ -118,7 +117,7 @@ class ShimAttempt:
     def __init__(
         self,
         supervisor: SupervisorConnection,
-        oom_score: OomScore,
+        oom: OomControls,
         directory: AttemptDirectory,
         common: ProcessEnvironment,
         assignment: shim_msg.Assign,
@@ -130,7 +129,7 @@ class ShimAttempt:
         self._process_environment = common
         self._start = assignment.start
         self._command_line = msg.decode_command_line(assignment.start.command)
-        self._oom_score = oom_score
+        self._oom = oom
         self._memory_meter = MemoryMeter(assignment.memory_group)
         self._reported_memory_bytes = 0
         self._reserved_call_until = 0.0  # monotonic
@@ -417,7 +416,9 @@ class ShimAttempt:
 
     def _spawn(self, line: msg.CommandLine, variables: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
         """Start a process with the OOM score of this task, and return its id. Raises NotStarted."""
-        with self._oom_score.for_children(has_reservation=self._reserved_bytes is not None):
+        if self._oom.group is not None:
+            self._oom.group.reenter()
+        with self._oom.score.for_children(has_reservation=self._reserved_bytes is not None):
             return command.start_process(line, variables, files, cgroup)
 
     def _enter_working_directory(self) -> str:
@@ -915,11 +916,14 @@ class ShimAttempt:
             self._fail(out_of_memory(limit_bytes), Outcome.OOM)
 
     def _sample_memory(self) -> None:
-        """Measure the memory, adjust the OOM scores, and report the recent peak if it has changed noticeably."""
+        """Measure the memory, prepare for an OOM kill, and report the recent peak if it has changed noticeably."""
         self._memory_meter.sample()
+        is_large = self._memory_meter.recent_peak_bytes >= LIKELY_VICTIM_BYTES
+        if self._oom.group is not None and is_large and not self._assignment.has_cgroup:
+            self._oom.group.leave()
         if self._reserved_bytes is None:
             has_reservation = time.monotonic() < self._reserved_call_until
-            self._oom_score.update(
+            self._oom.score.update(
                 self._memory_meter.process_bytes, self._memory_meter.growth_bytes, has_reservation=has_reservation
             )
         if (

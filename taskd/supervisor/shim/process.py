@@ -11,6 +11,7 @@ import signal
 import socket
 from collections import deque
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from taskd.ipc.frames import FrameStream
 from taskd.supervisor import messages as msg
@@ -19,6 +20,7 @@ from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.shim.command import INHERITED_DESCRIPTORS
 from taskd.supervisor.shim.oom_score import OomScore
 from taskd.supervisor.shim.output import OutputCopier
+from taskd.supervisor.shim.shim_group import ShimGroup
 from taskd.supervisor.users import TaskIdentity
 from taskd.system import linux
 
@@ -33,15 +35,25 @@ _HARMLESS_SIGNALS = (
 )
 
 
+class OomControls(NamedTuple):
+    """How a shim decides what the kernel kills when memory runs out."""
+
+    score: OomScore
+    group: ShimGroup | None  # None: there is no memory controller.
+
+
 def become_shim(
     connection: socket.socket, user: TaskIdentity, settings: msg.Configure, cgroups: Cgroups | None
-) -> tuple[SupervisorConnection, OomScore]:
+) -> tuple[SupervisorConnection, OomControls]:
     """Give up the supervisor's rights, and set what all processes of tasks inherit. Raises OSError."""
     connection = _reserve_descriptors(connection)
     os.setsid()
-    oom_score = OomScore(cgroups.path if cgroups is not None and "memory" in cgroups.controllers else None)
     if cgroups is not None:
         cgroups.enter_as_shim()
+    if cgroups is not None and "memory" in cgroups.controllers:
+        oom = OomControls(OomScore(cgroups.path), ShimGroup(cgroups))
+    else:
+        oom = OomControls(OomScore(tasks_group=None), group=None)
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(OPEN_FILES, hard_limit), hard_limit))
     os.nice(settings.nice)
@@ -52,7 +64,7 @@ def become_shim(
     linux.prctl(linux.PR_SET_NAME, SHIM_NAME.encode())
     for number in _HARMLESS_SIGNALS:  # For example from `pkill -f python`. Not SIG_IGN, which commands would inherit.
         signal.signal(number, lambda *_: None)
-    return SupervisorConnection(connection), oom_score
+    return SupervisorConnection(connection), oom
 
 
 def _reserve_descriptors(connection: socket.socket) -> socket.socket:
