@@ -28,6 +28,7 @@ from taskd.system.memory import bytes_for_tasks
 CONTROLLERS = ("cpu", "memory", "pids")
 _CPU_PERIOD_US = 100_000  # The kernel's default.
 _CPU_QUOTA_US_MIN = 1000  # The smallest quota that the kernel accepts.
+_CPU_WEIGHT_MAX = 10_000
 _DAEMON_LEAF = "daemon"
 _PREFIX = "attempt-"
 _SHIM_PREFIX = "shim-"
@@ -97,7 +98,7 @@ class Cgroups:
                 with contextlib.suppress(FileNotFoundError):  # The file is missing if the kernel has no swap.
                     _write(group.path / "memory.swap.max", "0")
             if limits.cpus is not None and "cpu" in self.controllers:
-                _write(group.path / "cpu.weight", str(min(10_000, max(1, round(limits.cpus * 100)))))
+                _write(group.path / "cpu.weight", str(min(_CPU_WEIGHT_MAX, max(1, round(limits.cpus * 100)))))
                 if not cpus_are_shared:
                     quota_us = max(_CPU_QUOTA_US_MIN, round(limits.cpus * _CPU_PERIOD_US))
                     _write(group.path / "cpu.max", f"{quota_us} {_CPU_PERIOD_US}")
@@ -123,6 +124,8 @@ class Cgroups:
         group = Group(self.path / _OUTSIDE_SHIMS)
         with contextlib.suppress(FileExistsError):
             _create_readable_group(group.path)
+        if "cpu" in self.controllers:  # They copy the output of many tasks, so the share of one is too little.
+            _write(group.path / "cpu.weight", str(_CPU_WEIGHT_MAX))
         return group
 
     def remove_unused(self) -> None:

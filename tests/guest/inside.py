@@ -4,6 +4,7 @@ tasks of root and for those of another user. And whether tasks give way to peopl
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import re
@@ -12,7 +13,7 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ import pytest
 from taskd.core.effects import ConnectStream
 from taskd.core.tasks.spec import Outcome
 from taskd.ipc.stream_frames import SWITCHED, FrameKind
+from taskd.protocol.messages import AttemptKey
 from taskd.supervisor.cgroups import Cgroups, delegated
 from tests.support.stage import USER, Stage, is_alive, is_there, open_directory, until
 
@@ -28,6 +30,7 @@ PEOPLE, SLICE = ROOT / "user.slice", ROOT / "taskd.slice"
 UNIT = Path("/taskd/taskd/systemd/taskd.slice")
 MIB = 1 << 20
 GROW = "x = bytearray({bytes}); print(len(x), flush=True)"
+LARGE = f"""{sys.executable} -c 'import signal; kept = b"x" * {100 * MIB}; signal.pause()'"""
 FORK = """
 import os, time
 count = 0
@@ -39,6 +42,8 @@ try:
 except BlockingIOError:
     print(count, flush=True)
 """
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 def enter() -> None:
@@ -83,13 +88,18 @@ async def test_memory_beyond_the_limit_ends_the_task_as_out_of_memory(stage: Sta
     assert (within.outcome, within.stdout) == (Outcome.OK, f"{limit // 4}\n"), within.report
 
 
-async def test_the_kernel_kills_a_large_task_whole_and_spares_its_shim(stage: Stage) -> None:
-    """The kernel would not wait for processes that the shim kills, and could kill another task while they exit."""
-    holds = f"import signal; kept = b'x' * {100 * MIB}; signal.pause()"
-    key = stage.start(shell=f'sleep 1000 & echo $PPID $!; {sys.executable} -c "{holds}"; wait')
-    shim, helper = map(int, (await stage.follow(key).line()).split())
+async def group_left_by(shim: int) -> Path:
+    """Wait until the shim with this pid has left its group, and return that group."""
     (group,) = SLICE.glob(f"*/tasks/shim-{shim}")
     await until(lambda: (group / "memory.oom.group").read_text() == "1\n")
+    return group
+
+
+async def test_the_kernel_kills_a_large_task_whole_and_spares_its_shim(stage: Stage) -> None:
+    """The kernel would not wait for processes that the shim kills, and could kill another task while they exit."""
+    key = stage.start(shell=f"sleep 1000 & echo $PPID $!; {LARGE}; wait")
+    shim, helper = map(int, (await stage.follow(key).line()).split())
+    group = await group_left_by(shim)
     os.kill(shim, signal.SIGSTOP)
     try:
         (group / "memory.max").write_text(str(48 * MIB))
@@ -107,6 +117,7 @@ async def test_a_shim_returns_to_its_group_after_a_large_task(stage: Stage) -> N
     script = f'echo $PPID $(cat /proc/self/cgroup {own_group}/memory.oom.group); {sys.executable} -c "{holds}"'
     shims: list[str] = []
     while len(set(shims)) == len(shims):  # Go on until a shim has been used again.
+        assert len(shims) < 10
         shim, membership, is_killed_whole = (await stage.run(shell=script)).stdout.split()
         assert (Path(membership).name, is_killed_whole) == (f"shim-{shim}", "0")
         shims.append(shim)
@@ -170,24 +181,47 @@ async def test_the_shim_is_outside_the_group_and_its_death_removes_the_group(sta
     assert stage.processes() == []
 
 
-async def test_a_command_of_exec_is_in_the_group_of_its_task_and_has_its_limits(cgroups: None) -> None:
-    limit = 64 * MIB
-    script = f'cat /proc/self/cgroup; read go; {sys.executable} -c "{GROW.format(bytes=4 * limit)}"'
-    streams: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+@contextlib.asynccontextmanager
+async def stage_with_exec() -> AsyncIterator[tuple[Stage, Callable[[AttemptKey, str], Awaitable[Streams]]]]:
+    """A stage, and a function that starts a script in one of its tasks, as `taskd exec` does."""
+    streams: asyncio.Queue[Streams] = asyncio.Queue()
+
+    async def start_in(key: AttemptKey, script: str) -> Streams:
+        stage.kind.connect_stream(ConnectStream(key, "stream"))
+        reader, writer = await streams.get()
+        request = json.dumps({"kind": "process", "argv": ["/bin/sh", "-c", script]}).encode()
+        writer.write(SWITCHED + frame(FrameKind.OPEN, request))
+        return reader, writer
+
     with open_directory() as directory:
         socket = str(directory / "files.sock")
         file_process = await asyncio.start_unix_server(lambda *ends: streams.put_nowait(ends), socket)
         async with asyncio.timeout(120), file_process, Stage(directory, files=(socket, "key")) as stage:
-            key = stage.start("/bin/sh", "-c", "cat /proc/self/cgroup; sleep 1000", resources={"memory": limit * 1000})
-            group = await stage.follow(key).line()
-            stage.kind.connect_stream(ConnectStream(key, "stream"))
-            reader, writer = await streams.get()
-            request = json.dumps({"kind": "process", "argv": ["/bin/sh", "-c", script]}).encode()
-            writer.write(SWITCHED + frame(FrameKind.OPEN, request))
-            await reader.readuntil(group.encode())
-            writer.write(frame(FrameKind.DATA, b"go\n"))
-            assert (await stage.end_of(key)).outcome is Outcome.OOM
-            writer.close()
+            yield stage, start_in
+
+
+async def test_a_command_of_exec_is_in_the_group_of_its_task_and_has_its_limits(cgroups: None) -> None:
+    limit = 64 * MIB
+    script = f'cat /proc/self/cgroup; read go; {sys.executable} -c "{GROW.format(bytes=4 * limit)}"'
+    async with stage_with_exec() as (stage, start_in):
+        key = stage.start("/bin/sh", "-c", "cat /proc/self/cgroup; sleep 1000", resources={"memory": limit * 1000})
+        group = await stage.follow(key).line()
+        reader, writer = await start_in(key, script)
+        await reader.readuntil(group.encode())
+        writer.write(frame(FrameKind.DATA, b"go\n"))
+        assert (await stage.end_of(key)).outcome is Outcome.OOM
+        writer.close()
+
+
+async def test_a_command_of_exec_joins_the_group_that_the_shim_has_left(cgroups: None) -> None:
+    async with stage_with_exec() as (stage, start_in):
+        key = stage.start(shell=f"echo $PPID; {LARGE}")
+        group = await group_left_by(int(await stage.follow(key).line()))
+        reader, writer = await start_in(key, "cat /proc/self/cgroup")
+        await reader.readuntil(group.name.encode())
+        writer.close()
+        stage.kind.kill(key)
+        await stage.end_of(key)
 
 
 def frame(kind: FrameKind, content: bytes) -> bytes:

@@ -104,6 +104,8 @@ def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, co
             supervisor.send(attempt.run())
             if not remove_contents(directory) or attempt.processes.are_alive:
                 return
+            if oom.group is not None:
+                oom.group.reenter()
         supervisor.send(shim_msg.ShimIdle())
 
 
@@ -416,8 +418,8 @@ class ShimAttempt:
 
     def _spawn(self, line: msg.CommandLine, variables: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
         """Start a process with the OOM score of this task, and return its id. Raises NotStarted."""
-        if self._oom.group is not None:
-            self._oom.group.reenter()
+        if cgroup is None and self._oom.group is not None:
+            cgroup = self._oom.group.fd_for_children
         with self._oom.score.for_children(has_reservation=self._reserved_bytes is not None):
             return command.start_process(line, variables, files, cgroup)
 

@@ -11,7 +11,6 @@ import contextlib
 import os
 
 from taskd.supervisor.cgroups import Cgroups
-from taskd.supervisor.shim.command import SETUP_FAILED_STATUS, NotStarted
 
 
 class ShimGroup:
@@ -23,7 +22,13 @@ class ShimGroup:
         self._inside_fd = own_group.open_for_joining()
         self._outside_fd = cgroups.outside_shims().open_for_joining()
         self._oom_group_fd = own_group.open_oom_group()
+        os.write(self._oom_group_fd, b"0")  # An earlier shim with this pid may have died outside.
         self._is_outside = False
+
+    @property
+    def fd_for_children(self) -> int | None:
+        """The descriptor with which a new process has to join the group. None: it inherits the group."""
+        return self._inside_fd if self._is_outside else None
 
     def leave(self) -> None:
         """Leave the group to the task's processes, which the kernel then kills together."""
@@ -36,13 +41,8 @@ class ShimGroup:
             os.write(self._oom_group_fd, b"1")
 
     def reenter(self) -> None:
-        """Undo `leave`, so that the next child inherits the group. Raises NotStarted."""
-        if not self._is_outside:
-            return
-        try:
+        """Undo `leave`, so that the next attempt inherits the group. Raises OSError."""
+        if self._is_outside:
             os.write(self._oom_group_fd, b"0")
             os.write(self._inside_fd, b"0")
-        except OSError as error:
-            message = f"the command cannot join its control group: {error.strerror}"
-            raise NotStarted("NoControlGroup", message, SETUP_FAILED_STATUS) from None
-        self._is_outside = False
+            self._is_outside = False
