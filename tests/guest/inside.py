@@ -23,7 +23,7 @@ from taskd.core.tasks.spec import Outcome
 from taskd.ipc.stream_frames import SWITCHED, FrameKind
 from taskd.protocol.messages import AttemptKey
 from taskd.supervisor.cgroups import Cgroups, delegated
-from tests.support.stage import USER, Stage, is_alive, is_there, open_directory, until
+from tests.support.stage import USER, Stage, is_there, open_directory, until
 
 ROOT = Path("/sys/fs/cgroup")
 PEOPLE, SLICE = ROOT / "user.slice", ROOT / "taskd.slice"
@@ -97,16 +97,10 @@ async def group_left_by(shim: int) -> Path:
 
 async def test_the_kernel_kills_a_large_task_whole_and_spares_its_shim(stage: Stage) -> None:
     """The kernel would not wait for processes that the shim kills, and could kill another task while they exit."""
-    key = stage.start(shell=f"sleep 1000 & echo $PPID $!; {LARGE}; wait")
-    shim, helper = map(int, (await stage.follow(key).line()).split())
-    group = await group_left_by(shim)
-    os.kill(shim, signal.SIGSTOP)
-    try:
-        (group / "memory.max").write_text(str(48 * MIB))
-        await until(lambda: not is_alive(helper))
-    finally:
-        (group / "memory.max").write_text("max")
-        os.kill(shim, signal.SIGCONT)
+    key = stage.start(shell=f"sleep 1000 & echo $PPID; {LARGE}; wait")
+    group = await group_left_by(int(await stage.follow(key).line()))
+    (group / "memory.max").write_text(str(48 * MIB))  # The write returns after the kill.
+    assert "oom_group_kill 1" in (group / "memory.events").read_text()
     assert (await stage.end_of(key)).outcome is Outcome.OOM
 
 
