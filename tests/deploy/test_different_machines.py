@@ -29,6 +29,7 @@ from tests.deploy.mirror import fill_mirror
 from tests.integration.terminal import steps_of
 from tests.support.conda import why_no_conda
 from tests.support.machine import debian_root, why_impossible
+from tests.support.markdown import fences
 from tests.support.package_index import fill, wheel
 
 ROOT = Path(__file__).parents[2]
@@ -61,10 +62,18 @@ def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: L
     own = [step.command for step in steps_of(top)]
     (shared,) = (step.command for step in steps_of(section))
     clone = "cp -r /mnt/taskd . && cd taskd"
+    lab[1].run("loginctl disable-linger anna")  # The installation has to enable it, without root.
 
     said = at_login(lab, "anna", clone, *own, "taskd run --name earlier -- true", "taskd key fingerprint")
     assert "\nready: lab1 runs tasks for you alone. Next: taskd run -- hostname\n" in said
+    lab[1].run("test -e /var/lib/systemd/linger/anna")
     key = said.splitlines()[-1]
+
+    (functions,) = (text for text in sections if text.startswith("Run Python functions"))
+    (program,) = (fence.text for fence in fences(functions))
+    (uv_run,) = re.findall(r"`(uv run .*?)`", functions)
+    printed = at_login(lab, "anna", "cd taskd", f"echo {shlex.quote(program)} > squares.py", uv_run)
+    assert printed.splitlines()[-1] == "328350"
 
     (task,) = start_long_commands(lab, ["lab1"])
     assert "is running tasks on this machine: 1" in lab.anna_fails(shared)
