@@ -234,7 +234,8 @@ async def test_a_shim_and_its_directory_serve_one_owner_and_origin_and_go_when_i
         assert len(everything) == len(set(everything))
         assert len(everything) < 2 * 30, "shims are used again"
         await until(lambda: not os.listdir(directory / "tasks") and not stage.shims())
-        assert len(os.listdir(f"/proc/{stage.supervisor.pid}/fd")) == opened
+        # Each count may include a file that the supervisor has open only for a moment.
+        await until(lambda: len(os.listdir(f"/proc/{stage.supervisor.pid}/fd")) <= opened)
         assert os.listdir(directory / "running") == []
 
 
