@@ -229,11 +229,16 @@ class DiskRoom:
             self.hold_back(owner, with_more(amount(self.pending_upload_usage)))
             return True
         evictable = amount(self._removable.plus(self._freed_since(since)).minus(own))
-        if evictable > notable:
-            growth = GROWTH * max(amount(had), amount(full.threshold))
-            self.ask(with_more(min(growth, int(evictable * FREED_PART_MAX))))
-            return True
-        return False
+        if evictable <= notable:
+            return False
+        growth = GROWTH * max(amount(had), amount(full.threshold))
+        # Other tasks may have filled a part of the room that this one had. Winning it back deletes files too.
+        reachable = amount(self.measure().free.plus(self._removable))
+        taken_by_others = max(0, amount(had) + evictable - reachable)
+        more = min(growth, int(evictable * FREED_PART_MAX) - taken_by_others)
+        if more > 0:
+            self.ask(with_more(more))
+        return True
 
     def _note_freed(self, usage: DiskUsage) -> None:
         """Record that room was just freed, and drop the records that are too old to explain the failure of a task."""
