@@ -21,11 +21,12 @@ PURE_FORMATS = (
     "taskd.formats.limits",
     "taskd.formats.natural_order",
     "taskd.formats.placeholders",
+    "taskd.formats.problem",
     "taskd.formats.sizes",
 )
 ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.formats": ("taskd.errors",),
-    "taskd.system": ("taskd.errors", "taskd.protocol.messages"),
+    "taskd.system": ("taskd.errors", "taskd.formats.problem"),
     "taskd.protocol": ("taskd.errors", *PURE_FORMATS),
     "taskd.core": ("taskd.errors", *PURE_FORMATS, "taskd.protocol.messages"),
     "taskd.schema": PURE_FORMATS,

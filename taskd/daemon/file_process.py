@@ -31,8 +31,9 @@ from taskd.fileserver.local_worker import StoreRoomMade, StoreRoomWanted
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster
+from taskd.formats.problem import Problem
 from taskd.net.mesh import Mesh
-from taskd.protocol.messages import NodeInfo, Problem
+from taskd.protocol.messages import NodeInfo
 from taskd.store.base import Store
 from taskd.system import paths, subprograms
 from taskd.system.hangs import HangDetector

@@ -21,7 +21,8 @@ import msgspec
 from taskd.core.disk.outbox import Outbox
 from taskd.daemon.logs import log
 from taskd.errors import ConfigError
-from taskd.protocol.messages import CommitId, Problem
+from taskd.formats.problem import Problem
+from taskd.protocol.messages import CommitId
 from taskd.system.private_files import save_private
 
 LOST_STATE = "lost_state"  # the kind of the problem

@@ -47,10 +47,11 @@ from taskd.daemon.state_dir import StateDirectory, choose_socket, identify
 from taskd.daemon.stopping import wait_until_stopped
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import ConfigError, DiskHangs, TaskdError
+from taskd.formats.problem import Problem
 from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
 from taskd.net.tls import SchedulerKey
-from taskd.protocol.messages import NodeInfo, Problem, Role, is_printable
+from taskd.protocol.messages import NodeInfo, Role, is_printable
 from taskd.schema.cluster import Reloaded
 from taskd.store.base import Store
 from taskd.store.cluster_name import StateOfOtherCluster

@@ -13,7 +13,7 @@ import asyncio
 
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell
-from taskd.protocol.messages import Problem
+from taskd.formats.problem import Problem
 from taskd.store.sqlite.store import SQLiteStore
 from taskd.system.own_thread import in_own_thread
 

@@ -10,7 +10,8 @@ from collections.abc import Callable
 
 from taskd.config.settings import Config, changes
 from taskd.errors import DiskHangs, TaskdError
-from taskd.protocol.messages import Problem, Role
+from taskd.formats.problem import Problem
+from taskd.protocol.messages import Role
 from taskd.system.named_path import NamedPath
 
 CHECK_S = 8.0

@@ -27,9 +27,10 @@ from taskd.daemon.status.clock_jumps import ClockJumps
 from taskd.daemon.store_reader import StoreReader
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError, Unavailable
+from taskd.formats.problem import Problem
 from taskd.net.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
 from taskd.net.mesh import Mesh
-from taskd.protocol.messages import AttemptEnded, Problem, TaskRow, Term
+from taskd.protocol.messages import AttemptEnded, TaskRow, Term
 from taskd.runner.runner import Runner
 from taskd.store.base import Deposed, Store, StoreUnavailable
 from taskd.store.journal.journal import Journal

@@ -10,7 +10,8 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.errors import Overloaded, StoreError
-from taskd.protocol.messages import Problem, Term
+from taskd.formats.problem import Problem
+from taskd.protocol.messages import Term
 from taskd.store.base import LeaderHeartbeat, Store, StoreUnavailable
 
 LOOK_S = 0.5

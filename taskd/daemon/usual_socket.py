@@ -13,7 +13,7 @@ import os
 import threading
 from pathlib import Path
 
-from taskd.protocol.messages import Problem
+from taskd.formats.problem import Problem
 from taskd.system import paths
 from taskd.system.own_thread import in_own_thread
 

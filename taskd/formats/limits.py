@@ -12,6 +12,8 @@ WAIT_S_MAX = 86_400.0  # The longest wait in one request. Longer waits take seve
 PRIORITY_MAX = 1_000_000
 RETRIES_MAX = 10_000
 DURATION_S_MAX = 10 * 366 * 86_400  # Ten years. Longer values are typing errors.
+# UTC seconds until the year 5138. NaN or a far-off time would crash the code that formats it as a date.
+MOMENT_MAX = 1e11
 AMOUNT_MAX = 1_000_000  # of a resource
 LIMIT_MAX = 1_000_000  # The highest value of a limit on the tasks that run at the same time.
 DEPENDENCIES_MAX = 1000

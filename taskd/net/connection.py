@@ -11,11 +11,12 @@ from collections.abc import Callable, Sequence
 from typing import Protocol, cast
 
 from taskd.errors import ProtocolError, Refused
+from taskd.formats.problem import Problem
 from taskd.net.dial_errors import DialErrors
 from taskd.net.handshake_limits import source_of
 from taskd.net.keyring import KeyRefused, KeyRing, server_name
 from taskd.protocol.frames import encode
-from taskd.protocol.messages import Goodbye, Message, NodeInfo, Problem, Role
+from taskd.protocol.messages import Goodbye, Message, NodeInfo, Role
 from taskd.protocol.session import Mismatch, PeerSession, Standing, State
 
 # Sent in plain text before TLS starts, with the public fingerprints of the accepted keys. The banner exposes clients of

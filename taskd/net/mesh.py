@@ -21,6 +21,7 @@ from msgspec import Struct
 
 from taskd.core.events import Collided, KeysChanged, PeerDown, PeerUp, Received, VersionRefused
 from taskd.errors import ConfigError
+from taskd.formats.problem import Problem
 from taskd.net import handshake_limits
 from taskd.net.acceptor import Acceptor, listener, reset
 from taskd.net.address_book import AddressBook
@@ -62,7 +63,7 @@ class PeerView(Struct, frozen=True):
     round_trip_s: float | None
     clock_offset_s: float | None
     files_port: int  # 0: none
-    problems: tuple[msg.Problem, ...] = ()  # the problems that the peer has reported
+    problems: tuple[Problem, ...] = ()  # the problems that the peer has reported
     newest_fingerprint: str = ""  # identifies the newest cluster key that the peer has
 
     @property
@@ -262,7 +263,7 @@ class Mesh:
             )
         return views
 
-    def report_problems(self, problems: tuple[msg.Problem, ...]) -> None:
+    def report_problems(self, problems: tuple[Problem, ...]) -> None:
         """Send this node's problems and the fingerprint of its key to all schedulers if they have changed, and to
         schedulers that connect later."""
         report = msg.Problems(problems, self.fingerprint)
@@ -276,7 +277,7 @@ class Mesh:
         if "scheduler" in connection.peer.roles:
             connection.send(self._reported_problems)
 
-    def problems(self) -> list[msg.Problem]:
+    def problems(self) -> list[Problem]:
         """Problems about nodes that cannot connect to this node, and schedulers that this node cannot reach."""
         now = monotonic()
         return self._refused_nodes.problems(now) + self._peer_exchange.problems(now)

@@ -11,9 +11,10 @@ import asyncio
 import ipaddress
 from collections.abc import Iterable
 
+from taskd.formats.problem import Problem
 from taskd.net.connection import Connection, MeshContext, address_text, monotonic
 from taskd.net.dialing import split_address
-from taskd.protocol.messages import SCHEDULER_HINTS_MAX, Problem, SchedulerPlace, Schedulers
+from taskd.protocol.messages import SCHEDULER_HINTS_MAX, SchedulerPlace, Schedulers
 
 RESEND_S = 60.0
 HINT_LIFETIME_S = 600.0  # A hint expires after this time unless it is repeated, because its scheduler may be gone.

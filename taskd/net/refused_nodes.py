@@ -11,8 +11,8 @@ from collections import defaultdict
 from msgspec import Struct
 
 from taskd.errors import short_list
+from taskd.formats.problem import Problem
 from taskd.protocol import messages as msg
-from taskd.protocol.messages import Problem
 from taskd.protocol.session import Mismatch
 from taskd.protocol.versions import VersionRefusal
 

@@ -13,7 +13,15 @@ from typing import Annotated, Literal, TypeVar, Union
 
 from msgspec import Meta, Struct, json, structs
 
-from taskd.formats.limits import CONCURRENCY_MAX, METRIC_NAME_CHARS_MAX, METRICS_MAX, RETRIES_MAX, SIGNAL_MAX
+from taskd.formats.limits import (
+    CONCURRENCY_MAX,
+    METRIC_NAME_CHARS_MAX,
+    METRICS_MAX,
+    MOMENT_MAX,
+    RETRIES_MAX,
+    SIGNAL_MAX,
+)
+from taskd.formats.problem import Problem, one_line
 
 PROTOCOL_VERSION = 21  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
@@ -22,8 +30,6 @@ StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Unsigned = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 # No cluster changes its leader 2**48 times, so a higher epoch means corruption or an attack.
 Epoch = Annotated[int, Meta(ge=0, le=(1 << 48) - 1)]
-# UTC seconds until the year 5138. NaN or a far-off time would crash the code that formats it as a date.
-MOMENT_MAX = 1e11
 ArchiveName = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 Moment = Annotated[float, Meta(ge=0, le=MOMENT_MAX)]
 Fraction = Annotated[float, Meta(ge=0, le=1)]
@@ -56,12 +62,12 @@ HANDLERS_MAX = 4096  # Handlers in the offer of one worker.
 GPU_OWNERS_MAX = 8
 GPUS_MAX = 64  # GPUs in the Usage message of one worker.
 PROGRESS_CHARS_MAX = 200  # A task's progress text fits on one line.
+IDLE_S_MAX = 60  # An attempt is stalled once the `idle_s` of its progress reaches this.
 COPY_TEXT_CHARS_MAX = 700
 PACKS_MAX = 40  # In one copy of a directory.
 # Compressed size of an archive inside a report: no more than its file would take on a disk.
 COMPRESSED_BYTES_MAX = 4096
 NODE_PROBLEMS_MAX = 20
-PROBLEM_CHARS_MAX = 1000
 METADATA_BYTES_MAX = 256 << 10
 ANSWER_BYTES_AHEAD_MAX = 4 << 20  # Bytes of a relayed answer that may be sent before the caller has read them.
 
@@ -317,43 +323,6 @@ class Offer(Part, frozen=True):
 NOTHING_OFFERED = Offer(0, {}, {}, ())
 
 
-ProblemWords = Annotated[str, Meta(max_length=PROBLEM_CHARS_MAX)]
-
-
-class Problem(Part, frozen=True):
-    """A current fault that a person should repair. `advice` has the command to type.
-
-    `kind` and `subject` identify the problem while its text changes. `subject` is the module, path or machine that the
-    problem is about, if a node can have several problems of this kind. `since_utc` is set by daemon/status/problems.py.
-    `detail` is only shown to administrators and to the user `owner`.
-    """
-
-    kind: Annotated[str, Meta(pattern=r"\A[a-z_]{1,32}\Z")]
-    text: ProblemWords
-    advice: ProblemWords
-    subject: ProblemWords = ""
-    since_utc: Moment = 0.0
-    detail: ProblemWords = ""
-    owner: Name = ""
-
-    def bounded(self) -> Problem:
-        """The same problem, with each text cut to one line of the length that the protocol allows."""
-        return structs.replace(
-            self,
-            text=_one_line(self.text, PROBLEM_CHARS_MAX),
-            advice=_one_line(self.advice, PROBLEM_CHARS_MAX),
-            subject=_one_line(self.subject, PROBLEM_CHARS_MAX),
-            detail=_one_line(self.detail, PROBLEM_CHARS_MAX),
-        )
-
-
-def _one_line(text: str, chars_max: int) -> str:
-    """Collapse the whitespace of a text, and cut it to `chars_max` characters that UTF-8 can encode."""
-    # The first cut only bounds the work on a huge text.
-    text = " ".join(text[: 4 * chars_max].split())[:chars_max]
-    return text.encode(errors="replace").decode()  # Lone surrogates cannot be encoded as UTF-8.
-
-
 class GpuUsage(Part, frozen=True):
     """One GPU of a worker. `name` is its name in CUDA_VISIBLE_DEVICES. Values that the driver lacks are None or
     empty."""
@@ -396,7 +365,7 @@ class AttemptProgress(Part, frozen=True):
     def bounded(self) -> AttemptProgress:
         """The same progress within the protocol's limits: the fraction from 0 to 1, and the text one short line."""
         fraction = None if self.fraction is None else min(1.0, max(0.0, self.fraction))
-        return structs.replace(self, fraction=fraction, text=_one_line(self.text, PROGRESS_CHARS_MAX))
+        return structs.replace(self, fraction=fraction, text=one_line(self.text, PROGRESS_CHARS_MAX))
 
     @property
     def is_setup(self) -> bool:
@@ -448,7 +417,7 @@ class AttemptOrigin(Part, frozen=True):
 
     def bounded(self) -> AttemptOrigin:
         """The same origin, with its text cut to one line of the length that the protocol allows."""
-        return structs.replace(self, text=_one_line(self.text, COPY_TEXT_CHARS_MAX))
+        return structs.replace(self, text=one_line(self.text, COPY_TEXT_CHARS_MAX))
 
 
 class CopyStatus(Part, frozen=True):
@@ -460,7 +429,7 @@ class CopyStatus(Part, frozen=True):
 
     def bounded(self) -> CopyStatus:
         """The same status, with `problem` cut to one line of the length that the protocol allows."""
-        return structs.replace(self, problem=_one_line(self.problem, COPY_TEXT_CHARS_MAX))
+        return structs.replace(self, problem=one_line(self.problem, COPY_TEXT_CHARS_MAX))
 
 
 class AttemptStarted(Part, frozen=True):

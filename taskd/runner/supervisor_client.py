@@ -27,10 +27,10 @@ from taskd.errors import ConfigError
 from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
 from taskd.files.eviction import StoredItem
 from taskd.files.left_files import NO_USAGE
+from taskd.formats.problem import Problem
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream, close_all
 from taskd.ipc.loop import FrameChannel
-from taskd.protocol.messages import Problem
 from taskd.runner.base import say
 from taskd.supervisor import messages as msg
 from taskd.supervisor.machine_check import MACHINE_ERROR

@@ -13,8 +13,8 @@ import time
 
 import msgspec
 
+from taskd.formats.problem import Problem
 from taskd.formats.sizes import format_size
-from taskd.protocol.messages import Problem
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.disk_guard import file_sizes
 from taskd.system.user_pool import Leases

@@ -17,8 +17,8 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from taskd.errors import FilesDamaged
+from taskd.formats.problem import Problem
 from taskd.formats.sizes import format_size
-from taskd.protocol.messages import Problem
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs

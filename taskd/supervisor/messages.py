@@ -20,7 +20,8 @@ from taskd.files.directory_query import DirectoryState, FileQuery, LastUse, Stat
 from taskd.files.eviction import DiskState, StoredItem
 from taskd.files.left_files import NO_USAGE, DiskUsage
 from taskd.files.staging import FileTransfer
-from taskd.protocol.messages import AttemptProgress, CopyStatus, Problem, SignalTarget
+from taskd.formats.problem import Problem
+from taskd.protocol.messages import AttemptProgress, CopyStatus, SignalTarget
 
 PROTOCOL = 19
 LISTING_S_MAX = 30.0  # see ListStored

@@ -18,9 +18,9 @@ from taskd.core.tasks.spec import NO_SUCH_USER, error_info
 from taskd.files.copies.chunks import SPOOL
 from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
 from taskd.files.left_files import DiskUsage
+from taskd.formats.problem import Problem
 from taskd.ipc.frames import close_all
 from taskd.ipc.loop import Loop
-from taskd.protocol.messages import Problem
 from taskd.supervisor import messages as msg
 from taskd.supervisor.cache import WorkerCache
 from taskd.supervisor.cgroups import Cgroups

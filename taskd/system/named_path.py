@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from taskd.errors import DiskHangs
-from taskd.protocol.messages import Problem
+from taskd.formats.problem import Problem
 from taskd.system.own_thread import in_own_thread
 
 HANGS_S = 15.0  # Reading a few small files takes less, even on a busy machine, or if a disk has to spin up.

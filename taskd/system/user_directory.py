@@ -13,7 +13,7 @@ from time import monotonic
 from typing import Any, NamedTuple, TypeVar
 
 from taskd.errors import DirectoryHangs
-from taskd.protocol.messages import Problem
+from taskd.formats.problem import Problem
 from taskd.system import linux
 from taskd.system.own_thread import in_own_thread
 

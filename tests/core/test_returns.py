@@ -28,8 +28,8 @@ from taskd.core.tasks.spec import (
     TaskState,
     encode,
 )
-from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX
-from taskd.protocol.messages import NO_PROGRESS, AttemptEnded, AttemptProgress, AttemptStarted, Phase
+from taskd.core.worker.idle_time import IDLE_CHECK_S
+from taskd.protocol.messages import IDLE_S_MAX, NO_PROGRESS, AttemptEnded, AttemptProgress, AttemptStarted, Phase
 from tests.core.arrays import submit
 from tests.core.lab import Lab
 from tests.support.core_world import Host

@@ -29,8 +29,9 @@ from taskd.core.tasks.spec import (
     encode,
 )
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
-from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX
+from taskd.core.worker.idle_time import IDLE_CHECK_S
 from taskd.protocol import messages as msg
+from taskd.protocol.messages import IDLE_S_MAX
 from taskd.protocol.session import Standing
 from tests.sim.clocks import YEAR_S
 from tests.sim.deliveries import fill_the_store, submit_conversions

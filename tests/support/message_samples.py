@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
+from taskd.formats.problem import Problem
 from taskd.protocol import messages as msg
 
 unsigned = st.integers(0, (1 << 63) - 1)
@@ -77,7 +78,7 @@ BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
     msg.Abandon: st.builds(msg.Abandon, unsigned, st.booleans()),
     msg.Leading: st.builds(msg.Leading, st.none() | terms),
     msg.Problems: st.builds(
-        msg.Problems, st.lists(st.builds(msg.Problem, st.just("disk"), names, names), max_size=4).map(tuple)
+        msg.Problems, st.lists(st.builds(Problem, st.just("disk"), names, names), max_size=4).map(tuple)
     ),
     msg.Schedulers: st.builds(
         msg.Schedulers,
@@ -144,7 +145,7 @@ ONE_OF_EACH: tuple[msg.Message, ...] = (
     msg.Taken(1, 1),
     msg.Abandon(1, True),
     msg.Leading(_TERM),
-    msg.Problems((msg.Problem("disk", "the disk is full", "df -h", "/var", 5.0, "0 bytes free", "ana"),), "3fa0"),
+    msg.Problems((Problem("disk", "the disk is full", "df -h", "/var", 5.0, "0 bytes free", "ana"),), "3fa0"),
     msg.Schedulers(7710, (msg.SchedulerPlace(7, "10.0.0.7:7710"),)),
     msg.Claim(_TERM, _DOTS),
     msg.Denied(_TERM, None, _TERM),

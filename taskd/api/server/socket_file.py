@@ -12,7 +12,7 @@ from pathlib import Path
 
 from taskd.api.server.unix_socket import open_socket
 from taskd.errors import ConfigError
-from taskd.protocol.messages import Problem
+from taskd.formats.problem import Problem
 from taskd.system.own_thread import in_own_thread
 
 CHECK_S = 3.0

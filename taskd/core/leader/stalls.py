@@ -18,8 +18,8 @@ from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
-from taskd.core.worker.idle_time import IDLE_S_MAX
 from taskd.formats.natural_order import natural_key
+from taskd.protocol.messages import IDLE_S_MAX
 
 STALLED_S = 15.0
 QUIET_S = 5.0  # After a task has ended, the next task gets this long to start and to be reported.

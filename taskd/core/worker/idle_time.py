@@ -17,7 +17,6 @@ from taskd.protocol.messages import AttemptProgress
 
 # Checks are counted instead of time, so a machine that was suspended does not find all its attempts idle.
 IDLE_CHECK_S = 5
-IDLE_S_MAX = 60
 
 _HANDLER_PROCESSES = ("", "handler processes")
 NO_PROCESS = AttemptProgress(None, "waits for a process to run it", "starting")

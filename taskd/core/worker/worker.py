@@ -43,11 +43,11 @@ from taskd.core.tasks.deliveries import owners_at_bound
 from taskd.core.tasks.spec import WORKER_RESTARTED, ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
 from taskd.core.worker.begun_attempt import BegunAttempt
 from taskd.core.worker.failing_works import FailingWorks
-from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX, count_idle_time
+from taskd.core.worker.idle_time import IDLE_CHECK_S, count_idle_time
 from taskd.core.worker.outcomes import OutcomeBatch, finished_messages
 from taskd.core.worker.run_queue import RunQueue
 from taskd.protocol import messages as msg
-from taskd.protocol.messages import NOTHING_OFFERED
+from taskd.protocol.messages import IDLE_S_MAX, NOTHING_OFFERED
 
 HANDLERS_BYTES_MAX = 8 << 20  # Half a frame. The other half is enough for the rest of Register.
 INVENTORY_S = 10.0

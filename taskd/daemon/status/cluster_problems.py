@@ -14,11 +14,12 @@ from taskd.core.scheduler import Scheduler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_view import ClusterViews
 from taskd.errors import short_list
+from taskd.formats.problem import Problem
 from taskd.formats.values import format_duration
 from taskd.net.dial_errors import DialCause
 from taskd.net.mesh import PeerView
 from taskd.net.refused_nodes import VERSION_ADVICE
-from taskd.protocol.messages import Problem, id_text
+from taskd.protocol.messages import id_text
 from taskd.schema.problems import NO_LEADER
 
 CLOCK_OFFSET_S_MAX = 1.0  # With a larger offset between clocks, times from different nodes are confusing.

@@ -24,10 +24,11 @@ from taskd.core.tasks.worker_refusals import kinds_of
 from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import usage_view
+from taskd.formats.problem import Problem
 from taskd.formats.sizes import format_size
 from taskd.net.dial_errors import DialCause
 from taskd.net.mesh import PeerView
-from taskd.protocol.messages import MetadataKind, NodeInfo, Problem
+from taskd.protocol.messages import MetadataKind, NodeInfo
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.schema.cluster import (
     ClusterView,

@@ -17,8 +17,9 @@ from taskd.core.effects import AnnounceNode
 from taskd.daemon.logs import log, log_bug
 from taskd.daemon.shell import Shell
 from taskd.daemon.status.cluster_problems import ClusterProblems, Found
+from taskd.formats.problem import Problem
 from taskd.net.mesh import PeerView
-from taskd.protocol.messages import NODE_PROBLEMS_MAX, Problem
+from taskd.protocol.messages import NODE_PROBLEMS_MAX
 from taskd.schema.problems import ProblemView
 
 CHECK_S = 2.0

@@ -15,7 +15,7 @@ from taskd.core.tasks.spec import to_thousandths
 from taskd.daemon.worker.devices import GpuSet
 from taskd.errors import short_list
 from taskd.formats.natural_order import natural_key
-from taskd.protocol.messages import Problem
+from taskd.formats.problem import Problem
 from taskd.supervisor.messages import FoundGpu, GpuListing, GpuPlatform, GpusChecked
 
 MODEL_CHARS_MAX = 64

@@ -25,7 +25,8 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import NOT_MOUNTED, Outcome, decode_report
 from taskd.daemon.logs import log
-from taskd.protocol.messages import AttemptEnded, Problem
+from taskd.formats.problem import Problem
+from taskd.protocol.messages import AttemptEnded
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_descriptors, check_disk, check_processes, disk_problem
 

@@ -37,8 +37,9 @@ from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
 from taskd.formats.limits import HANDLER_ENTRY_POINTS
+from taskd.formats.problem import Problem
 from taskd.handler.declaration import LoadProblem
-from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded, AttemptStarted, Offer, Problem
+from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded, AttemptStarted, Offer
 from taskd.runner.base import WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner
 from taskd.runner.handlers.pool import HandlerPool

@@ -20,8 +20,9 @@ from msgspec.structs import replace
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, HttpCall, TaskSpec, error_info
 from taskd.daemon.logs import log
+from taskd.formats.problem import Problem
 from taskd.formats.urls import public_url
-from taskd.protocol.messages import AttemptKey, HandlerInfo, Problem
+from taskd.protocol.messages import AttemptKey, HandlerInfo
 from taskd.runner.http import CallResult, HttpCalls
 from taskd.system.own_thread import in_own_thread
 

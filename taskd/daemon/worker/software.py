@@ -24,7 +24,7 @@ from taskd.core.tasks.constraints import SOFTWARE_LABEL
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, ErrorInfo, TaskSpec, error_info
 from taskd.daemon.logs import log
-from taskd.protocol.messages import Problem
+from taskd.formats.problem import Problem
 from taskd.runner.base import base_environment
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.system import subprograms

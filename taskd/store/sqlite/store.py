@@ -29,7 +29,8 @@ from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.history import NotableRow
 from taskd.errors import DatabaseDamaged, StoreError
-from taskd.protocol.messages import CommitId, Problem, TaskRow, Term
+from taskd.formats.problem import Problem
+from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import LeaderHeartbeat, Query, metadata_values
 from taskd.store.searches import newest_of, page_of
 from taskd.store.sqlite import queries, wire

@@ -11,7 +11,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from taskd.protocol.messages import Problem
+from taskd.formats.problem import Problem
 from taskd.supervisor.gpus.hardware import GpuHardware
 
 GPU_GROUPS = ("render", "video")  # Tasks never get another group, because it could open more than GPUs.

@@ -13,7 +13,8 @@ import signal
 import subprocess
 from typing import NamedTuple
 
-from taskd.protocol.messages import GPUS_MAX, Problem
+from taskd.formats.problem import Problem
+from taskd.protocol.messages import GPUS_MAX
 from taskd.supervisor.messages import FoundGpu, GpuListing, GpuProcess
 from taskd.system import linux
 

@@ -30,8 +30,8 @@ from taskd.files.left_files import BYTES_MAX, WORK, KnownFiles, survey
 from taskd.files.patterns import expand_braces, matches, split_parents
 from taskd.files.results import ResultSearch, SentTree, result_name
 from taskd.files.tar import BLOCK_BYTES, Header
+from taskd.formats.limits import MOMENT_MAX
 from taskd.ipc.stream_frames import BUFFER_BYTES_MAX, FrameKind, StreamEnd, request_head
-from taskd.protocol.messages import MOMENT_MAX
 from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.shim.process import SupervisorConnection
