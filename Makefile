@@ -46,17 +46,17 @@ SUITES = check docs executables test demo sim fuzz test-slow test-postgres test-
 
 # What `make test-sample` runs: always the same tests, so that a failure points at the change.
 SAMPLE = \
-	tests/deploy/test_installations.py::test_a_second_installation_changes_nothing_and_mends_the_command \
-	tests/deploy/test_installations.py::test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped \
-	tests/service/test_booted.py::test_nothing_runs_before_somebody_starts_it \
-	tests/service/test_booted.py::test_a_service_starts_at_once_and_says_what_it_waits_for \
-	tests/service/test_booted.py::test_a_task_runs_as_an_unprivileged_user \
-	tests/web/test_pages.py::test_the_leader_is_marked_while_all_is_well \
-	tests/web/test_pages.py::test_the_page_is_live_again_after_the_leader_was_killed \
+	tests/install/deploy/test_installations.py::test_a_second_installation_changes_nothing_and_mends_the_command \
+	tests/install/deploy/test_installations.py::test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped \
+	tests/install/test_booted.py::test_nothing_runs_before_somebody_starts_it \
+	tests/install/test_booted.py::test_a_service_starts_at_once_and_says_what_it_waits_for \
+	tests/install/test_booted.py::test_a_task_runs_as_an_unprivileged_user \
+	tests/dashboard/test_pages.py::test_the_leader_is_marked_while_all_is_well \
+	tests/dashboard/test_pages.py::test_the_page_is_live_again_after_the_leader_was_killed \
 	tests/packaging/test_binary.py \
-	tests/integration/test_every_option.py \
-	tests/integration/test_services.py \
-	tests/runner/test_command.py
+	tests/e2e/test_every_option.py \
+	tests/e2e/test_services.py \
+	tests/worker/runner/test_command.py
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -147,7 +147,7 @@ test-applications: $(VENV)/.applications ## Django, FastAPI, Optuna and others (
 
 # Skipped without chromium.
 test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a browser (2 min; chromium)
-	$(BIN)/pytest -r sEf -m browser tests/web $(ARGS)
+	$(BIN)/pytest -r sEf -m browser tests/dashboard $(ARGS)
 
 # Skipped without QEMU (exit code 77).
 test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (20 min; QEMU)
@@ -155,7 +155,7 @@ test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (20 min; 
 
 # Also adds, upgrades and removes nodes, and rotates the key, on booted machines with sshd.
 test-deploy: executables | $(VENV)/.develops ## The guides and installations (1 hour; root, micromamba)
-	$(BIN)/pytest -r sEf -x tests/deploy $(ARGS)
+	$(BIN)/pytest -r sEf -x tests/install/deploy $(ARGS)
 
 # Uses the Pythons of conda-forge, and Debian's own.
 test-pythons: $(VENV)/.develops ## Workers on Python 3.11 to 3.14 (30 min; root, micromamba)
@@ -211,10 +211,10 @@ picture: $(VENV)/.runs ## Redraw the terminal picture docs/run.svg
 
 # ARGS="--all DIRECTORY" takes a screenshot of every page.
 web-pictures: $(VENV)/.browses ## Retake the dashboard's screenshots (needs chromium)
-	$(BIN)/python -m tests.web.pictures $(ARGS)
+	$(BIN)/python -m tests.dashboard.pictures $(ARGS)
 
 # The versions come from packaging/web/package-lock.json.
-web-libs: ## Rebuild the libraries in taskd/web/ui/lib (needs npm)
+web-libs: ## Rebuild the libraries in taskd/dashboard/ui/lib (needs npm)
 	@$(WEB)/libraries.sh
 
 # The sources of the executable, which is rebuilt when any of them changes.

@@ -13,8 +13,8 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from taskd.net import tls
 from taskd.protocol.messages import NodeInfo
+from taskd.transport import tls
 
 
 def fdatasync_s(directory: Path, count: int = 300) -> list[float]:

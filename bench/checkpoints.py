@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import mean
 
 from taskd.client import Client
-from taskd.supervisor import process_tree
+from taskd.worker.supervisor import process_tree
 from tests.support.cluster import eventually, supervisor_pid
 from tests.support.replicas import replicas
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from playwright.sync_api import sync_playwright
 
+from tests.dashboard.conftest import Visitor, dashboard
 from tests.support.cluster import Daemon, cluster, eventually
-from tests.web.conftest import Visitor, dashboard
 
 TASKS = 50
 SAMPLES = 200

@@ -14,8 +14,8 @@ from playwright.sync_api import sync_playwright
 from bench import client, figures
 from bench.figures import Figure, seconds
 from bench.run import HANDLERS, NOOP, cpu_s
+from tests.dashboard.conftest import Visitor, dashboard
 from tests.support.cluster import Daemon, cluster
-from tests.web.conftest import Visitor, dashboard
 
 PAGES = 50
 WATCHED_S = 30.0

@@ -21,7 +21,7 @@ from bench.figures import Figure, seconds
 from bench.large_files import status_mib
 from bench.workloads import TASKD
 from taskd.client.files.archives import RACY_NS
-from taskd.supervisor.process_tree import descendants
+from taskd.worker.supervisor.process_tree import descendants
 from tests.support.cluster import Cluster, cluster, eventually, free_port
 
 ROUNDS = 3

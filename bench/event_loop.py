@@ -16,14 +16,14 @@ import pytest
 
 from bench.slow_turns import UNIT_S, slow_turns, unit
 from taskd.core import events as ev
-from taskd.core.disk.metadata import SCHEDULE_BYTES, TOTAL_BYTES_MAX
-from taskd.core.shares import share
 from taskd.core.tasks.scheduling_class import CLASSES_MAX
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.core.tasks.spec import encode as encode_value
 from taskd.errors import ProtocolError
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FrameReader, encode
+from taskd.scheduler.disk.metadata import SCHEDULE_BYTES, TOTAL_BYTES_MAX
+from taskd.scheduler.shares import share
 from tests.support.cluster import Daemon
 from tests.support.core_world import World, offer
 from tests.support.replicas import replicas

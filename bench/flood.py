@@ -28,8 +28,8 @@ from bench.ceilings import median, percentile
 from bench.depth import rss_bytes
 from bench.figures import Figure
 from bench.run import HANDLERS, NOOP, cpu_s, lag_ms
-from taskd.net import tls
 from taskd.protocol.messages import NodeInfo
+from taskd.transport import tls
 from tests.support.load import Load
 from tests.support.replicas import Replicas, replicas
 

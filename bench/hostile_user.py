@@ -27,7 +27,7 @@ from bench import figures
 from bench.ceilings import median
 from bench.figures import Figure
 from taskd.client import Client
-from taskd.system.paths import files_socket
+from taskd.util.system.paths import files_socket
 from tests.support.cluster import Daemon, UnixConnection
 from tests.support.replicas import replicas, replication
 from tests.support.strangers import stranger

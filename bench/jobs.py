@@ -13,7 +13,7 @@ from subprocess import DEVNULL, PIPE
 
 from bench import figures, workloads
 from bench.figures import Figure, seconds
-from taskd.supervisor.shim.process import SHIM_NAME
+from taskd.worker.supervisor.shim.process import SHIM_NAME
 from tests.support.cluster import eventually
 
 ROUNDS = 7

@@ -11,8 +11,8 @@ from bench import client, figures
 from bench.ceilings import median
 from bench.figures import Figure, seconds
 from bench.run import HANDLERS, NOOP
-from taskd.slurm.commands.sbatch import JobScript, job_of
-from taskd.slurm.parser import GivenOptions
+from taskd.integrations.slurm.commands.sbatch import JobScript, job_of
+from taskd.integrations.slurm.parser import GivenOptions
 from tests.support.cluster import Daemon, cluster
 from tests.support.slurm_users import environment_at
 

@@ -34,7 +34,7 @@ from tests.support.replicas import Replicas, leader_at, replicas, replication
 RESULTS = Path(__file__).parent / "results" / "takeover.json"
 HANDLERS = {
     "TASKD_WORKER_HANDLERS": "handlers_for_tests,bench_handlers",
-    "TASKD_WORKER_HANDLER_PATH": f"{Path(__file__).parent.parent / 'tests' / 'integration'},{Path(__file__).parent}",
+    "TASKD_WORKER_HANDLER_PATH": f"{Path(__file__).parent.parent / 'tests' / 'e2e'},{Path(__file__).parent}",
 }
 NEVER_BACK = {**HANDLERS, "TASKD_SCHEDULER_HAND_OVER_AFTER_S": "3600"}  # Whoever took over keeps leading.
 # By default 10; less than the 3 s in which everybody has dialled a scheduler that is back would measure redialling.

@@ -22,13 +22,13 @@ import uvloop
 from taskd.config.settings import Config
 from taskd.core import events as ev
 from taskd.core.tasks.spec import Outcome, Report, encode, to_thousandths
-from taskd.core.worker.outcomes import OutcomeBatch
-from taskd.core.worker.worker import INVENTORY_S
 from taskd.daemon.worker.usage import REFRESH_S
-from taskd.net.keyring import Keys, load_keys
-from taskd.net.mesh import Mesh, MeshEvent
 from taskd.protocol import messages as msg
+from taskd.transport.keyring import Keys, load_keys
+from taskd.transport.mesh import Mesh, MeshEvent
 from taskd.version import VERSION
+from taskd.worker.state.outcomes import OutcomeBatch
+from taskd.worker.state.worker import INVENTORY_S
 
 FIRST_ID = 1 << 40
 DIALS_AT_ONCE = 16  # A TLS handshake costs both ends a millisecond or two.

@@ -22,7 +22,7 @@ import mdformat
 import msgspec
 
 import taskd.client
-from taskd import handler, testing
+from taskd import testing
 from taskd.api import bodies
 from taskd.api.endpoints import tasks as task_endpoints
 from taskd.api.endpoints import wait
@@ -31,27 +31,27 @@ from taskd.api.server import app, tokens
 from taskd.api.submit import arrays as array_requests
 from taskd.api.submit import entry_files, validate
 from taskd.cli import exit_codes, main
-from taskd.client import answers, schedules
+from taskd.client import answers, handler, schedules
 from taskd.client.files import task_files
+from taskd.client.futures import batches, module_upload
+from taskd.client.handler import task_function
 from taskd.config.settings import RELOADABLE, SETTINGS
-from taskd.core.disk import metadata
-from taskd.core.leader import admission
 from taskd.core.tasks import arrays, bounds, scheduling_class, spec
 from taskd.core.tasks.history import HISTORY_ROWS_MAX
 from taskd.daemon import file_transfers
 from taskd.errors import NO_DAEMON_EXIT_CODE
 from taskd.files import archive
-from taskd.formats import limits, placeholders
-from taskd.formats.sizes import format_size
-from taskd.formats.values import format_duration
-from taskd.futures import batches, module_upload
-from taskd.handler import task_function
-from taskd.net import mesh
+from taskd.integrations.slurm.commands import sacct, sbatch, scancel, scontrol, sinfo, squeue, srun
+from taskd.integrations.slurm.options import STEP_VARIABLES
 from taskd.protocol import messages
-from taskd.runner import secrets
+from taskd.scheduler.disk import metadata
+from taskd.scheduler.leader import admission
 from taskd.schema.base import Answer
-from taskd.slurm.commands import sacct, sbatch, scancel, scontrol, sinfo, squeue, srun
-from taskd.slurm.options import STEP_VARIABLES
+from taskd.transport import mesh
+from taskd.util.formats import limits, placeholders
+from taskd.util.formats.sizes import format_size
+from taskd.util.formats.values import format_duration
+from taskd.worker.runner import secrets
 
 ROOT = Path(__file__).parent.parent
 REFERENCE = ROOT / "docs" / "reference"
@@ -102,9 +102,9 @@ def python_api_page() -> Iterator[str]:
         "taskd.client.files.task_files": [task_files.TaskFiles],
         "taskd.client.schedules": [schedules.Scheduled],
         **answers_by_module(),
-        "taskd.futures.batches": [batches.Future],
-        "taskd.handler": [handler.HandlerOptions, handler.Current, handler.Input, handler.HandlerError],
-        "taskd.handler.task_function": [task_function.TaskSubmitter],
+        "taskd.client.futures.batches": [batches.Future],
+        "taskd.client.handler": [handler.HandlerOptions, handler.Current, handler.Input, handler.HandlerError],
+        "taskd.client.handler.task_function": [task_function.TaskSubmitter],
         "taskd.testing": [
             testing.recorded_tasks,
             testing.TaskRecorder,

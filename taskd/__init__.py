@@ -12,8 +12,8 @@ from taskd.version import VERSION
 
 if TYPE_CHECKING:
     from taskd.client import AsyncClient, Client
-    from taskd.futures.executor import Executor
-    from taskd.handler.declaration import Retry, TaskHandler, around_calls, current, task
+    from taskd.client.futures.executor import Executor
+    from taskd.client.handler.declaration import Retry, TaskHandler, around_calls, current, task
 
 __version__ = VERSION
 __all__ = [
@@ -31,12 +31,12 @@ __all__ = [
 _HOMES = {
     "AsyncClient": "taskd.client",
     "Client": "taskd.client",
-    "Executor": "taskd.futures.executor",
-    "Retry": "taskd.handler",
-    "around_calls": "taskd.handler",
-    "TaskHandler": "taskd.handler",
-    "current": "taskd.handler",
-    "task": "taskd.handler",
+    "Executor": "taskd.client.futures.executor",
+    "Retry": "taskd.client.handler",
+    "around_calls": "taskd.client.handler",
+    "TaskHandler": "taskd.client.handler",
+    "current": "taskd.client.handler",
+    "task": "taskd.client.handler",
 }
 
 

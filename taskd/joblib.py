@@ -23,8 +23,8 @@ from joblib._parallel_backends import (
 )
 from joblib.parallel import register_parallel_backend
 
-from taskd.futures.batches import Future
-from taskd.futures.executor import Executor
+from taskd.client.futures.batches import Future
+from taskd.client.futures.executor import Executor
 
 # Options that joblib passes to every backend. They matter only on a single machine.
 FOR_ONE_MACHINE = ("prefer", "require", "max_nbytes", "temp_folder", "mmap_mode", "verbose", "context")

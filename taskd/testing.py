@@ -14,20 +14,20 @@ from typing import Any
 import msgspec
 
 from taskd.client.errors import ApiError
+from taskd.client.handler import django_support
+from taskd.client.handler.declaration import Current, checked_fraction, enter, enter_secrets, find_handler
+from taskd.client.handler.hints import InvalidParams
+from taskd.client.handler.task_function import TaskDestination, replaced_destination
 from taskd.client.ids import new_id
 from taskd.client.submission import checked, head, one
 from taskd.errors import TaskdError
-from taskd.formats.json_form import to_json
-from taskd.handler import django_support
-from taskd.handler.declaration import Current, checked_fraction, enter, enter_secrets, find_handler
-from taskd.handler.hints import InvalidParams
-from taskd.handler.task_function import TaskDestination, replaced_destination
+from taskd.util.formats.json_form import to_json
 
 TASK_ID = "01900000-0000-7000-8000-000000000000"
 
 
 class TaskInTest(Current, frozen=True):
-    """The attempt that `as_task` yields. It has all attributes and methods of `taskd.handler.Current`.
+    """The attempt that `as_task` yields. It has all attributes and methods of `taskd.client.handler.Current`.
 
     Attributes:
         reported: Each progress report so far, as (fraction, text).
@@ -72,7 +72,8 @@ def as_task(
         secrets: The values that `current().secret` returns, by name.
         index: The number of the entry in an array.
         item: In an array of numbers, the number as text.
-        inputs: What `current().inputs()` yields: for each earlier task, a dict with fields of `taskd.handler.Input`.
+        inputs: What `current().inputs()` yields: for each earlier task, a dict with fields of
+            `taskd.client.handler.Input`.
 
     Yields:
         The object that `current()` returns. Its attribute `reported` collects the progress reports.

@@ -8,7 +8,7 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import settings
 
-from taskd.system import hangs
+from taskd.util.system import hangs
 from tests.support.cluster import Daemon
 from tests.support.cpu_table import CpuTable
 
@@ -59,7 +59,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     quick = {path for pattern in config.getini("testpaths") for path in config.rootpath.glob(pattern)}
     sampled = set()
     for item in items:
-        if item.path not in quick and item.path.parent not in quick:
+        if quick.isdisjoint((item.path, *item.path.parents)):
             item.add_marker("slow")
         if item.get_closest_marker("sampled"):
             function = item.nodeid.partition("[")[0]
@@ -67,7 +67,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker("slow")
             sampled.add(function)
     # Begin with the booted machine, real daemons and the simulator. Otherwise these would run alone at the end.
-    items.sort(key=lambda item: (item.path.stem != "test_booted", item.path.parent.name not in ("integration", "sim")))
+    items.sort(key=lambda item: (item.path.stem != "test_booted", item.path.parent.name not in ("e2e", "sim")))
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -11,15 +11,15 @@ import subprocess
 import sys
 from pathlib import Path
 
-from taskd.system.uv_program import find_uv, uv_variables
+from taskd.util.system.uv_program import find_uv, uv_variables
 from tests.support.conda import conda_python, why_no_conda
 from tests.support.pins import UV_PINS
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14", "debian")
 TESTS = (
-    "tests/runner",
-    "tests/integration/test_main_path.py",
-    "tests/integration/test_executor.py",
+    "tests/worker/runner",
+    "tests/e2e/test_main_path.py",
+    "tests/e2e/test_executor.py",
     "tests/projects/test_on_workers.py",
 )
 ENVIRONMENTS = Path("build/pythons").absolute()

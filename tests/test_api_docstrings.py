@@ -13,9 +13,9 @@ from typing import Any, is_typeddict
 import taskd
 import taskd.client
 from taskd.client.files.task_files import TaskFiles
+from taskd.client.futures.batches import Future
+from taskd.client.handler import Current
 from taskd.client.schedules import Scheduled
-from taskd.futures.batches import Future
-from taskd.handler import Current
 from taskd.testing import TaskInTest, as_task
 
 PUBLIC = [

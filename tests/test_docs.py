@@ -16,9 +16,9 @@ import click
 import pytest
 
 from taskd.config.sources import Sources
-from tests.deploy.reader import GUIDES
-from tests.deploy.stories import IN_THE_CLUSTER, ON_NEW_MACHINES, TYPED_ELSEWHERE
-from tests.integration.terminal import steps_of
+from tests.e2e.terminal import steps_of
+from tests.install.deploy.reader import GUIDES
+from tests.install.deploy.stories import IN_THE_CLUSTER, ON_NEW_MACHINES, TYPED_ELSEWHERE
 from tests.support.markdown import _FENCE, fences
 
 ROOT = Path(__file__).parent.parent
@@ -149,8 +149,8 @@ def test_variables_of_settings_exist(path):
 def test_every_variable_of_a_command_is_documented():
     from taskd.core.tasks.spec import Entry
     from taskd.protocol.messages import AttemptKey, Term
-    from taskd.runner.base import WorkerContext
-    from taskd.supervisor.shim.task_files import AttemptDirectory
+    from taskd.worker.runner.base import WorkerContext
+    from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 
     place = WorkerContext(Path("/worker"), "/taskd.sock", "00" * 16)
     own = place.environment(AttemptKey(bytes(16), 1, Term(1, 2, 3), 4), Entry(bytes(16), 1))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -13,41 +14,52 @@ import pytest
 
 from tests.support.modules import MODULES, PACKAGE, ROOT, name_of
 
-# What each package may import, by the start of the name. Everybody may import from their own package.
-COMMON = ("taskd.errors", "taskd.version", "taskd.formats", "taskd.system")
+# What each layer may import besides itself, by name prefix. A subpackage with its own entry is a separate layer.
+COMMON = ("taskd.errors", "taskd.version", "taskd.util.formats", "taskd.util.system")
 # The data types of the core, for the packages that the daemon connects with it.
 CORE_DATA = ("taskd.core.tasks", "taskd.core.events", "taskd.core.effects", "taskd.protocol.messages")
 PURE_FORMATS = (
-    "taskd.formats.limits",
-    "taskd.formats.natural_order",
-    "taskd.formats.placeholders",
-    "taskd.formats.problem",
-    "taskd.formats.sizes",
+    "taskd.util.formats.limits",
+    "taskd.util.formats.natural_order",
+    "taskd.util.formats.placeholders",
+    "taskd.util.formats.problem",
+    "taskd.util.formats.sizes",
 )
+PURE_BASE = ("taskd.errors", *PURE_FORMATS, "taskd.protocol.messages")
 ALLOWED: dict[str, tuple[str, ...]] = {
-    "taskd.formats": ("taskd.errors",),
-    "taskd.system": ("taskd.errors", "taskd.formats.problem"),
+    # These packages only group their subpackages.
+    "taskd.integrations": (),
+    "taskd.util": (),
+    "taskd.worker": (),
+    # Shared code and the state machines.
+    "taskd.util.formats": ("taskd.errors",),
+    "taskd.util.system": ("taskd.errors", "taskd.util.formats.problem"),
     "taskd.protocol": ("taskd.errors", *PURE_FORMATS),
-    "taskd.core": ("taskd.errors", *PURE_FORMATS, "taskd.protocol.messages"),
+    "taskd.core": PURE_BASE,
+    "taskd.scheduler": (*PURE_BASE, "taskd.core"),
+    "taskd.worker.state": (*PURE_BASE, "taskd.core"),
+    "taskd.node": (*PURE_BASE, "taskd.core", "taskd.scheduler", "taskd.worker.state"),
     "taskd.schema": PURE_FORMATS,
-    "taskd.ipc": ("taskd.errors",),
+    "taskd.util.ipc": ("taskd.errors",),
     "taskd.config": COMMON,
     "taskd.files": COMMON + CORE_DATA,
-    "taskd.curves": (*COMMON, "taskd.ipc", "taskd.protocol.messages", "taskd.schema"),
+    "taskd.curves": (*COMMON, "taskd.util.ipc", "taskd.protocol.messages", "taskd.schema"),
     # The parts of a daemon.
-    "taskd.net": (*COMMON, "taskd.protocol", "taskd.core.events"),
+    "taskd.transport": (*COMMON, "taskd.protocol", "taskd.core.events"),
+    "taskd.discovery": (*COMMON, "taskd.protocol.messages", "taskd.transport"),
     "taskd.store": COMMON + CORE_DATA,
+    "taskd.worker.journal": COMMON + CORE_DATA,
     # It runs as root, and forks: no asyncio, no network, no settings.
-    "taskd.supervisor": (*COMMON, *CORE_DATA, "taskd.curves", "taskd.files", "taskd.ipc"),
-    "taskd.runner": (
+    "taskd.worker.supervisor": (*COMMON, *CORE_DATA, "taskd.curves", "taskd.files", "taskd.util.ipc"),
+    "taskd.worker.runner": (
         *COMMON,
         *CORE_DATA,
         "taskd.curves",
         "taskd.files",
-        "taskd.handler",
-        "taskd.ipc",
-        "taskd.net",
-        "taskd.supervisor",
+        "taskd.client.handler",
+        "taskd.util.ipc",
+        "taskd.transport",
+        "taskd.worker.supervisor",
     ),
     "taskd.api": (
         *COMMON,
@@ -56,7 +68,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.core.batches",
         "taskd.curves",
         "taskd.files",
-        "taskd.net",
+        "taskd.transport",
         "taskd.schema",
         "taskd.store.base",
         "taskd.store.usage",
@@ -67,56 +79,59 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.api",
         "taskd.config",
         "taskd.files",
-        "taskd.ipc",
-        "taskd.net",
+        "taskd.util.ipc",
+        "taskd.transport",
         "taskd.schema",
     ),
     "taskd.daemon": ("taskd",),
     # Clients have no code of the daemon.
-    "taskd.client": (*COMMON, "taskd.files", "taskd.ipc", "taskd.schema"),
-    "taskd.handler": (*COMMON, "taskd.client"),
-    "taskd.futures": (*COMMON, "taskd.client", "taskd.files", "taskd.schema"),
-    "taskd.web": (*COMMON, "taskd.client", "taskd.files", "taskd.net", "taskd.schema"),
-    "taskd.forwarder": (*COMMON, "taskd.client", "taskd.schema"),
-    "taskd.notify": (*COMMON, "taskd.client", "taskd.core.tasks"),
-    "taskd.slurm": (*COMMON, "taskd.client"),
+    "taskd.client": (*COMMON, "taskd.files", "taskd.util.ipc", "taskd.schema"),
+    "taskd.client.handler": (*COMMON, "taskd.client"),
+    "taskd.client.futures": (*COMMON, "taskd.client", "taskd.files", "taskd.schema"),
+    "taskd.dashboard": (*COMMON, "taskd.client", "taskd.files", "taskd.transport", "taskd.schema"),
+    "taskd.integrations.forwarder": (*COMMON, "taskd.client", "taskd.schema"),
+    "taskd.integrations.notify": (*COMMON, "taskd.client", "taskd.core.tasks"),
+    "taskd.integrations.slurm": (*COMMON, "taskd.client"),
     "taskd.install": (
         *COMMON,
         "taskd.client",
         "taskd.config",
-        "taskd.net",
+        "taskd.transport",
         "taskd.schema",
         "taskd.store.cluster_name",
         "taskd.store.obsolete_state",
     ),
-    "taskd.deploy": (*COMMON, "taskd.config", "taskd.install", "taskd.net"),
+    "taskd.install.deploy": (*COMMON, "taskd.config", "taskd.install", "taskd.transport"),
     "taskd.cli": (
         *COMMON,
         "taskd.api.server.tokens",
         "taskd.client",
         "taskd.install",
-        "taskd.ipc",
+        "taskd.util.ipc",
         "taskd.schema",
-        "taskd.slurm",
+        "taskd.integrations.slurm",
     ),
-    # The six modules at the top.
+    # Entry points and other top-level modules.
     "taskd.errors": (),
     "taskd.version": (),
-    "taskd.__init__": ("taskd.client", "taskd.futures", "taskd.handler", "taskd.version"),
+    "taskd.__init__": ("taskd.client", "taskd.client.futures", "taskd.client.handler", "taskd.version"),
     "taskd.__main__": ("taskd.cli",),
     "taskd.isolated": ("taskd.cli",),
-    "taskd.joblib": ("taskd.futures",),
-    "taskd.testing": (*COMMON, "taskd.client", "taskd.handler"),
+    "taskd.joblib": ("taskd.client.futures",),
+    "taskd.testing": (*COMMON, "taskd.client", "taskd.client.handler"),
 }
 
 # Imports beyond these: who, what, and why. Only inside functions or for types, so that no other command pays for them.
 EXCEPTIONS: dict[tuple[str, str], str] = {
     ("taskd.testing", "taskd.api.submit.validate"): "`recorded_tasks` refuses what a cluster refuses",
-    ("taskd.cli", "taskd.forwarder"): "`taskd forward` needs asyncpg, which is not everywhere",
+    ("taskd.cli", "taskd.integrations.forwarder"): "`taskd forward` needs asyncpg, which is not everywhere",
     ("taskd.cli", "taskd.daemon.main"): "`taskd start` becomes the daemon",
-    ("taskd.cli", "taskd.deploy"): "`taskd node add` and its kin work on other machines, without a daemon there",
-    ("taskd.cli", "taskd.web"): "`taskd dashboard` becomes the server for the browser",
-    ("taskd.cli", "taskd.supervisor.main"): "`taskd supervisor` becomes the supervisor",
+    (
+        "taskd.cli",
+        "taskd.install.deploy",
+    ): "`taskd node add` and its kin work on other machines, without a daemon there",
+    ("taskd.cli", "taskd.dashboard"): "`taskd dashboard` becomes the server for the browser",
+    ("taskd.cli", "taskd.worker.supervisor.main"): "`taskd supervisor` becomes the supervisor",
     (
         "taskd.cli",
         "taskd.config",
@@ -126,12 +141,13 @@ EXCEPTIONS: dict[tuple[str, str], str] = {
     ("taskd.cli", "taskd.daemon.admin.migrate"): "`taskd store` moves the tasks of a scheduler, without a daemon",
     ("taskd.cli", "taskd.store.cluster_name"): "`taskd doctor` says which cluster a state directory belongs to",
     ("taskd.cli", "taskd.store.obsolete_state"): "`taskd doctor` says why a daemon refuses its state directory",
-    ("taskd.cli", "taskd.net.tls"): "`taskd key` shows and imports keys, without a daemon",
-    ("taskd.cli", "taskd.net.keyring"): "`taskd key` replaces keys, without a daemon",
-    ("taskd.cli", "taskd.net.discovery"): "`taskd doctor` says which addresses mDNS would use, without a daemon",
+    ("taskd.cli", "taskd.transport.tls"): "`taskd key` shows and imports keys, without a daemon",
+    ("taskd.cli", "taskd.transport.keyring"): "`taskd key` replaces keys, without a daemon",
+    ("taskd.cli", "taskd.discovery"): "`taskd doctor` says which addresses mDNS would use, without a daemon",
 }
 
-# The core and the protocol get time, chance and the world as arguments.
+# Pure code receives time and randomness as arguments, and does no I/O.
+PURE = (*PURE_BASE, "taskd.core", "taskd.node", "taskd.protocol", "taskd.scheduler", "taskd.worker.state")
 IMPURE = frozenset({
     "asyncio", "concurrent", "datetime", "logging", "multiprocessing", "os", "pathlib", "random", "secrets",
     "selectors", "signal", "socket", "ssl", "subprocess", "tempfile", "threading", "time", "uuid", "uvloop",
@@ -171,8 +187,17 @@ def _walk(node: ast.AST, is_lazy: bool, is_typing: bool) -> Iterator[Import]:
 
 
 def layer_of(module: str) -> str:
-    """The key of ALLOWED that counts for a module: its package, or its own name at the top."""
+    """The most specific key of ALLOWED that contains a module."""
+    return max((layer for layer in ALLOWED if is_below(module, layer)), key=len, default=top_level_of(module))
+
+
+def top_level_of(module: str) -> str:
     return ".".join(module.split(".")[:2])
+
+
+def grants(prefix: str, name: str) -> bool:
+    """Whether a prefix in ALLOWED covers a name. It does not extend to nested layers; only "taskd" covers all."""
+    return prefix == "taskd" or (is_below(name, prefix) and layer_of(name) == layer_of(prefix))
 
 
 def is_below(name: str, start: str) -> bool:
@@ -187,7 +212,7 @@ def breaches(module: str, source: str) -> list[str]:
     for it in imports(source):
         if not is_below(it.module, "taskd"):
             continue
-        if any(is_below(it.module, start) for start in (layer, *allowed)):
+        if any(grants(prefix, it.module) for prefix in (layer, *allowed)):
             continue
         if (it.is_lazy or it.is_typing) and any(layer == who and is_below(it.module, what) for who, what in EXCEPTIONS):
             continue
@@ -209,14 +234,16 @@ def test_imports_go_one_way(path):
     assert breaches(name_of(path), path.read_text()) == []
 
 
-@pytest.mark.parametrize(
-    "path", [path for path in MODULES if {"core", "protocol"} & {*path.relative_to(PACKAGE).parts}], ids=name_of
-)  # fmt: skip
-def test_the_core_and_the_protocol_are_pure(path):
+def is_pure(module: str) -> bool:
+    return any(is_below(module, prefix) for prefix in PURE)
+
+
+@pytest.mark.parametrize("path", [path for path in MODULES if is_pure(name_of(path))], ids=name_of)
+def test_the_state_machines_and_the_protocol_are_pure(path):
     assert impurities(name_of(path), path.read_text()) == []
 
 
-# A Python that was built for an old C library, such as conda's, lacks these names. See taskd/system/linux.py.
+# A Python that was built for an old C library, such as conda's, lacks these names. See taskd/util/system/linux.py.
 NOT_IN_EVERY_PYTHON = ("os.memfd_create", "os.MFD_", "os.pidfd_open", "os.P_PIDFD", "signal.pidfd_send_signal",
                        "fcntl.F_ADD_SEALS", "fcntl.F_GET_SEALS", "fcntl.F_SEAL_")  # fmt: skip
 
@@ -250,24 +277,32 @@ def test_no_modules_import_each_other():
     assert cycle({"taskd.a": a, "taskd.b": b, "taskd.c": a}) == ["taskd.a", "taskd.b", "taskd.a"]
 
 
-def test_no_packages_import_each_other():
+def test_no_top_level_packages_import_each_other():
+    graph = defaultdict(set)
+    for path in MODULES:
+        package = top_level_of(name_of(path))
+        graph[package] |= {top_level_of(it.module) for it in imports(path.read_text())} - {package}
+    TopologicalSorter(graph).prepare()
+
+
+def test_no_layers_may_import_each_other():
     graph = {layer: {layer_of(start) for start in starts} - {layer, "taskd"} for layer, starts in ALLOWED.items()}
     TopologicalSorter(graph).prepare()
 
 
 def test_the_supervisor_loads_no_event_loop_library():
     """At each fork, libuv closes descriptors by their numbers. In a shim these numbers belong to a task's files."""
-    code = "import sys, taskd.supervisor.main; print(*{'asyncio', 'uvloop'} & sys.modules.keys())"
+    code = "import sys, taskd.worker.supervisor.main; print(*{'asyncio', 'uvloop'} & sys.modules.keys())"
     assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split() == []
 
 
 def test_root_calls_little_of_the_code_for_the_users_of_tasks():
-    """The code in supervisor/shim follows paths that a task controls. That is safe only as the task's user."""
-    found = [it.module for path in (PACKAGE / "supervisor").glob("*.py") for it in imports(path.read_text())]
-    assert {name for name in found if is_below(name, "taskd.supervisor.shim")} == {
-        "taskd.supervisor.shim.process.become_shim",  # after the fork
-        "taskd.supervisor.shim.attempt.serve",  # after become_shim
-        "taskd.supervisor.shim.cached_directory.recorded_usage",  # reads two numbers
+    """The code in worker/supervisor/shim follows paths that a task controls. That is safe only as the task's user."""
+    found = [it.module for path in (PACKAGE / "worker/supervisor").glob("*.py") for it in imports(path.read_text())]
+    assert {name for name in found if is_below(name, "taskd.worker.supervisor.shim")} == {
+        "taskd.worker.supervisor.shim.process.become_shim",  # after the fork
+        "taskd.worker.supervisor.shim.attempt.serve",  # after become_shim
+        "taskd.worker.supervisor.shim.cached_directory.recorded_usage",  # reads two numbers
     }
 
 
@@ -281,7 +316,7 @@ def test_no_test_imports_another_test():
 def test_the_quick_suite_starts_only_one_cluster(pytestconfig: pytest.Config):
     """Each daemon takes a second. This rule keeps `make test` short: see "Tests" in CONTRIBUTING.md."""
     starters = {f"tests.support.{name}" for name in ("cluster.Cluster", "cluster.cluster", "replicas.replicas")}
-    paths = [path for folder in pytestconfig.getini("testpaths") for path in (ROOT / folder).glob("*.py")]
+    paths = [path for folder in pytestconfig.getini("testpaths") for path in (ROOT / folder).rglob("*.py")]
     assert [name_of(path) for path in paths if starters & {it.module for it in imports(path.read_text())}] == []
 
 
@@ -292,7 +327,7 @@ def test_no_fixture_outlives_the_tests_of_its_folder():
 
 
 def test_there_are_modules_to_look_at():
-    assert {path.parent.name for path in MODULES} >= {"core", "protocol", "daemon", "net", "store", "runner", "api"}
+    assert all(any(is_below(name_of(path), prefix) for path in MODULES) for prefix in PURE)
     assert set(ALLOWED) == {layer_of(name_of(path)) for path in MODULES}
 
 
@@ -310,11 +345,11 @@ def test_every_exception_is_used():
 @pytest.mark.parametrize(
     ("module", "source"),
     [
-        ("taskd.core.node", "import asyncio"),
-        ("taskd.core.node", "def f():\n    from time import monotonic"),
-        ("taskd.core.node", "import random"),
-        ("taskd.core.node", "from random import random"),
-        ("taskd.core.node", "import os.path"),
+        ("taskd.node", "import asyncio"),
+        ("taskd.node", "def f():\n    from time import monotonic"),
+        ("taskd.node", "import random"),
+        ("taskd.node", "from random import random"),
+        ("taskd.node", "import os.path"),
         ("taskd.protocol.frames", "import taskd.core.tasks.task, uuid"),
     ],
 )
@@ -325,19 +360,24 @@ def test_an_impure_import_is_found(module, source):
 @pytest.mark.parametrize(
     ("module", "source"),
     [
-        ("taskd.core.node", "from taskd.protocol import frames"),
-        ("taskd.core.node", "from taskd.store.base import Store"),
+        ("taskd.node", "from taskd.protocol import frames"),
+        ("taskd.node", "from taskd.store.base import Store"),
         ("taskd.protocol.frames", "from taskd.core.tasks.task import Task"),
-        ("taskd.net.mesh", "from taskd.core.tasks.task import Task"),
-        ("taskd.net.mesh", "from taskd.daemon.logs import log"),
-        ("taskd.store.sqlite.store", "from taskd.core.node import Node"),
-        ("taskd.store.sqlite.store", "def f():\n    from taskd import net"),
-        ("taskd.runner.command", "from taskd.store.base import Store"),
+        ("taskd.transport.mesh", "from taskd.core.tasks.task import Task"),
+        ("taskd.transport.mesh", "from taskd.daemon.logs import log"),
+        ("taskd.store.sqlite.store", "from taskd.node import Node"),
+        ("taskd.store.sqlite.store", "def f():\n    from taskd import transport"),
+        ("taskd.scheduler.leader.stalls", "from taskd.worker.state.worker import Worker"),
+        ("taskd.worker.state.worker", "from taskd.worker.journal.journal import Journal"),
+        ("taskd.worker.supervisor.main", "from taskd.worker.runner.runner import Runner"),
+        ("taskd.worker.supervisor.main", "from taskd.transport import tls"),
+        ("taskd.client.client", "from taskd.client.futures.executor import Executor"),
+        ("taskd.worker.runner.command", "from taskd.store.base import Store"),
         ("taskd.api.server.app", "import taskd.store.sqlite.store"),
         ("taskd.client.sync", "from taskd.config.settings import load"),
         ("taskd.cli.commands.submit", "def f():\n    from taskd.daemon import shell"),
         ("taskd.cli.commands.start", "from taskd.daemon.main import run"),
-        ("taskd.formats.values", "from taskd.core.tasks.task import Task"),
+        ("taskd.util.formats.values", "from taskd.core.tasks.task import Task"),
         ("taskd.config.settings", "from taskd.core.tasks.task import Task"),
     ],
 )
@@ -349,20 +389,20 @@ def test_a_wrong_direction_is_found(module, source):
     ("module", "source"),
     [
         ("taskd.core.tasks.retry", "from random import Random"),
-        ("taskd.core.node", "from taskd.core.worker.worker import Worker\nfrom taskd.protocol import messages as msg"),
-        ("taskd.net.mesh", "from taskd.protocol.frames import Decoder\nfrom taskd.core import events as ev"),
+        ("taskd.node", "from taskd.worker.state.worker import Worker\nfrom taskd.protocol import messages as msg"),
+        ("taskd.transport.mesh", "from taskd.protocol.frames import Decoder\nfrom taskd.core import events as ev"),
         ("taskd.api.server.app", "from taskd.store.base import Store\nfrom taskd.api import tasks"),
         ("taskd.cli.commands.start", "def f():\n    from taskd.daemon.main import run"),
-        ("taskd.cli.commands.key", "if TYPE_CHECKING:\n    from taskd.net.tls import Key"),
-        ("taskd.daemon.main", "from taskd.net import mesh\nfrom taskd.runner.runner import Runner"),
+        ("taskd.cli.commands.key", "if TYPE_CHECKING:\n    from taskd.transport.tls import Key"),
+        ("taskd.daemon.main", "from taskd.transport import mesh\nfrom taskd.worker.runner.runner import Runner"),
     ],
 )
 def test_the_right_direction_is_allowed(module, source):
     assert breaches(module, source) == []
-    assert not module.startswith("taskd.core") or impurities(module, source) == []
+    assert not is_pure(module) or impurities(module, source) == []
 
 
 def test_a_shim_names_no_encoding_that_python_would_have_to_import():
     """Its user may not be allowed to read the files of this Python."""
-    sources = {path.name: path.read_text() for path in (PACKAGE / "supervisor/shim").glob("*.py")}
+    sources = {path.name: path.read_text() for path in (PACKAGE / "worker/supervisor/shim").glob("*.py")}
     assert [name for name, source in sources.items() if '"ascii"' in source or '"latin' in source] == []

@@ -16,11 +16,11 @@ WIRES = {
     "taskd.schema.cluster",
     "taskd.schema.tasks",
     "taskd.protocol.messages",
-    "taskd.runner.handlers.messages",
+    "taskd.worker.runner.handlers.messages",
     "taskd.store.sqlite.wire",
 }
 # Names that users of the Python client see. They are the same words as in the daemon.
-PUBLIC = {"taskd.client.answers", "taskd.handler.declaration"}
+PUBLIC = {"taskd.client.answers", "taskd.client.handler.declaration"}
 
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 

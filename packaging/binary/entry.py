@@ -4,7 +4,13 @@ import os
 import sys
 from collections.abc import Sequence
 
-from taskd.system.subprograms import INTERNAL_OPTION, PROGRAMS, environment, stand_in_for_loader, take_loader_variables
+from taskd.util.system.subprograms import (
+    INTERNAL_OPTION,
+    PROGRAMS,
+    environment,
+    stand_in_for_loader,
+    take_loader_variables,
+)
 
 
 def main() -> None:

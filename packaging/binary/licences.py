@@ -47,7 +47,7 @@ def licence_text(files: Iterable[str]) -> str:
     """The list of the components that these files belong to, and all their licences. Exits if one is missing."""
     components = {
         Component(f"taskd {VERSION}", (ROOT / "LICENSE",)),
-        Component("the libraries of the dashboard", (ROOT / "taskd/web/ui/lib/LICENSES",)),
+        Component("the libraries of the dashboard", (ROOT / "taskd/dashboard/ui/lib/LICENSES",)),
     }
     for file in files:
         path = Path(file).resolve()

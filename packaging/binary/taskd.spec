@@ -17,7 +17,7 @@ import PyInstaller
 import uv
 from PyInstaller.utils.hooks import collect_data_files, collect_submodules
 
-from taskd.deploy.program import Program
+from taskd.install.deploy.program import Program
 
 # No use without a screen or a keyboard, or only for Python's own development.
 WITHOUT = {"_tkinter", "antigravity", "ensurepip", "idlelib", "lib2to3", "pydoc_data", "this", "tkinter", "turtle", "turtledemo"}
@@ -60,7 +60,7 @@ analysis = Analysis(
         *collect_data_files("zeroconf", include_py_files=True),  # The source of its compiled modules, for the LGPL.
         # Apprise finds its plugins by listing their directory, so their source files must be there too.
         *collect_data_files("apprise", include_py_files=True, includes=["plugins/**/*.py"]),
-        (os.path.join(root, "taskd/runner/python_program.py"), "taskd/runner"),  # Read as text, for another Python.
+        (os.path.join(root, "taskd/worker/runner/python_program.py"), "taskd/worker/runner"),  # Read as text, for another Python.
     ],
     hiddenimports=["tzdata", *collect_submodules("taskd"), *collect_submodules("asyncpg"), *collect_submodules("apprise"), *standard_library()],
     excludes=[*WITHOUT, "uv"],

@@ -1,9 +1,9 @@
 #!/bin/sh
-# Makes taskd/web/ui/lib from the packages that package-lock.json names: `make web-libs`.
+# Makes taskd/dashboard/ui/lib from the packages that package-lock.json names: `make web-libs`.
 # lit-html is held at 3.3.0, because 3.3.1 to 3.3.3 leave a comment in the page for each row that `repeat` removes.
 set -eu
 cd "$(dirname "$0")"
-lib=../../taskd/web/ui/lib
+lib=../../taskd/dashboard/ui/lib
 npm ci --no-audit --no-fund --silent
 bundle() { # bundle NAME EXPORTS
     echo "$2" | npx esbuild --bundle --minify --format=esm --legal-comments=none --log-level=warning --outfile="$lib/$1.js"

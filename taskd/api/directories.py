@@ -28,8 +28,8 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import Conflict, DirectoryGone, Forbidden, NotFound, Unavailable, WorkerUnreachable
 from taskd.files.directory_query import DirectoryId, DirectoryQuery, DirectoryState, StateQuery
-from taskd.formats.limits import KEPT_PER_WORKER_MAX
 from taskd.protocol.messages import TaskRow, id_text
+from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 STATES_AT_ONCE = 1000
 

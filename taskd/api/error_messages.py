@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from taskd.formats import placeholders
-from taskd.formats.limits import ARCHIVE_NAME_PATTERN
+from taskd.util.formats import placeholders
+from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 _TYPES = {
     "str": "text",

@@ -13,7 +13,7 @@ from time import monotonic
 from typing import NamedTuple
 
 from taskd.errors import NoLeader, Overloaded, Stopping, TaskdError
-from taskd.formats.problem import Problem
+from taskd.util.formats.problem import Problem
 
 IN_A_ROW = 3
 LISTED_S = 45.0  # After the last failure. Without more requests, nothing else would show that the cause is gone.

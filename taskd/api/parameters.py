@@ -8,7 +8,7 @@ from typing import TypeVar
 from msgspec import Struct
 
 from taskd.errors import InvalidRequest
-from taskd.formats.values import duration_s
+from taskd.util.formats.values import duration_s
 
 Schema = dict[str, object]
 _Value = TypeVar("_Value")

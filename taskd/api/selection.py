@@ -25,12 +25,12 @@ from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.core.tasks.sweeps import Sweep
 from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TooLarge, short_list
-from taskd.formats.limits import IDS_MAX
-from taskd.formats.placeholders import NAMES_MAX
-from taskd.formats.value_lists import NEXT_CHOICE, NUMBER_CHOICE, ListedValue, as_listed, read_choices
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import Selection
 from taskd.store.base import Query, Store
+from taskd.util.formats.limits import IDS_MAX
+from taskd.util.formats.placeholders import NAMES_MAX
+from taskd.util.formats.value_lists import NEXT_CHOICE, NUMBER_CHOICE, ListedValue, as_listed, read_choices
 
 ENDINGS_MAX = 100  # Shortened ids (only the last digits) in one request. Few, because each needs a search.
 CHOICES_CHARS_MAX = 1000  # in a text such as `lr=0.1,0.2 seed=3`, with which each entry is compared

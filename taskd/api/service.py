@@ -430,7 +430,7 @@ class TaskService(Protocol):
 
 
 class MetadataRows(Protocol):
-    """The metadata rows that core/disk/metadata.py keeps in memory."""
+    """The metadata rows that scheduler/disk/metadata.py keeps in memory."""
 
     def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
         """All rows of one kind."""

@@ -19,10 +19,10 @@ from taskd.core.tasks.checkpoints import newest_files, state_for_retry
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import FINAL, SUCCEEDED, Condition, TaskSpec, decode_record, decode_spec, sent_archives
 from taskd.errors import FilesDeleted
-from taskd.formats.deletions import deletion_text
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import StoredFiles
 from taskd.store.base import Query
+from taskd.util.formats.deletions import deletion_text
 
 SHOWN_ENTRIES_MAX = 20_000  # The entries of a larger sweep are not read for `taskd show`.
 

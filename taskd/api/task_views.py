@@ -46,8 +46,6 @@ from taskd.core.tasks.spec import (
 )
 from taskd.core.tasks.sweeps import Sweep
 from taskd.errors import NotFound
-from taskd.formats.python_json import json_number
-from taskd.formats.urls import without_password
 from taskd.protocol.messages import CommitId, TaskRow, id_text
 from taskd.schema.tasks import (
     AttemptView,
@@ -63,6 +61,8 @@ from taskd.schema.tasks import (
     TaskResult,
     TaskView,
 )
+from taskd.util.formats.python_json import json_number
+from taskd.util.formats.urls import without_password
 
 COMMAND_CHARS_MAX = 200
 HIDDEN = "(hidden)"

@@ -13,7 +13,7 @@ from taskd.cli.output import clean, note, warn
 from taskd.cli.work import WorkOptions, json_of, objects_in
 from taskd.client.arrays import packed
 from taskd.client.draft import ArrayField, TaskDraft
-from taskd.formats.placeholders import item_placeholders
+from taskd.util.formats.placeholders import item_placeholders
 
 FOR_NEW_FILES = 'For new files, let your crontab run `taskd submit`: see "A folder that grows" in how-to/cron-jobs.md'
 _NOTED = "taskd.noted_sweep"  # A key in click's `Context.meta`.

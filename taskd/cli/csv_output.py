@@ -1,4 +1,4 @@
-"""Prints CSV that is safe to open in a spreadsheet. The dashboard has the same rule in web/ui/sweep/csv.js."""
+"""Prints CSV that is safe to open in a spreadsheet. The dashboard has the same rule in dashboard/ui/sweep/csv.js."""
 
 from __future__ import annotations
 

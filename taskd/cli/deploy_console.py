@@ -12,11 +12,11 @@ import click
 from taskd.cli.output import clean, print_table, warn
 
 if TYPE_CHECKING:
-    from taskd.deploy.fleet import Fleet
+    from taskd.install.deploy.fleet import Fleet
 
 
 class Terminal:
-    """See `taskd.deploy.fleet.Console`. Texts come from other machines, so control characters are escaped."""
+    """See `taskd.install.deploy.fleet.Console`. Texts come from other machines, so control characters are escaped."""
 
     @property
     def is_interactive(self) -> bool:
@@ -46,7 +46,7 @@ def fleet_at_terminal() -> Iterator[Fleet]:
     """
     if sys.platform != "linux":
         raise click.ClickException("type this command on a machine of the cluster")
-    from taskd.deploy.fleet import opened_fleet
+    from taskd.install.deploy.fleet import opened_fleet
 
     with opened_fleet(Terminal()) as fleet:
         try:

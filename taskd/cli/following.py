@@ -17,8 +17,8 @@ from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.output_stream import follow_output, read_output
 from taskd.client.request import IDLE_MAX
 from taskd.client.wait_notes import BRIEF_REASONS, USUAL_STEPS, WaitNotes
-from taskd.formats.limits import KEPT_PER_WORKER_MAX
-from taskd.system.standard_streams import TerminalFilter, discard
+from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
+from taskd.util.system.standard_streams import TerminalFilter, discard
 
 BOTH = ("stdout", "stderr")
 SILENCE_S = 1.0  # After this time without output, the reason why a task is waiting is shown.

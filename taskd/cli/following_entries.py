@@ -14,7 +14,7 @@ from taskd.cli.session import Session
 from taskd.client.answers import Result
 from taskd.client.errors import ApiError
 from taskd.errors import Forbidden
-from taskd.formats.placeholders import parameters_text
+from taskd.util.formats.placeholders import parameters_text
 
 FOLLOWED_MAX = 32  # Each entry that is followed takes a thread and a connection.
 HELD_BYTES_MAX = 64 << 10  # A longer line is printed in parts.

@@ -13,7 +13,7 @@ import click
 
 from taskd.cli.grouped_help import SHOW_ALL, print_whole_help
 from taskd.errors import NO_DAEMON_EXIT_CODE, NoDaemon, TaskdError
-from taskd.system.standard_streams import discard, prepare_standard_streams
+from taskd.util.system.standard_streams import discard, prepare_standard_streams
 from taskd.version import VERSION
 
 WRONG_CALL = 2

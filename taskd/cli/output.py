@@ -107,7 +107,7 @@ def name_of(task: TaskView) -> str:
 
 def duration_text(seconds: float | None) -> str:
     """A duration for people; a hyphen for None."""
-    from taskd.formats.values import format_duration
+    from taskd.util.formats.values import format_duration
 
     return "-" if seconds is None else format_duration(max(0.0, seconds))
 
@@ -120,7 +120,7 @@ def bar_text(fraction: float) -> str:
 
 def size_text(size: float) -> str:
     """A size for people."""
-    from taskd.formats.sizes import format_size
+    from taskd.util.formats.sizes import format_size
 
     return format_size(round(size))
 
@@ -129,7 +129,7 @@ def instant_text(seconds: float | None, now_utc: float | None = None) -> str:
     """A time for people, and how long ago it was or how soon it is."""
     if seconds is None:
         return "-"
-    from taskd.formats.values import format_instant
+    from taskd.util.formats.values import format_instant
 
     away_s = (time.time() if now_utc is None else now_utc) - seconds
     relative = f"{duration_text(away_s)} ago" if away_s >= 0 else f"in {duration_text(-away_s)}"

@@ -31,19 +31,19 @@ class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic for the type
 
 
 def _duration(text: str) -> float:
-    from taskd.formats.values import duration_s
+    from taskd.util.formats.values import duration_s
 
     return duration_s(text)
 
 
 def _size(text: str) -> int:
-    from taskd.formats.sizes import size_bytes
+    from taskd.util.formats.sizes import size_bytes
 
     return size_bytes(text)
 
 
 def _instant(text: str) -> float:
-    from taskd.formats.values import instant_utc
+    from taskd.util.formats.values import instant_utc
 
     return instant_utc(text, time.time(), None)
 

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import click
 
 from taskd.cli.output import clean, duration_text, wrapped
-from taskd.formats.natural_order import natural_key
 from taskd.schema.problems import ProblemView
+from taskd.util.formats.natural_order import natural_key
 
 NODES_NAMED_MAX = 3
 # A problem's age is shown from this age on. A lower age is not worth reading, and would change with each refresh.

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from taskd.system.standard_streams import unescaped
+from taskd.util.system.standard_streams import unescaped
 
 
 def has_screen() -> bool:

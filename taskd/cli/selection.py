@@ -14,7 +14,7 @@ from taskd.cli.output import short
 from taskd.cli.parameters import PAIR, without_conflicts
 from taskd.cli.session import Session, completion
 from taskd.client.arrays import SHORT_ID_CHARS, may_name_several
-from taskd.formats.value_lists import CHOICE, NEXT_CHOICE, NUMBER_CHOICE
+from taskd.util.formats.value_lists import CHOICE, NEXT_CHOICE, NUMBER_CHOICE
 
 STATES = (
     "unfinished",

@@ -20,8 +20,8 @@ from taskd.client.errors import ApiError
 from taskd.client.request import ENDLESS, Deadline, HttpRequest
 from taskd.client.transport import Transport
 from taskd.errors import ProtocolError, TaskdError
-from taskd.formats.limits import PAGE_TASKS_MAX
-from taskd.system.paths import ROLE_SOCKET_NAMES
+from taskd.util.formats.limits import PAGE_TASKS_MAX
+from taskd.util.system.paths import ROLE_SOCKET_NAMES
 
 if TYPE_CHECKING:
     from taskd.client.async_transport import AsyncTransport

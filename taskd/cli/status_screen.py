@@ -13,8 +13,8 @@ import click
 from taskd.cli.commands.node import outside_text
 from taskd.cli.output import cells, clean, cut, duration_text, plural
 from taskd.cli.problems import problem_texts
-from taskd.formats.natural_order import natural_key
 from taskd.schema.live import Failure, Live, LiveNode, LiveWait
+from taskd.util.formats.natural_order import natural_key
 
 BAR_CHARS = 10
 SHORT_BAR_CHARS = 5  # The width of a bar where long bars do not fit.

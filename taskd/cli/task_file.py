@@ -17,7 +17,7 @@ from taskd.cli.work import with_address
 from taskd.client.draft import TaskDraft
 from taskd.client.request import Json
 from taskd.client.submission import OPTION_NAMES
-from taskd.formats.values import in_local_zone
+from taskd.util.formats.values import in_local_zone
 
 # TOML also accepts these dotted names for the fields of `array`.
 ARRAY_FIELDS = {"array.numbers", "array.items", "array.at_once", "array.max_failures"}

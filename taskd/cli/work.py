@@ -41,8 +41,8 @@ from taskd.client.ids import new_id
 from taskd.client.request import Json
 from taskd.client.windows import IS_WINDOWS, worker_path
 from taskd.errors import ConfigError
-from taskd.formats.limits import RETRIES_MAX
-from taskd.system.running_task import parent_field
+from taskd.util.formats.limits import RETRIES_MAX
+from taskd.util.system.running_task import parent_field
 
 Function = Callable[..., Any]
 
@@ -273,7 +273,7 @@ def _suggest_secrets(variables: Mapping[str, str]) -> None:
     """Recommend --secret for each variable of --env whose name or value looks like a password."""
     if not variables:
         return
-    from taskd.formats.urls import without_password  # Its patterns take time to compile.
+    from taskd.util.formats.urls import without_password  # Its patterns take time to compile.
 
     for name, value in variables.items():
         if name.upper().endswith(SECRET_NAME_ENDS) or without_password(value) != value:
@@ -348,7 +348,7 @@ def json_of(document: Any, name: str = "") -> bytes:
     try:
         text = json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
     except (TypeError, ValueError):  # NaN, or a date from TOML. Only these are worth the time to import msgspec.
-        from taskd.formats.json_form import to_json
+        from taskd.util.formats.json_form import to_json
 
         try:
             return to_json(document, name)

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, TypeVar
 
-from taskd.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
-from taskd.formats.value_lists import NEXT_CHOICE, NUMBER_CHOICE
+from taskd.util.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
+from taskd.util.formats.value_lists import NEXT_CHOICE, NUMBER_CHOICE
 
 SHORT_ID_CHARS = 8
 BLOCK_ITEMS = 1000

@@ -28,12 +28,12 @@ from taskd.client.result_table import row_of
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference, final_result
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
-from taskd.formats.values import rate_per_s
 from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueRequest, QueueView
 from taskd.schema.curves import TaskCurves
 from taskd.schema.schedules import ScheduleView
 from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
 from taskd.schema.usage import UsageReport
+from taskd.util.formats.values import rate_per_s
 
 
 class AsyncHandle(TaskReference["AsyncClient"]):

@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from taskd.client.windows import IS_WINDOWS
-from taskd.system import mounts
+from taskd.util.system import mounts
 
 
 def current_directory(*, is_required: bool = False) -> dict[str, Any] | None:

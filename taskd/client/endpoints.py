@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypedDict, Unpack, cast
 
 from taskd.client.http1 import query, quote
 from taskd.client.request import TIMEOUT_S, HttpRequest, Json
-from taskd.formats.limits import BODY_BYTES_MAX, PAGE_TASKS_MAX, WAIT_S_MAX
+from taskd.util.formats.limits import BODY_BYTES_MAX, PAGE_TASKS_MAX, WAIT_S_MAX
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -348,7 +348,7 @@ def past_time_text(moment: float | str | datetime) -> str:
 
     A duration such as "7d" stays a duration, so that the leader subtracts it from its own clock.
     """
-    from taskd.formats.values import in_local_zone  # noqa: PLC0415  # Most commands start faster without it.
+    from taskd.util.formats.values import in_local_zone  # noqa: PLC0415  # Most commands start faster without it.
 
     if isinstance(moment, str):
         return moment if moment.strip().isdecimal() else in_local_zone(moment, time.time())

@@ -13,9 +13,9 @@ from itertools import chain, product
 from typing import NamedTuple
 
 from taskd.client.draft import TaskDraft
-from taskd.formats.limits import ENTRIES_MAX
-from taskd.formats.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders, variable_of
-from taskd.formats.value_lists import ListedValue, as_listed, read_values
+from taskd.util.formats.limits import ENTRIES_MAX
+from taskd.util.formats.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders, variable_of
+from taskd.util.formats.value_lists import ListedValue, as_listed, read_values
 
 _NUMBER = r"-?[0-9]+(?:[.][0-9]+)?(?:e-?[0-9]+)?"
 _OTHER_RANGE = re.compile(rf"{_NUMBER}(?:-|[.][.]){_NUMBER}(?:[:%]{_NUMBER})?")

@@ -14,7 +14,7 @@ from taskd.version import VERSION
 
 HEAD_BYTES_MAX = 64 << 10
 LINE_BYTES_MAX = 4 << 10  # The limit for the line with the size of a chunk, and for a trailer.
-READ_BYTES = 96 << 10  # The most bytes in one read from the socket: see ipc/frames.py.
+READ_BYTES = 96 << 10  # The most bytes in one read from the socket: see util/ipc/frames.py.
 
 _BODILESS = frozenset({204, 304})
 _HEXADECIMAL = "0123456789abcdefABCDEF"

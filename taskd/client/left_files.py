@@ -19,9 +19,9 @@ from taskd.client.arrays import short_id
 from taskd.client.request import ENDLESS, Deadline
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError, short_list
-from taskd.formats.placeholders import as_pattern
-from taskd.formats.sizes import format_size
 from taskd.schema.directories import LOCATED_MAX, Directories, DirectoryView
+from taskd.util.formats.placeholders import as_pattern
+from taskd.util.formats.sizes import format_size
 
 NAMED_MAX = 3
 ASKING_S_MAX = 10.0

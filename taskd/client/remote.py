@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from taskd.client.errors import NoDaemon
 from taskd.client.request import trouble_connecting
 from taskd.errors import ConfigError
-from taskd.system.private_files import read_private
+from taskd.util.system.private_files import read_private
 
 _KEYS = frozenset({"url", "token", "fingerprint"})
 _DIGITS = frozenset("0123456789abcdef")

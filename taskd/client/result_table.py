@@ -9,17 +9,17 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from taskd.client.answers import Result
-from taskd.formats.causes import causes_of, own_values
-from taskd.formats.placeholders import parameters_text
-from taskd.formats.sizes import format_size
 from taskd.schema.tasks import UNFINISHED
+from taskd.util.formats.causes import causes_of, own_values
+from taskd.util.formats.placeholders import parameters_text
+from taskd.util.formats.sizes import format_size
 
 Row = dict[str, Any]
 
 OWN_COLUMNS = ("index", "state", "seconds", "memory_peak", "worker_name", "reason")
 FROM_OUTPUT = "output."  # the prefix of the columns of metrics
 _INTEGER = re.compile(r"[-+]?[0-9]{1,300}")
-NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}  # see formats/python_json.py
+NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}  # see util/formats/python_json.py
 NAMED_MAX = 3  # entries in one line about failures
 WASTE_FACTOR = 4  # An array has reserved far too much if its largest entry used less than this part.
 WASTED_BYTES_MIN = 512 << 20

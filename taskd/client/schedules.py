@@ -12,7 +12,7 @@ from taskd.client.files.task_files import TaskFiles
 from taskd.client.request import HttpRequest
 from taskd.client.submission import Options
 from taskd.client.zone import default_zone
-from taskd.formats.json_form import to_json
+from taskd.util.formats.json_form import to_json
 
 Sent = TypeVar("Sent")  # a Schedule for Client, and an awaitable of a Schedule for AsyncClient
 

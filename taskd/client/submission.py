@@ -23,10 +23,10 @@ from taskd.client.grid import check_use
 from taskd.client.ids import new_id
 from taskd.client.user_settings import notify_address
 from taskd.client.windows import IS_WINDOWS, worker_path
-from taskd.formats.json_form import to_json
-from taskd.formats.limits import IDS_MAX
-from taskd.formats.values import in_local_zone
-from taskd.system.running_task import parent_field
+from taskd.util.formats.json_form import to_json
+from taskd.util.formats.limits import IDS_MAX
+from taskd.util.formats.values import in_local_zone
+from taskd.util.system.running_task import parent_field
 
 Duration = float | str | timedelta
 Instant = float | str | datetime

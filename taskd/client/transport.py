@@ -31,7 +31,7 @@ from taskd.client.request import (
     trouble_connecting,
 )
 from taskd.client.windows import WAIT_STEP_S
-from taskd.system.paths import find_access, find_socket
+from taskd.util.system.paths import find_access, find_socket
 
 if TYPE_CHECKING:
     from taskd.client.remote import Remote

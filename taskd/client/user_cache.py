@@ -12,7 +12,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from taskd.system import paths
+from taskd.util.system import paths
 
 FILE_BYTES_MAX = 4 << 20  # At this size a file replaces the older file, and a new file is started.
 # Ids of tasks are keys, and come from the daemon. With a space or a line end in it, a key could forge another record.

@@ -10,9 +10,9 @@ from functools import lru_cache
 from pathlib import Path
 
 from taskd.errors import ConfigError
-from taskd.formats.notify_address import EXAMPLE, service_of
-from taskd.system import paths
-from taskd.system.private_files import read_private
+from taskd.util.formats.notify_address import EXAMPLE, service_of
+from taskd.util.system import paths
+from taskd.util.system.private_files import read_private
 
 LINE = f'notify = "{EXAMPLE}"'
 HELP = "For mail, Slack, Matrix and webhooks, see docs/how-to/notifications.md"

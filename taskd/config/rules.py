@@ -14,9 +14,9 @@ from typing import Any
 
 from msgspec import Struct
 
-from taskd.formats.sizes import format_size, size_bytes
-from taskd.formats.urls import is_http_url
-from taskd.formats.values import duration_s, format_duration
+from taskd.util.formats.sizes import format_size, size_bytes
+from taskd.util.formats.urls import is_http_url
+from taskd.util.formats.values import duration_s, format_duration
 
 PATH_BYTES_MAX = 4095  # PATH_MAX of Linux, without its closing zero.
 TABLE_NAMES_MAX = 64

@@ -17,9 +17,9 @@ from msgspec import Struct
 from taskd.config import rules
 from taskd.config.hours import HOURS
 from taskd.config.sources import Sources
-from taskd.formats.limits import BUILT_IN_TYPES
-from taskd.formats.urls import DATABASE_URL_PATTERN, STORE_URL_EXAMPLE
-from taskd.system import paths
+from taskd.util.formats.limits import BUILT_IN_TYPES
+from taskd.util.formats.urls import DATABASE_URL_PATTERN, STORE_URL_EXAMPLE
+from taskd.util.system import paths
 
 PORT_DEFAULT = 7710
 API_PORT_DEFAULT = 7711

@@ -13,7 +13,7 @@ from typing import Any
 
 from taskd.config.rules import KEY_MARK, Rule, did_you_mean
 from taskd.errors import ConfigError
-from taskd.formats.urls import without_password
+from taskd.util.formats.urls import without_password
 
 FILE_BYTES_MAX = 1 << 20  # A larger file is probably not a configuration file.
 # Dots in one line. The TOML parser's memory grows with the square of the number of a key's dotted parts. A valid list

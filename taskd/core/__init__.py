@@ -1,1 +1,1 @@
-"""What nodes decide. Pure: events in, effects out; no I/O, clock, randomness or logging."""
+"""The pure model that both roles share: tasks, events and effects."""

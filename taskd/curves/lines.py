@@ -17,8 +17,8 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import Literal, NamedTuple
 
-from taskd.formats.limits import METRIC_NAME_CHARS_MAX
-from taskd.formats.sizes import size_bytes
+from taskd.util.formats.limits import METRIC_NAME_CHARS_MAX
+from taskd.util.formats.sizes import size_bytes
 
 Axis = Literal["epoch", "step"]
 

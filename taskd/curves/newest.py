@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from taskd.curves.queries import StreamSeries
 from taskd.curves.series import MetricReader, Series, most_telling, of_both_streams, shown
-from taskd.formats.limits import METRIC_NAME_CHARS_MAX, METRICS_MAX
+from taskd.util.formats.limits import METRIC_NAME_CHARS_MAX, METRICS_MAX
 
 TAIL_BYTES = 32 << 10  # Only so much of what a stream has written since the last look is read: about 10 ms of work.
 FINAL_ROOM_MIN = 8  # So many final numbers are kept even if the curves alone would reach METRICS_MAX.

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from taskd.curves.queries import RecordedStream, StoredStream, StreamSeries
 from taskd.curves.series import MetricReader, Point, Series, most_telling, thinned
-from taskd.ipc.frames import READ_BYTES, framed, take_frames
-from taskd.system.sparse_files import read_kept
+from taskd.util.ipc.frames import READ_BYTES, framed, take_frames
+from taskd.util.system.sparse_files import read_kept
 from taskd.version import VERSION
 
 TURN_S = 0.04  # One stream is read for this long at a time.

@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from taskd.curves.series import Series
-from taskd.formats.limits import CURVE_POINTS_MAX, METRICS_MAX
 from taskd.protocol.messages import MetricName, TaskId, Unsigned
+from taskd.util.formats.limits import CURVE_POINTS_MAX, METRICS_MAX
 
 
 class SeriesQuery(Struct, array_like=True, frozen=True):

@@ -12,7 +12,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from taskd.curves.lines import Axis, read_line
-from taskd.formats.limits import CURVE_POINTS_MAX, METRICS_MAX
+from taskd.util.formats.limits import CURVE_POINTS_MAX, METRICS_MAX
 
 POINTS_MIN = 3  # A name with fewer points has no curve.
 FINAL_LINES = 50  # So many lines are "near the end" of a stream. Progress bars and lines without letters do not count.

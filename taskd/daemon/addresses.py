@@ -15,9 +15,9 @@ from msgspec import Struct
 
 from taskd.daemon.logs import log
 from taskd.errors import ConfigError
-from taskd.net.connection import monotonic
-from taskd.net.mesh import Mesh
-from taskd.system.private_files import read_private, save_private
+from taskd.transport.connection import monotonic
+from taskd.transport.mesh import Mesh
+from taskd.util.system.private_files import read_private, save_private
 
 SAVE_EVERY_S = 30.0  # If this process is killed, it forgets the nodes that connected after the last save.
 

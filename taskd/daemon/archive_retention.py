@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 from math import inf
 
 from taskd.api.service import CleanedArchives, CleanOrder, MetadataRows
-from taskd.core.disk.ages import stored_old_commits
 from taskd.core.tasks.archives import archives_of_task, made_archives
 from taskd.core.tasks.spec import decode_record
 from taskd.daemon.archive_names import HeldTasks, names_of_schedules, tasks_that_name
@@ -29,6 +28,7 @@ from taskd.daemon.shell import monotonic
 from taskd.errors import Overloaded, StoreError, Unavailable
 from taskd.fileserver.blob_store import EXPIRED_UTC, RELEASED_UTC, SPARE_UTC, UNNAMED_S, ArchiveStore, OldKind
 from taskd.protocol.messages import TaskRow
+from taskd.scheduler.disk.ages import stored_old_commits
 from taskd.store.base import UNFINISHED, Query, Store
 
 COPIES_S = 30.0  # Interval between two searches for old copies of checkpoints.

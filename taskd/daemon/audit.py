@@ -20,7 +20,7 @@ from msgspec import Struct
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.core.effects import Forged
 from taskd.daemon.logs import log
-from taskd.net.refusal_log import RefusalLog
+from taskd.transport.refusal_log import RefusalLog
 
 TEXT_CHARS_MAX = 1000  # Length limit for the path or the query in one record.
 _SUBMISSION = "/v1/tasks"

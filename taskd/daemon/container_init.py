@@ -6,7 +6,7 @@ import os
 import signal
 from typing import NoReturn
 
-from taskd.system.programs import exit_code_of_status
+from taskd.util.system.programs import exit_code_of_status
 
 PASSED_ON = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR2})
 

@@ -12,9 +12,9 @@ import msgspec
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.curves.queries import RecordedStream, SeriesQuery, StoredStream
 from taskd.errors import Forbidden, Unavailable
-from taskd.ipc.frames import READ_BYTES, framed, take_frames
-from taskd.runner.output.output import Output
-from taskd.system import subprograms
+from taskd.util.ipc.frames import READ_BYTES, framed, take_frames
+from taskd.util.system import subprograms
+from taskd.worker.runner.output.output import Output
 
 CURVES_PATH = "/internal/curves"
 ANSWER_S_MAX = 20.0

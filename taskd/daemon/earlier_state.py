@@ -20,8 +20,8 @@ from typing import get_args
 from taskd.daemon.logs import log
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
-from taskd.system import paths
-from taskd.system.small_files import read_or_empty
+from taskd.util.system import paths
+from taskd.util.system.small_files import read_or_empty
 
 MACHINE_ID_FILE = Path("/etc/machine-id")
 LOCK_NAME = "lock"

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from taskd.daemon.shell import monotonic
 from taskd.errors import ConfigError
 from taskd.fileserver.schedulers import Cluster, FilesPort
-from taskd.formats.problem import Problem
-from taskd.net.acceptor import listener, reset
-from taskd.net.dialing import split_address
-from taskd.net.mesh import ALL_ADDRESSES, PeerView
 from taskd.protocol.messages import NodeInfo
+from taskd.transport.acceptor import listener, reset
+from taskd.transport.dialing import split_address
+from taskd.transport.mesh import ALL_ADDRESSES, PeerView
+from taskd.util.formats.problem import Problem
 
 PORT_DEFAULT = 7712
 PROBE_S = 20.0  # Interval between probes of the leader's file port.

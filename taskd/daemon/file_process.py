@@ -21,7 +21,6 @@ import msgspec
 from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.unix_listener import close_listener
 from taskd.config.settings import Config
-from taskd.core.replication.flaps import STEADY_S, Flaps
 from taskd.daemon.file_port import PORT_DEFAULT, LeaderProbe, files_port_of, open_port
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell, monotonic
@@ -31,13 +30,14 @@ from taskd.fileserver.local_worker import StoreRoomMade, StoreRoomWanted
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster
-from taskd.formats.problem import Problem
-from taskd.net.mesh import Mesh
 from taskd.protocol.messages import NodeInfo
+from taskd.scheduler.replication.flaps import STEADY_S, Flaps
 from taskd.store.base import Store
-from taskd.system import paths, subprograms
-from taskd.system.hangs import HangDetector
-from taskd.system.private_files import read_private, save_private
+from taskd.transport.mesh import Mesh
+from taskd.util.formats.problem import Problem
+from taskd.util.system import paths, subprograms
+from taskd.util.system.hangs import HangDetector
+from taskd.util.system.private_files import read_private, save_private
 
 PEER_CHECK_S = 0.5  # How soon the file process learns of schedulers that connect or disconnect.
 PING_S = 2.0

@@ -22,7 +22,7 @@ from taskd.api.service import ApiResponse, Caller, StreamedBody
 from taskd.api.time_slicing import FairShare
 from taskd.errors import NotFound, TaskdError, Unavailable, WorkerUnreachable
 from taskd.fileserver.main import CONNECTIONS_MAX, sender_headers, sender_of
-from taskd.ipc.stream_frames import FRAME_BYTES_MAX, FRAME_HEAD, SWITCHED, FrameKind, request_head
+from taskd.util.ipc.stream_frames import FRAME_BYTES_MAX, FRAME_HEAD, SWITCHED, FrameKind, request_head
 
 # Concurrent transfers; further transfers wait. The daemon needs its other connections to the file process for tasks.
 TRANSFERS_MAX = CONNECTIONS_MAX // 2

@@ -8,11 +8,11 @@ from functools import lru_cache
 from msgspec.structs import astuple
 
 from taskd.api.service import HandlerDefaults, ParamsCheck
-from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.tasks.spec import Backoff
 from taskd.errors import InvalidRequest
-from taskd.formats.param_schema import SCHEMA_BYTES_MAX, Checker
 from taskd.protocol.messages import HandlerInfo
+from taskd.scheduler.leader.worker_registry import KnownWorker
+from taskd.util.formats.param_schema import SCHEMA_BYTES_MAX, Checker
 
 SCHEMAS_MAX = 8  # Schemas checked for one task type. Preparing the check for 64 KiB of schemas takes up to 30 ms.
 CHECKERS_MAX = 1000

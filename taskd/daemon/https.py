@@ -22,11 +22,11 @@ from taskd.api.service import Service
 from taskd.config.settings import Config, key_path, tokens_path
 from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError, DiskHangs, TaskdError
-from taskd.formats.problem import Problem
-from taskd.net.acceptor import listener
-from taskd.net.dialing import split_address
-from taskd.net.refusal_log import RefusalLog
-from taskd.system.named_path import NamedPath
+from taskd.transport.acceptor import listener
+from taskd.transport.dialing import split_address
+from taskd.transport.refusal_log import RefusalLog
+from taskd.util.formats.problem import Problem
+from taskd.util.system.named_path import NamedPath
 
 RETRY_S = 2.0
 RENEW_BEFORE = timedelta(weeks=2)

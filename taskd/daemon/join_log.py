@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell
-from taskd.net.connection import monotonic
-from taskd.net.dial_errors import DialCause
-from taskd.net.mesh import Mesh
+from taskd.transport.connection import monotonic
+from taskd.transport.dial_errors import DialCause
+from taskd.transport.mesh import Mesh
 
 NO_LEADER_WARNING_S = 5.0  # Longer than a change of leaders takes.
 REPEAT_S_MAX = 3600.0

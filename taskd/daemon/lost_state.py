@@ -18,12 +18,12 @@ from pathlib import Path
 
 import msgspec
 
-from taskd.core.disk.outbox import Outbox
 from taskd.daemon.logs import log
 from taskd.errors import ConfigError
-from taskd.formats.problem import Problem
 from taskd.protocol.messages import CommitId
-from taskd.system.private_files import save_private
+from taskd.scheduler.disk.outbox import Outbox
+from taskd.util.formats.problem import Problem
+from taskd.util.system.private_files import save_private
 
 LOST_STATE = "lost_state"  # the kind of the problem
 MARKER_NAME = "first-commit.json"

@@ -47,18 +47,18 @@ from taskd.daemon.state_dir import StateDirectory, choose_socket, identify
 from taskd.daemon.stopping import wait_until_stopped
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import ConfigError, DiskHangs, TaskdError
-from taskd.formats.problem import Problem
-from taskd.net.keyring import Keys, load_keys
-from taskd.net.mesh import Mesh
-from taskd.net.tls import SchedulerKey
 from taskd.protocol.messages import NodeInfo, Role, is_printable
 from taskd.schema.cluster import Reloaded
 from taskd.store.base import Store
 from taskd.store.cluster_name import StateOfOtherCluster
 from taskd.store.migrations import ObsoleteFormat
-from taskd.system import linux
-from taskd.system.named_path import NamedPath
-from taskd.system.thread_pool import started_thread_pool
+from taskd.transport.keyring import Keys, load_keys
+from taskd.transport.mesh import Mesh
+from taskd.transport.tls import SchedulerKey
+from taskd.util.formats.problem import Problem
+from taskd.util.system import linux
+from taskd.util.system.named_path import NamedPath
+from taskd.util.system.thread_pool import started_thread_pool
 from taskd.version import VERSION
 
 KEY_POLL_S = 0.2

@@ -13,9 +13,9 @@ import asyncio
 
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell
-from taskd.formats.problem import Problem
 from taskd.store.sqlite.store import SQLiteStore
-from taskd.system.own_thread import in_own_thread
+from taskd.util.formats.problem import Problem
+from taskd.util.system.own_thread import in_own_thread
 
 CHECK_S = 1.0
 # A leader waits for so many checks before it trusts a standby, which may have lost its database at the same moment.

@@ -18,7 +18,7 @@ from taskd.core.tasks.schedule import Access
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.shell import Shell
 from taskd.errors import ConfigError, Forbidden, TaskdError
-from taskd.system.own_thread import in_own_thread
+from taskd.util.system.own_thread import in_own_thread
 
 ACCESS_PATH = "/internal/access"
 ANSWER_S_MAX = 2.0  # Time to wait for the user's node. A run is this late if the node or its user database hangs.

@@ -3,7 +3,7 @@
 Ready is reported as soon as the socket answers, or the daemon has to wait for its key or its database. A missing leader
 is only a status. Alive is reported only while the daemon works, so that a process that is alive but stuck is restarted
 like one that has died. A daemon works if its peers' data arrives and its socket answers. The daemon itself watches its
-child processes (taskd/system/hangs.py).
+child processes (taskd/util/system/hangs.py).
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 
-from taskd.core.worker.worker import Worker
 from taskd.daemon.logs import log
 from taskd.daemon.service import DaemonService
 from taskd.schema.cluster import ClusterView
+from taskd.worker.state.worker import Worker
 
 STATUS_S = 5.0
 LEADERLESS_STATUS_S = 0.2

@@ -22,7 +22,6 @@ from taskd.api.service import (
 )
 from taskd.api.time_slicing import TimeSlicer
 from taskd.core import events as ev
-from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.archives import AbsentArchives
 from taskd.core.tasks.schedule import Access
 from taskd.daemon.admin.backup import Backups
@@ -45,6 +44,7 @@ from taskd.daemon.status.problems import ProblemList
 from taskd.daemon.task_service import DaemonTasks
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import Conflict, StoreError
+from taskd.scheduler.scheduler import Scheduler
 from taskd.schema.cluster import (
     ClusterView,
     FileStore,

@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 from taskd.config.settings import Config, changes
 from taskd.errors import DiskHangs, TaskdError
-from taskd.formats.problem import Problem
 from taskd.protocol.messages import Role
-from taskd.system.named_path import NamedPath
+from taskd.util.formats.problem import Problem
+from taskd.util.system.named_path import NamedPath
 
 CHECK_S = 8.0
 INVALID = "the configuration is not valid; the old one stays in use"

@@ -19,22 +19,22 @@ from msgspec import Struct
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.node import Node
-from taskd.core.stats import Histogram
 from taskd.daemon.ids import NO_ID
 from taskd.daemon.logs import log, log_bug
 from taskd.daemon.status.clock_jumps import ClockJumps
 from taskd.daemon.store_reader import StoreReader
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError, Unavailable
-from taskd.formats.problem import Problem
-from taskd.net.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
-from taskd.net.mesh import Mesh
+from taskd.node import Node
 from taskd.protocol.messages import AttemptEnded, TaskRow, Term
-from taskd.runner.runner import Runner
+from taskd.scheduler.stats import Histogram
 from taskd.store.base import Deposed, Store, StoreUnavailable
-from taskd.store.journal.journal import Journal
-from taskd.system import failpoints
+from taskd.transport.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
+from taskd.transport.mesh import Mesh
+from taskd.util.formats.problem import Problem
+from taskd.util.system import failpoints
+from taskd.worker.journal.journal import Journal
+from taskd.worker.runner.runner import Runner
 
 CLOCK_CHECK_S = 0.5
 # If UTC moves by more than this against the monotonic clock, the clock was set. The node's time can be wrong by this

@@ -28,7 +28,6 @@ from taskd.api.service import ApiRequest, ApiResponse
 from taskd.config.settings import Config, tokens_path
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.node import Node
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.daemon.addresses import Addresses
@@ -52,20 +51,21 @@ from taskd.daemon.store_reader import LeaderWatch
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.daemon.usual_socket import UsualSocket
 from taskd.daemon.worker.runners import WorkerRunners, task_user
+from taskd.discovery import Discovery
 from taskd.errors import DirectoryHangs, NoRoom, StoreError, TaskdError
-from taskd.formats.cron import next_after
-from taskd.net.discovery import Discovery
-from taskd.net.keyring import Keys
-from taskd.net.mesh import Mesh, MeshEvent
-from taskd.net.tls import SchedulerKey
+from taskd.node import Node
 from taskd.protocol.messages import NodeInfo, Role
 from taskd.protocol.session import Standing
-from taskd.runner.output.output import RUNNING_NAME
 from taskd.store.base import Store, StoreUnavailable
-from taskd.store.journal.journal import Journal
 from taskd.store.sqlite.store import SQLiteStore
-from taskd.system.paths import SOCKET_NAME
-from taskd.system.user_directory import UserDirectory
+from taskd.transport.keyring import Keys
+from taskd.transport.mesh import Mesh, MeshEvent
+from taskd.transport.tls import SchedulerKey
+from taskd.util.formats.cron import next_after
+from taskd.util.system.paths import SOCKET_NAME
+from taskd.util.system.user_directory import UserDirectory
+from taskd.worker.journal.journal import Journal
+from taskd.worker.runner.output.output import RUNNING_NAME
 
 RETRY_S = 0.5
 

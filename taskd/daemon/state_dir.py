@@ -23,12 +23,12 @@ from taskd.config.settings import NodeSection, socket_path
 from taskd.daemon.earlier_state import LOCK_NAME, check_for_earlier_state, mark_as_own
 from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError
-from taskd.formats.values import format_instant, instant_utc
 from taskd.protocol.messages import Role
 from taskd.store import cluster_name
 from taskd.store.obsolete_state import refuse_obsolete_state
-from taskd.system import paths
-from taskd.system.private_files import save_private, try_lock
+from taskd.util.formats.values import format_instant, instant_utc
+from taskd.util.system import paths
+from taskd.util.system.private_files import save_private, try_lock
 
 YEAR_2025_S = 1_735_689_600  # Node ids count from here, so that they are short.
 NODE_ID_MAX = (1 << 63) - 1

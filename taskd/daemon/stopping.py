@@ -16,7 +16,7 @@ from taskd.daemon.sd_notify import SystemdReporter
 from taskd.daemon.shell import Shell
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.protocol.messages import AttemptKey, AttemptProgress
-from taskd.system.named_path import NamedPath
+from taskd.util.system.named_path import NamedPath
 
 # Time to stop, after the grace period and after the last delivery of files. Then the process ends in any case.
 STOP_MARGIN_S = 10.0

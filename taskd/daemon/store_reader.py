@@ -8,11 +8,11 @@ from time import monotonic
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.node import Node
 from taskd.errors import Overloaded, StoreError
-from taskd.formats.problem import Problem
+from taskd.node import Node
 from taskd.protocol.messages import Term
 from taskd.store.base import LeaderHeartbeat, Store, StoreUnavailable
+from taskd.util.formats.problem import Problem
 
 LOOK_S = 0.5
 FAILING_S = 5.0  # A database that cannot be read for longer is a problem.

@@ -20,9 +20,6 @@ from taskd.api.task_views import change_of
 from taskd.api.time_slicing import FEW, FairShare, TimeSlicer
 from taskd.core import events as ev
 from taskd.core.effects import Change
-from taskd.core.leader.arrays import progress_of
-from taskd.core.leader.explain import WaitReason, explain, explain_ready
-from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import is_entry
 from taskd.core.tasks.checkpoints import origin_line
 from taskd.core.tasks.demand import Demand, demand_of
@@ -46,6 +43,9 @@ from taskd.errors import DiskFull, NoLeader, Overloaded, Stopping, TooLarge, Una
 from taskd.files.directory_query import DirectoryQuery
 from taskd.fileserver.blob_store import FREE_ADVICE
 from taskd.protocol.messages import NO_PROGRESS, AttemptKey, CommitId, SignalTarget, TaskRow, id_text
+from taskd.scheduler.leader.arrays import progress_of
+from taskd.scheduler.leader.explain import WaitReason, explain, explain_ready
+from taskd.scheduler.scheduler import Scheduler
 from taskd.schema.cluster import (
     EventFilter,
     EventView,

@@ -13,9 +13,9 @@ import os
 import threading
 from pathlib import Path
 
-from taskd.formats.problem import Problem
-from taskd.system import paths
-from taskd.system.own_thread import in_own_thread
+from taskd.util.formats.problem import Problem
+from taskd.util.system import paths
+from taskd.util.system.own_thread import in_own_thread
 
 CHECK_S = 1.0  # After a crash of the scheduler, the usual path is silent for at most this long.
 

@@ -15,7 +15,7 @@ from typing import Literal
 from msgspec import Struct
 
 from taskd.files.left_files import NO_USAGE, DiskUsage
-from taskd.formats.limits import KEPT_PER_WORKER_MAX
+from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 FREE_BYTES_MAX = 10 << 30
 FREE_INODES_MAX = 500_000

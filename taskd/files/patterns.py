@@ -18,8 +18,8 @@ from itertools import product
 from operator import add
 
 from taskd.errors import InvalidRequest
-from taskd.formats import braces
-from taskd.formats.placeholders import as_pattern
+from taskd.util.formats import braces
+from taskd.util.formats.placeholders import as_pattern
 
 ANY_DIRECTORIES = "**"
 ITEMS_MAX = 4  # Occurrences of `{}` in one pattern. Each occurrence doubles the work.

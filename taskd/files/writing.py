@@ -94,7 +94,7 @@ def make_durable(paths: Collection[str]) -> None:
     """Wait until these files and their names are on their disks. Raises OSError if a disk has not taken them."""
     directories = set() if sys.platform == "win32" else {os.path.dirname(os.path.abspath(path)) for path in paths}
     if sys.platform == "linux" and len(paths) > SYNCED_SINGLY_MAX:
-        from taskd.system.linux import sync_file_system  # noqa: PLC0415  # Other systems cannot load that module.
+        from taskd.util.system.linux import sync_file_system  # noqa: PLC0415  # Other systems cannot load that module.
 
         for directory in {os.stat(it).st_dev: it for it in directories if os.path.isdir(it)}.values():
             _sync(directory, sync_file_system)

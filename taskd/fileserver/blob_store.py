@@ -38,12 +38,12 @@ from taskd.errors import Conflict, DiskFull, FilesDeleted, NotFound, TooLarge
 from taskd.files.archive import HashingWriter
 from taskd.files.eviction import free_bytes_wanted
 from taskd.fileserver.tombstones import Tombstones
-from taskd.formats.deletions import deletion_text
-from taskd.formats.limits import ARCHIVE_NAME_PATTERN
-from taskd.formats.sizes import format_size
 from taskd.schema.cluster import FileStore, OwnerFiles
 from taskd.schema.tasks import ArchiveName
-from taskd.system.private_files import sync_directory
+from taskd.util.formats.deletions import deletion_text
+from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
+from taskd.util.formats.sizes import format_size
+from taskd.util.system.private_files import sync_directory
 
 NAME = re.compile(ARCHIVE_NAME_PATTERN)
 UNNAMED_S = 3600.0

@@ -62,14 +62,14 @@ from taskd.fileserver.local_worker import LocalWorker, StoreRoomMade, StoreRoomW
 from taskd.fileserver.old_replication import LISTING_NAME, LOOKUP_NAME, ArchiveLookup, OldReplicas
 from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
 from taskd.fileserver.streams import StreamRelay
-from taskd.formats.problem import Problem
-from taskd.ipc.stream_frames import STREAMS_PATH
-from taskd.net.handshake_limits import source_of
-from taskd.net.http_connection import HttpConnection, error_document
-from taskd.net.keyring import KeyRing, parse_keys
 from taskd.protocol.messages import NodeInfo
-from taskd.system.descriptors import probe_descriptors
-from taskd.system.user_directory import UserDirectory
+from taskd.transport.handshake_limits import source_of
+from taskd.transport.http_connection import HttpConnection, error_document
+from taskd.transport.keyring import KeyRing, parse_keys
+from taskd.util.formats.problem import Problem
+from taskd.util.ipc.stream_frames import STREAMS_PATH
+from taskd.util.system.descriptors import probe_descriptors
+from taskd.util.system.user_directory import UserDirectory
 
 IDLE_S = 75.0  # Time for the headers of a request to arrive.
 # How long to keep reading a refused body. Simple clients read the answer only after they have sent everything.

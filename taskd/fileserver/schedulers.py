@@ -13,7 +13,7 @@ from msgspec import Struct
 from yarl import URL
 
 from taskd.errors import NoLeader, Refused, Unavailable
-from taskd.net.keyring import KeyRing, server_name
+from taskd.transport.keyring import KeyRing, server_name
 
 CONNECT_S = 10.0  # Long, because the other scheduler's file process may have to start first.
 CALLS_MAX = 200  # Connections to one scheduler.

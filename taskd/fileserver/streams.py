@@ -15,7 +15,7 @@ from typing import NamedTuple, cast
 
 from taskd.errors import Conflict, NoLeader, NotFound, Unavailable
 from taskd.fileserver.schedulers import FilesPort, OtherSchedulers
-from taskd.ipc.stream_frames import SWITCHED, Side, request_head
+from taskd.util.ipc.stream_frames import SWITCHED, Side, request_head
 
 JOIN_TIMEOUT_S = 10.0
 CHECK_S = 0.25

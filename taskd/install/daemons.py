@@ -11,7 +11,7 @@ from taskd import version
 from taskd.errors import ConfigError
 from taskd.install.steps import StepFailed, Steps, is_active, run_program
 from taskd.install.unit_files import ROLES, unit, user_unit
-from taskd.system import paths
+from taskd.util.system import paths
 
 
 class ServiceDaemons:

@@ -8,7 +8,7 @@ from pathlib import Path
 from taskd.install.takeover import user_template
 from taskd.install.unit_files import ROLES, program_in_unit, state_in_user_unit, unit
 from taskd.install.user_service import enabled_roles
-from taskd.system import paths
+from taskd.util.system import paths
 
 
 def system_service(root: Path = Path("/")) -> paths.Places | None:

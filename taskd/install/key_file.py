@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 
 from taskd.errors import ConfigError
-from taskd.net.keyring import Keys, load_keys
-from taskd.system import paths
+from taskd.transport.keyring import Keys, load_keys
+from taskd.util.system import paths
 
 
 def check_same_cluster(path: Path, keys: Keys) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from taskd.install.program_copies import CURRENT, copy_with
 from taskd.install.unit_files import PROGRAM
-from taskd.system import subprograms
+from taskd.util.system import subprograms
 
 _PACKAGE_DIRECTORY = "/usr/lib/taskd"
 

@@ -1,8 +1,8 @@
 """The copies of taskd from which services run, and the command `taskd` that leads to the program of a service.
 
 Each version has a directory of its own, because a running program reads its files at any time.
-taskd/deploy/program.py makes them. The command is a link to `current`, a second link next to the copies. That tells
-it from a command that somebody else has installed, such as uv.
+taskd/install/deploy/program.py makes them. The command is a link to `current`, a second link next to the copies. That
+tells it from a command that somebody else has installed, such as uv.
 """
 
 from __future__ import annotations

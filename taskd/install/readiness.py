@@ -23,10 +23,10 @@ from taskd.install.daemons import ServiceDaemons
 from taskd.install.key_file import show_command
 from taskd.install.request import InstallRequest
 from taskd.install.unit_files import ROLES
-from taskd.net.keyring import load_keys
 from taskd.schema.cluster import ClusterView, Nodes, NodeView
 from taskd.schema.problems import NO_LEADER
-from taskd.system import paths
+from taskd.transport.keyring import load_keys
+from taskd.util.system import paths
 
 WAIT_S = 20.0  # Longer than a round of mDNS queries (14 s), and than an election.
 QUIET_S = 3.0  # A longer wait is announced.

@@ -13,8 +13,8 @@ from taskd.install.readiness import Readiness
 from taskd.install.request import InstallRequest
 from taskd.install.system_service import SystemService
 from taskd.install.user_service import UserService
-from taskd.system import socket_group
-from taskd.system.paths import host_name
+from taskd.util.system import socket_group
+from taskd.util.system.paths import host_name
 
 
 def lines_after_install(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from taskd.net.keyring import Keys
+from taskd.transport.keyring import Keys
 
 
 @dataclass(frozen=True)

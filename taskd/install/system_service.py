@@ -47,10 +47,10 @@ from taskd.install.unit_files import (
     user_unit,
 )
 from taskd.install.user_service import enabled_roles
-from taskd.net.keyring import Keys, load_keys
 from taskd.store.cluster_name import refuse_other_cluster
 from taskd.store.obsolete_state import refuse_obsolete_state
-from taskd.system import paths
+from taskd.transport.keyring import Keys, load_keys
+from taskd.util.system import paths
 
 GROUPS = ("taskd", "taskd-admin")  # of the user who installs the service
 _UNITS = "etc/systemd/system"

@@ -17,9 +17,9 @@ from taskd.client.transport import Transport
 from taskd.errors import Conflict, TaskdError
 from taskd.install.steps import StepFailed, Steps
 from taskd.install.unit_files import ROLES, state_in_user_unit, user_unit
-from taskd.net.keyring import load_keys
-from taskd.system import linux, paths
-from taskd.system.private_files import read_private, save_private
+from taskd.transport.keyring import load_keys
+from taskd.util.system import linux, paths
+from taskd.util.system.private_files import read_private, save_private
 
 STOP_TIMEOUT_S = 60.0
 

@@ -9,13 +9,13 @@ import signal
 import subprocess
 
 from taskd.errors import Conflict, Forbidden, NotFound
-from taskd.system.user_pool import DIRECTORY, NAMES, Leases
+from taskd.util.system.user_pool import DIRECTORY, NAMES, Leases
 
 # Directories in which every user can write. The service's private /tmp is below these.
 TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue", "/run/lock")  # noqa: S108
 IPC_OPTIONS = {"shm": "--shmem-id", "sem": "--semaphore-id", "msg": "--queue-id"}  # of ipcrm, by table in /proc/sysvipc
-CACHE = f"{os.path.dirname(DIRECTORY)}/cache"  # see supervisor/cache.py
-TASKS = f"{os.path.dirname(DIRECTORY)}/tasks"  # see supervisor/private_directories.py
+CACHE = f"{os.path.dirname(DIRECTORY)}/cache"  # see worker/supervisor/cache.py
+TASKS = f"{os.path.dirname(DIRECTORY)}/tasks"  # see worker/supervisor/private_directories.py
 
 
 def free_user(name: str) -> None:

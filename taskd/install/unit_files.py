@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from taskd.errors import ConfigError
 from taskd.install.program_copies import SYSTEM_PROGRAMS
-from taskd.system import subprograms
+from taskd.util.system import subprograms
 
 ROLES = ("scheduler", "worker")
 STOP_ORDER = ("worker", "scheduler")  # The files that tasks return at a stop need a leader.

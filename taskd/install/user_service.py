@@ -25,7 +25,7 @@ from taskd.install.steps import Steps, run_program
 from taskd.install.unit_files import ROLES, STOP_ORDER, user_unit, user_unit_text
 from taskd.store.cluster_name import refuse_other_cluster
 from taskd.store.obsolete_state import refuse_obsolete_state
-from taskd.system import paths
+from taskd.util.system import paths
 
 MANAGER_TIMEOUT_S = 20.0
 POLL_S = 0.1

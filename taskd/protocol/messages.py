@@ -13,7 +13,7 @@ from typing import Annotated, Literal, TypeVar, Union
 
 from msgspec import Meta, Struct, json, structs
 
-from taskd.formats.limits import (
+from taskd.util.formats.limits import (
     CONCURRENCY_MAX,
     METRIC_NAME_CHARS_MAX,
     METRICS_MAX,
@@ -21,7 +21,7 @@ from taskd.formats.limits import (
     RETRIES_MAX,
     SIGNAL_MAX,
 )
-from taskd.formats.problem import Problem, one_line
+from taskd.util.formats.problem import Problem, one_line
 
 PROTOCOL_VERSION = 21  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
@@ -109,7 +109,7 @@ class Term(Part, frozen=True):
 class AttemptKey(Part, frozen=True):
     """Identifies one attempt of one task, for ever. `lsn` counts the commits of its term.
 
-    `signature` proves that the leader of this term assigned the attempt (core/signing.py). Only schedulers and the
+    `signature` proves that the leader of this term assigned the attempt (scheduler/signing.py). Only schedulers and the
     attempt's worker know the signature. It is not part of the fencing token, and neither tasks nor the API see it.
     """
 
@@ -359,7 +359,7 @@ class AttemptProgress(Part, frozen=True):
     phase: Phase = ""
     activity: Unsigned = 0  # grows while the phase makes progress. It has no unit.
     is_store_full: bool = False  # The results wait for room in the leader's file store.
-    idle_s: Unsigned = 0  # for how long the phase has made no progress; set by core/worker/idle_time.py
+    idle_s: Unsigned = 0  # for how long the phase has made no progress; set by worker/state/idle_time.py
     metrics: NewestMetrics = {}
 
     def bounded(self) -> AttemptProgress:
@@ -873,4 +873,4 @@ Any: object = Union[tuple(MAY_SEND)]  # noqa: UP007  # not an annotation
 
 AT_ONCE: frozenset[type[Message]] = frozenset({Leading, Denied, Attach, Wanted, Page, Replicate, HandOver})
 """The messages that schedulers send without waiting for their disk, because they depend only on durable data. All other
-messages of schedulers wait (core/disk/outbox.py), so a forgotten message makes taskd slow, not wrong."""
+messages of schedulers wait (scheduler/disk/outbox.py), so a forgotten message makes taskd slow, not wrong."""

@@ -9,10 +9,10 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
-from taskd.formats.limits import LIMIT_MAX, PRIORITY_MAX
 from taskd.schema.base import Answer, RequestBody
 from taskd.schema.problems import NO_LEADER, ProblemView
 from taskd.schema.tasks import FINISHED, UNFINISHED
+from taskd.util.formats.limits import LIMIT_MAX, PRIORITY_MAX
 
 Replication = Literal["leading", "in_sync", "catching_up", "away"]
 

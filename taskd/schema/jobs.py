@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from taskd.formats.limits import SIGNAL_MAX
 from taskd.schema.base import Answer, RequestBody
 from taskd.schema.tasks import Name
+from taskd.util.formats.limits import SIGNAL_MAX
 
 JOBS_NAMED_MAX = 10_000
 JOBS_CHANGED_MAX = 1000

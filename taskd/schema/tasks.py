@@ -12,8 +12,10 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from taskd.formats import placeholders
-from taskd.formats.limits import (
+from taskd.schema.base import Answer, RequestBody, shaped_like
+from taskd.schema.problems import ProblemView
+from taskd.util.formats import placeholders
+from taskd.util.formats.limits import (
     AMOUNT_MAX,
     ARCHIVE_NAME_PATTERN,
     AT_ONCE_MAX,
@@ -25,8 +27,6 @@ from taskd.formats.limits import (
     RETRIES_MAX,
     WAIT_S_MAX,
 )
-from taskd.schema.base import Answer, RequestBody, shaped_like
-from taskd.schema.problems import ProblemView
 
 FILES_MAX = 56  # Archives of one task. A worker passes them on as open files, all at once.
 SEND_EACH_MAX = 16

@@ -1,1 +1,1 @@
-"""The disk: the database of a scheduler and the journal of a worker."""
+"""The scheduler's database, in SQLite or PostgreSQL."""

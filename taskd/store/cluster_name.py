@@ -17,8 +17,8 @@ from typing import get_args
 
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
-from taskd.system import paths
-from taskd.system.private_files import save_private
+from taskd.util.system import paths
+from taskd.util.system.private_files import save_private
 
 FILE_NAME = "cluster-name"
 

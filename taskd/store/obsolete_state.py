@@ -16,7 +16,7 @@ import msgspec
 from taskd.protocol.messages import Role
 from taskd.store.migrations import obsolete_format
 from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS
-from taskd.system import paths
+from taskd.util.system import paths
 
 _HEAD_BYTES = 4096
 _OBSOLETE_IDENTITY_KEYS = {"node_id", "first_start", "store_id"}  # It has no `format`.

@@ -126,7 +126,7 @@ def _add_reserved(
 
     An exclusive task reserves all CPUs and GPUs of its worker. A task that asks for no CPUs reserves those of one slot,
     and calls of a handler that ask for nothing share that slot. This mirrors KnownWorker in
-    core/leader/worker_registry.py.
+    scheduler/leader/worker_registry.py.
     """
     resources = reservation.resources
     cpus = resources.get("cpus", 0) / THOUSANDTHS_PER_UNIT

@@ -18,7 +18,7 @@ from taskd.core.tasks.schedule import ScheduledRun, watermark_name
 from taskd.core.tasks.spec import decode_spec
 from taskd.errors import FilesMissing, Overloaded
 from taskd.protocol.messages import MetadataRow, Role
-from taskd.system.user_pool import Lease, Leases
+from taskd.util.system.user_pool import Lease, Leases
 from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService
 
 TASK = {"argv": ["true"]}

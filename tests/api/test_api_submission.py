@@ -13,10 +13,10 @@ from taskd.api.bodies import TASKS_MAX, refuse_duplicates, split_list
 from taskd.api.ids import KEY_WINDOW_MS, KEY_WINDOWS
 from taskd.api.service import HandlerDefaults
 from taskd.api.submit.validate import ARGUMENT_BYTES_MAX, ARGUMENTS_BYTES_MAX
-from taskd.core.signing import Signer
 from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec
 from taskd.errors import InvalidRequest, Overloaded, TooLarge
 from taskd.protocol.messages import id_text
+from taskd.scheduler.signing import Signer
 from tests.api.submitting import refused, spec_of
 from tests.support.fake_service import ALICE, BOB, NOW_UTC, FakeService, raw_id
 

@@ -20,8 +20,8 @@ from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import Caller
 from taskd.errors import ConfigError, Forbidden
-from taskd.system import linux, paths, user_directory
-from taskd.system.user_directory import UserDirectory
+from taskd.util.system import linux, paths, user_directory
+from taskd.util.system.user_directory import UserDirectory
 from tests.support.fake_service import FakeService
 
 STRANGER = 54321  # A user id that nobody has.

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.formats.limits import DURATION_S_MAX
-from taskd.formats.sizes import SIZE_BYTES_MAX, format_size, size_bytes
-from taskd.formats.values import (
+from taskd.util.formats.limits import DURATION_S_MAX
+from taskd.util.formats.sizes import SIZE_BYTES_MAX, format_size, size_bytes
+from taskd.util.formats.values import (
     duration_s,
     format_duration,
     format_instant,

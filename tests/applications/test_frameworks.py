@@ -23,7 +23,7 @@ from fastapi import Depends, Query, Security
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from taskd import Client
-from taskd.handler.hints import Parameters, UnusableHint
+from taskd.client.handler.hints import Parameters, UnusableHint
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 from tests.support.postgres_server import ADMIN, Server, programs
 

@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, ClassVar
 
-from taskd.net.connection import BANNER
-from taskd.net.tls import Authority, Credentials, Key, SchedulerKey, _derive
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FrameReader, encode
-from taskd.system.linux import memfd_create
+from taskd.transport.connection import BANNER
+from taskd.transport.tls import Authority, Credentials, Key, SchedulerKey, _derive
+from taskd.util.system.linux import memfd_create
 
 WAIT_S = 20.0
 _addresses = itertools.count(1)

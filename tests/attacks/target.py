@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from taskd.net.keyring import Keys, load_keys
-from taskd.net.tls import SchedulerKey
 from taskd.protocol import messages as msg
+from taskd.transport.keyring import Keys, load_keys
+from taskd.transport.tls import SchedulerKey
 from tests.attacks.intruder import Intruder
 from tests.support.cluster import Cluster, free_port
 

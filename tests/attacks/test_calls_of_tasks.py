@@ -5,7 +5,7 @@ from __future__ import annotations
 import pwd
 import socket
 
-from taskd.web.socket_owner import user_of
+from taskd.dashboard.socket_owner import user_of
 from tests.support.cluster import LOOPBACK, Daemon
 from tests.support.handler_stage import python_for_everybody
 from tests.support.stage import USER, WAIT_S, needs_root, open_directory

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from taskd.web.session import CODE_S
-from taskd.web.socket_owner import user_of
+from taskd.dashboard.session import CODE_S
+from taskd.dashboard.socket_owner import user_of
 from tests.support.gateways import Dashboard, dashboard
 from tests.support.stage import USER, needs_root
 
@@ -87,7 +87,7 @@ async def test_a_code_from_the_list_of_processes_is_useless(lab: Dashboard, monk
     assert lab.said == [], "the new one still works"
     old = lab.code
     now = asyncio.get_running_loop().time()
-    monkeypatch.setattr("taskd.web.gateway._now", lambda: now + CODE_S + 1)
+    monkeypatch.setattr("taskd.dashboard.gateway._now", lambda: now + CODE_S + 1)
     assert await lab.sign_in(old) is None
 
 

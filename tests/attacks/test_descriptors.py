@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.system import paths
+from taskd.util.system import paths
 from tests.support.cluster import Cluster, Daemon, UnixConnection, eventually
 from tests.support.file_processes import file_process
 

@@ -21,9 +21,9 @@ from typing import Any
 import pytest
 
 from taskd.core.tasks.spec import HttpCall, TaskSpec
-from taskd.runner.base import WorkerContext
-from taskd.runner.http_processes import CallsAsTaskUser
-from taskd.system import subprograms
+from taskd.util.system import subprograms
+from taskd.worker.runner.base import WorkerContext
+from taskd.worker.runner.http_processes import CallsAsTaskUser
 from tests.attacks import hostile_process
 from tests.attacks.hostile_process import ACTS, SIZES, any_json
 from tests.support.cluster import Daemon, eventually

@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 import pytest
 import pytest_asyncio
 
-from taskd.net import discovery as discovery_module
-from taskd.net.discovery import ADDRESSES_PER_NAME_MAX, SERVICE, Discovery
+from taskd import discovery as discovery_module
+from taskd.discovery import ADDRESSES_PER_NAME_MAX, SERVICE, Discovery
 from taskd.protocol.messages import NodeInfo
 
 on_one_loop = pytest.mark.asyncio(loop_scope="module")

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from taskd.net.tls import SchedulerKey
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import encode
+from taskd.transport.tls import SchedulerKey
 from tests.attacks.intruder import Intruder, open_context, own_address, show
 from tests.attacks.target import BIG, Target, somebody
 from tests.support.message_samples import ONE_OF_EACH

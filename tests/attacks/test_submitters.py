@@ -16,8 +16,8 @@ from uuid import UUID
 import pytest
 
 from taskd.client.ids import new_id
-from taskd.net.keyring import load_keys
 from taskd.protocol import messages as msg
+from taskd.transport.keyring import load_keys
 from tests.attacks.intruder import Intruder
 from tests.attacks.target import ALONE, somebody
 from tests.support.cluster import Cluster, Daemon, eventually, free_port, is_listening

@@ -23,7 +23,7 @@ from taskd.cli.commands import doctor_machine
 from taskd.core.tasks.schedule import Schedule, watermark_name
 from taskd.protocol.messages import MetadataRow
 from taskd.schema.cluster import ClusterView, Replication, SchedulerView, SupervisorView
-from taskd.system.paths import is_in_memory
+from taskd.util.system.paths import is_in_memory
 from taskd.version import VERSION
 from tests.cli.conftest import Taskd
 from tests.support.fake_daemon import FakeDaemon
@@ -296,7 +296,7 @@ def test_foreign_text_cannot_control_the_terminal(taskd: Taskd, daemon: FakeDaem
 
 
 def test_a_key_goes_from_a_scheduler_to_a_worker(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
-    from taskd.net.tls import SchedulerKey
+    from taskd.transport.tls import SchedulerKey
 
     path = home / "config" / "taskd" / "cluster.key"
     ran = taskd("key", "show")
@@ -332,7 +332,7 @@ def test_a_key_is_created_in_advance_and_never_overwritten(taskd: Taskd, home: P
 
 
 def test_an_import_replaces_a_key_only_on_request(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
-    from taskd.net.tls import SchedulerKey
+    from taskd.transport.tls import SchedulerKey
 
     first, second = SchedulerKey.generate(), SchedulerKey.generate()
     path = home / "config" / "taskd" / "cluster.key"

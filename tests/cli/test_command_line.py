@@ -491,7 +491,7 @@ def test_submit_loads_little(daemon: FakeDaemon) -> None:
         "import sys; before = set(sys.modules)\n"
         "from taskd.cli.main import run; assert run(['submit', '--', 'true']) == 0\n"
         "heavy = {'asyncio', 'aiohttp', 'http.client', 'ssl', 'msgspec', 'rich', 'pathlib', 'subprocess',\n"
-        "         'urllib.parse', 'tempfile', 'logging', 'taskd.formats.values', 'taskd.config',\n"
+        "         'urllib.parse', 'tempfile', 'logging', 'taskd.util.formats.values', 'taskd.config',\n"
         "         'taskd.core', 'taskd.api', 'taskd.schema'}\n"
         "sys.exit(', '.join(sorted(heavy & (set(sys.modules) - before))) or 0)"
     )

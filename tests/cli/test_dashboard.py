@@ -83,7 +83,7 @@ def test_without_a_daemon_it_does_not_start(taskd: Taskd, monkeypatch: pytest.Mo
 def test_without_a_screen_it_prints_the_command_for_the_other_computer(
     monkeypatch: pytest.MonkeyPatch, connection: str | None, expected: str
 ) -> None:
-    monkeypatch.setattr("taskd.web.socket_owner.user_name", lambda user: "ana")
+    monkeypatch.setattr("taskd.dashboard.socket_owner.user_name", lambda user: "ana")
     monkeypatch.setattr("socket.gethostname", lambda: "lab1")
     monkeypatch.delenv("SSH_CONNECTION", raising=False)
     monkeypatch.setenv("DISPLAY", ":0")

@@ -14,8 +14,8 @@ from taskd.cli.commands.doctor_service import look_at_installation
 from taskd.config.settings import Config, NodeSection
 from taskd.install.installed import user_service
 from taskd.install.unit_files import CONFIG, KEY, unit, user_unit, user_unit_text
-from taskd.net.tls import SchedulerKey
-from taskd.system import paths
+from taskd.transport.tls import SchedulerKey
+from taskd.util.system import paths
 from tests.support.stage import USER, needs_root, open_directory
 
 

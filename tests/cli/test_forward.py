@@ -19,7 +19,7 @@ def test_the_sql_names_the_roles(taskd: Taskd) -> None:
 def test_a_wrong_call_says_what_is_missing(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "taskd forward postgresql:///shop" in taskd("forward", "--type", "confirm").err
     assert "--type is missing" in taskd("forward", "postgresql:///shop").err
-    for name in [name for name in sys.modules if name.startswith("taskd.forwarder")]:
+    for name in [name for name in sys.modules if name.startswith("taskd.integrations.forwarder")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "asyncpg", None)
     assert "-m pip install asyncpg" in taskd("forward", "postgresql:///shop", "--status").err

@@ -1,6 +1,6 @@
 """Each command, option, setting and page that a message names exists.
 
-This only parses the advice. tests/integration/test_advice.py follows it.
+This only parses the advice. tests/e2e/test_advice.py follows it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import pytest
 from taskd.cli.grouped_help import ELSEWHERE
 from taskd.cli.main import ADVICE, cli
 from taskd.config.settings import SETTINGS
-from taskd.slurm.installation import COMMANDS
+from taskd.integrations.slurm.installation import COMMANDS
 
 ROOT = Path(__file__).parents[2]
 VALUE = "…"  # Stands for what a message fills in.
@@ -52,7 +52,7 @@ def messages() -> list[tuple[str, str]]:
     found = []
     for path in (ROOT / "taskd").rglob("*.py"):
         found += [(f"{path.relative_to(ROOT)}:{line}", text) for line, text in strings_in(ast.parse(path.read_text()))]
-    for path in (ROOT / "taskd/web/ui").rglob("*.js"):
+    for path in (ROOT / "taskd/dashboard/ui").rglob("*.js"):
         for line, text in enumerate(path.read_text().splitlines(), 1):
             if "taskd " in text:
                 found.append((f"{path.relative_to(ROOT)}:{line}", re.sub(r"\$\{.*?\}", VALUE, text)))
@@ -102,7 +102,7 @@ def options_of(command: click.Command) -> set[str]:
 @cache
 def known_options() -> set[str]:
     ours = {name for command in commands().values() for name in options_of(command)}
-    slurm = [import_module(f"taskd.slurm.commands.{name}").COMMAND for name in COMMANDS]
+    slurm = [import_module(f"taskd.integrations.slurm.commands.{name}").COMMAND for name in COMMANDS]
     return ours | {f"--{option.name}" for command in slurm for option in command.options} | OPTIONS_OF_OTHER_PROGRAMS
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from taskd import Client
 from taskd.client import endpoints
-from taskd.formats.values import instant_utc
+from taskd.util.formats.values import instant_utc
 from tests.cli.conftest import Taskd
 from tests.support.fake_daemon import FakeDaemon
 

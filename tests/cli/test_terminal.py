@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.system.standard_streams import TerminalFilter
+from taskd.util.system.standard_streams import TerminalFilter
 from tests.cli.conftest import Taskd
 from tests.support.fake_daemon import FakeDaemon
 from tests.support.scripted_service import HEAD
@@ -139,6 +139,6 @@ def test_errors_are_escaped_in_pipes_too(start: Start, daemon: FakeDaemon, encod
 
 
 def test_the_commands_of_slurm_escape_too() -> None:
-    program = "import sys; from taskd.slurm.main import main; main(sys.argv[1:])"
+    program = "import sys; from taskd.integrations.slurm.main import main; main(sys.argv[1:])"
     command = [sys.executable, "-c", program, "sbatch", "/nowhere/\x1b[2J"]
     assert rb"/nowhere/\x1b[2J" in subprocess.run(command, capture_output=True, timeout=20, check=False).stderr

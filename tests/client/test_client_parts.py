@@ -31,7 +31,7 @@ from taskd.client.request import (
 from taskd.client.result_stream import ResultReader
 from taskd.client.results import HELD_TASKS_MAX, MapWindow
 from taskd.client.submission import chunks, groups_of
-from taskd.system import mounts
+from taskd.util.system import mounts
 
 
 def test_ids_are_uuids_of_version_7_in_order() -> None:

@@ -28,11 +28,11 @@ hidden = {
 for module, names in hidden.items():
     for name in names.split():
         delattr(module, name)
-for package in ("taskd.cli", "taskd.client", "taskd.futures"):
+for package in ("taskd.cli", "taskd.client", "taskd.client.futures"):
     for found in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
         if not found.name.startswith("taskd.client.interactive."):  # Its commands work only beside a daemon.
             importlib.import_module(found.name)
-import taskd.formats.backup_file, taskd.handler, taskd.testing
+import taskd.util.formats.backup_file, taskd.client.handler, taskd.testing
 """
 
 

@@ -14,7 +14,7 @@ import pytest
 from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport, connect_in_turn
 from taskd.errors import ConfigError, NoDaemon, TaskdError
-from taskd.system import paths
+from taskd.util.system import paths
 
 
 @contextmanager

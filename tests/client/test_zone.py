@@ -11,7 +11,7 @@ import pytest
 
 from taskd.client import zone
 from taskd.errors import InvalidRequest
-from taskd.formats.cron import find_next
+from taskd.util.formats.cron import find_next
 
 BERLIN = files("tzdata").joinpath("zoneinfo", "Europe", "Berlin").read_bytes()
 

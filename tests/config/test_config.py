@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from taskd.config.settings import PORT_DEFAULT, RELOADABLE, SETTINGS, Config, changes, load, value_of
 from taskd.core.settings import SchedulerSettings as CoreSettings
 from taskd.errors import ConfigError
-from taskd.net.mesh import PORT_DEFAULT as MESH_PORT_DEFAULT
-from taskd.system import paths
+from taskd.transport.mesh import PORT_DEFAULT as MESH_PORT_DEFAULT
+from taskd.util.system import paths
 
 ROOT = Path(__file__).parents[2]
 SHIPPED = ROOT / "config" / "taskd.toml"

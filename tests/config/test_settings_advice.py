@@ -8,7 +8,7 @@ import pytest
 
 from taskd.config.settings import SETTINGS, Config, load, value_of
 from taskd.errors import ConfigError
-from taskd.formats.urls import STORE_URL_EXAMPLE
+from taskd.util.formats.urls import STORE_URL_EXAMPLE
 from tests.support.advice import Remedy
 
 IN_THE_FILE = {

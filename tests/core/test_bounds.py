@@ -10,8 +10,6 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.replication.merge_rules import join
-from taskd.core.replication.page_sender import PAGE_BYTES
 from taskd.core.tasks import bounds
 from taskd.core.tasks.arrays import array_id, entry_id
 from taskd.core.tasks.spec import (
@@ -34,12 +32,14 @@ from taskd.core.tasks.spec import (
     error_info,
 )
 from taskd.core.tasks.task import Task
-from taskd.core.worker.outcomes import FINISHED_BYTES_MAX
 from taskd.errors import TooLarge
 from taskd.files.archive import INLINE_BYTES_MAX
 from taskd.protocol import frames
 from taskd.protocol import messages as msg
-from taskd.supervisor.shim.attempt import WARNING_CHARS_MAX, WARNINGS_MAX
+from taskd.scheduler.replication.merge_rules import join
+from taskd.scheduler.replication.page_sender import PAGE_BYTES
+from taskd.worker.state.outcomes import FINISHED_BYTES_MAX
+from taskd.worker.supervisor.shim.attempt import WARNING_CHARS_MAX, WARNINGS_MAX
 from tests.support.core_world import Host, World, offer
 
 LARGEST = (1 << 63) - 1

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from taskd.core.tasks import retry
 from taskd.core.tasks.spec import Attempt, Backoff, Outcome, Record
-from taskd.formats.limits import RETRIES_MAX
 from taskd.protocol.messages import Term
+from taskd.util.formats.limits import RETRIES_MAX
 
 
 def record(*outcomes: Outcome | None, started_utc: float = 5.0) -> Record:

@@ -25,7 +25,7 @@ from taskd.core.tasks.spec import (
 )  # fmt: skip
 from taskd.core.tasks.task import IllegalTransition, Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, Finished, Term
-from tests.core.arrays import submit as submit_array
+from tests.scheduler.arrays import submit as submit_array
 from tests.support.core_world import World, elsewhere, offer
 
 S = TaskState

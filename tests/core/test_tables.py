@@ -7,10 +7,10 @@ from typing import Any, get_args, get_type_hints
 
 import pytest
 
-from taskd.core import scheduler
-from taskd.core.election import leadership
-from taskd.core.leader import leader
-from taskd.core.worker import worker
+from taskd.scheduler import scheduler
+from taskd.scheduler.election import leadership
+from taskd.scheduler.leader import leader
+from taskd.worker.state import worker
 
 TABLES = (
     scheduler.ON_EVENT, scheduler.ON_MESSAGE, leadership.ON_EVENT, leadership.ON_MESSAGE, leader.ON_CLIENT,

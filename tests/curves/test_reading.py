@@ -24,7 +24,7 @@ from taskd.curves.queries import RecordedStream, StoredStream, StreamSeries
 from taskd.curves.series import NAMES_MAX, MetricReader, Series, of_both_streams
 from taskd.protocol.messages import NewestMetrics
 from taskd.schema.curves import Curve
-from taskd.system.linux import drop_before
+from taskd.util.system.linux import drop_before
 
 # Real output without a terminal. "logged" has the values from the library's own history or callback.
 RECORDINGS = sorted(Path(__file__).with_name("recordings").glob("*.json"))

@@ -12,13 +12,13 @@ import pytest
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core import scheduler
-from taskd.core.node import Node
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.backlog import Backlog
 from taskd.daemon.shell import Shell
 from taskd.daemon.subscriptions import Subscriptions
+from taskd.node import Node
 from taskd.protocol import messages as msg
+from taskd.scheduler import scheduler
 
 HEAD, WORKER = 1, 2
 

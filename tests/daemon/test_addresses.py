@@ -15,9 +15,9 @@ import pytest
 
 from taskd.daemon import addresses as addresses_module
 from taskd.daemon.addresses import Addresses
-from taskd.net.address_book import MET_KEPT_S, AddressBook
-from taskd.net.connection import monotonic
-from taskd.net.handshake_limits import KNOWN_S, SOURCES_MAX, STRANGERS_BURST, HandshakeLimiter
+from taskd.transport.address_book import MET_KEPT_S, AddressBook
+from taskd.transport.connection import monotonic
+from taskd.transport.handshake_limits import KNOWN_S, SOURCES_MAX, STRANGERS_BURST, HandshakeLimiter
 
 
 class Net:

@@ -16,8 +16,8 @@ from taskd.daemon.worker.capacity import default_labels, offer, usable_cpus, usa
 from taskd.daemon.worker.runners import task_user
 from taskd.errors import ConfigError
 from taskd.protocol.messages import HandlerInfo
-from taskd.runner.base import WorkerContext
-from taskd.system.user_directory import UserDirectory
+from taskd.util.system.user_directory import UserDirectory
+from taskd.worker.runner.base import WorkerContext
 
 MIB = 1 << 20
 FOR_TASKS = (1024 - 320) * MIB - 1024 * MIB // 20

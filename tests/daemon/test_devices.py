@@ -7,7 +7,7 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import TaskSpec, to_thousandths
 from taskd.daemon.worker.devices import UUIDS_VARIABLE, Devices, GpuSet
 from taskd.protocol.messages import AttemptKey, Offer, Term
-from taskd.supervisor.machine_check import MACHINE_ERROR
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
 GPUS = "TASKD_RESOURCE_GPUS"
 

@@ -14,7 +14,7 @@ from taskd.daemon import earlier_state
 from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
-from taskd.system import paths
+from taskd.util.system import paths
 
 NOW_UTC = 1_767_225_600.0
 BOTH: tuple[Role, ...] = ("scheduler", "worker")

@@ -24,9 +24,9 @@ from taskd.daemon.shell import Shell
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import ConfigError, FilesMissing
 from taskd.fileserver.schedulers import FilesPort
-from taskd.net.keyring import Keys
-from taskd.net.mesh import Mesh, PeerView
 from taskd.protocol.messages import NodeInfo
+from taskd.transport.keyring import Keys
+from taskd.transport.mesh import Mesh, PeerView
 from tests.support.cluster import free_port
 from tests.support.file_nodes import KEY, Node, named
 from tests.support.stage import until

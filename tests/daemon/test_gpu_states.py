@@ -14,11 +14,11 @@ from taskd.core.tasks.spec import TaskSpec, to_thousandths
 from taskd.daemon.worker.devices import Devices
 from taskd.daemon.worker.gpu_inventory import GpuInventory, named_gpus
 from taskd.protocol.messages import AttemptKey, Term
-from taskd.supervisor.gpus import nvidia_smi
-from taskd.supervisor.gpus.check import check_gpus
-from taskd.supervisor.gpus.device_files import required_group_ids
-from taskd.supervisor.gpus.hardware import find_hardware
-from taskd.supervisor.messages import GpusChecked
+from taskd.worker.supervisor.gpus import nvidia_smi
+from taskd.worker.supervisor.gpus.check import check_gpus
+from taskd.worker.supervisor.gpus.device_files import required_group_ids
+from taskd.worker.supervisor.gpus.hardware import find_hardware
+from taskd.worker.supervisor.messages import GpusChecked
 from tests.support import nvidia_smi as said
 from tests.support.package_index import fill
 

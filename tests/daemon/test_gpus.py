@@ -14,11 +14,11 @@ from taskd.config.settings import WorkerSection
 from taskd.daemon.worker.devices import Devices
 from taskd.daemon.worker.gpus import GpuMonitor
 from taskd.protocol.messages import NOTHING_OFFERED, GpuUsage
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.supervisor import messages as msg
-from taskd.supervisor.gpus.outside_use import OutsideUse, sees_all_processes
-from taskd.supervisor.main import SupervisorSettings
 from taskd.version import VERSION
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor.gpus.outside_use import OutsideUse, sees_all_processes
+from taskd.worker.supervisor.main import SupervisorSettings
 from tests.support.nvidia_smi import RTX, NvidiaSmi
 
 NO_SUCH_PID = 1 << 23

@@ -21,9 +21,9 @@ from taskd.daemon.worker.inputs import Inputs
 from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.errors import NoLeader, NotFound, TaskdError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, id_text
-from taskd.runner.base import ended
-from taskd.runner.secrets import Secrets
-from taskd.supervisor.machine_check import MACHINE_ERROR
+from taskd.worker.runner.base import ended
+from taskd.worker.runner.secrets import Secrets
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from tests.support.stage import Audience, new_key, until
 
 ONE, TWO, SLOW, GONE, BROKEN = (bytes([number]) * 16 for number in range(1, 6))

@@ -100,7 +100,7 @@ def test_keys_and_raw_data_are_not_shown(format):
     try:
         raise ValueError(key)
     except ValueError:
-        logging.getLogger("taskd.net").exception("it broke")
+        logging.getLogger("taskd.transport").exception("it broke")
     out = stream.getvalue()
     assert "c2VjcmV0" not in out
     assert "taskd-scheduler-key-v1:" in out
@@ -120,9 +120,9 @@ def test_a_traceback_is_indented_and_cannot_pass_for_a_line():
     try:
         raise ValueError("first\n2026-01-01 info forged\x1b[2J")
     except ValueError:
-        logging.getLogger("taskd.net").exception("it broke")
+        logging.getLogger("taskd.transport").exception("it broke")
     first, *rest = stream.getvalue().splitlines()
-    assert first.endswith("error taskd.net: it broke")
+    assert first.endswith("error taskd.transport: it broke")
     assert r"    2026-01-01 info forged\x1b[2J" in rest
     assert all(line.startswith("    ") for line in rest)
 
@@ -160,7 +160,7 @@ def test_libraries_are_quiet_until_something_is_wrong():
 @pytest.mark.parametrize(
     ("format", "expected"),
     [
-        ("auto", "<4>warning worker lost worker=a\n<3>error taskd.net: it broke\n<3>    "),
+        ("auto", "<4>warning worker lost worker=a\n<3>error taskd.transport: it broke\n<3>    "),
         ("json", '<4>{"time": '),
     ],
 )
@@ -173,7 +173,7 @@ def test_a_journal_reads_the_level_and_needs_no_time(tmp_path, format, expected)
         try:
             raise ValueError("x")
         except ValueError:
-            logging.getLogger("taskd.net").exception("it broke")
+            logging.getLogger("taskd.transport").exception("it broke")
     assert path.read_text().startswith(expected)
     assert all(line.startswith(("<4>", "<3>")) for line in path.read_text().splitlines())
 

@@ -16,9 +16,9 @@ from taskd.cli.commands.doctor_machine import FAIL, _state
 from taskd.config.settings import Config, NodeSection
 from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.protocol.messages import Role
-from taskd.store.journal.journal import Journal
 from taskd.store.migrations import ObsoleteFormat
 from taskd.store.sqlite import schema
+from taskd.worker.journal.journal import Journal
 
 NOW_UTC = 1_770_000_000.0
 

@@ -10,8 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.config.settings import Config
-from taskd.core.disk.metadata import MetadataTable
-from taskd.core.disk.outbox import Outbox
 from taskd.core.tasks.checkpoints import CopyId, record_copies, resume_state, state_for_retry
 from taskd.core.tasks.spec import (
     Attempt,
@@ -28,6 +26,8 @@ from taskd.daemon import old_copies
 from taskd.files.upload import COPY_HEADER
 from taskd.fileserver.blob_store import EXPIRED_UTC, NAME, SPARE_UTC, ArchiveStore
 from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, TaskRow, Term
+from taskd.scheduler.disk.metadata import MetadataTable
+from taskd.scheduler.disk.outbox import Outbox
 from taskd.store.sqlite.store import SQLiteStore
 from tests.support.file_nodes import TASK, Node, named
 from tests.support.stage import until

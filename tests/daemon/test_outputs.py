@@ -12,8 +12,8 @@ import pytest
 from taskd.api.service import ApiResponse
 from taskd.daemon.relay.outputs import read_answer
 from taskd.errors import Unavailable
-from taskd.ipc.frames import FRAME_BYTES_MAX, framed
 from taskd.protocol.messages import CHUNK_BYTES_MAX
+from taskd.util.ipc.frames import FRAME_BYTES_MAX, framed
 
 
 class EndlessWorker:

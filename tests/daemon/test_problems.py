@@ -11,9 +11,9 @@ import pytest
 from taskd.daemon.status.cluster_problems import Found
 from taskd.daemon.status.problems import ProblemList
 from taskd.errors import ProtocolError
-from taskd.formats.problem import PROBLEM_CHARS_MAX, Problem
 from taskd.protocol.frames import FrameReader, encode
 from taskd.protocol.messages import NODE_PROBLEMS_MAX, Pong
+from taskd.util.formats.problem import PROBLEM_CHARS_MAX, Problem
 
 
 def list_of(reported: dict[int, list[Problem]], found_by_leader: Iterable[Found] = ()) -> ProblemList:

@@ -16,12 +16,12 @@ from taskd.core.tasks.spec import TaskState
 from taskd.daemon.admin.restore import not_restored, restore
 from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import AlreadyRunning, Conflict, StoreError
-from taskd.formats.backup_file import FORMAT, BackupFile, Manifest, head, tail
 from taskd.store.cluster_name import StateOfOtherCluster
 from taskd.store.migrations import ObsoleteFormat
 from taskd.store.sqlite import schema
 from taskd.store.sqlite.online_backup import snapshot
 from taskd.store.sqlite.store import SQLiteStore
+from taskd.util.formats.backup_file import FORMAT, BackupFile, Manifest, head, tail
 from tests.support.store_samples import commit, commit_id, task_id, task_row, unfinished
 
 NODE = 42

@@ -12,14 +12,7 @@ import pytest
 
 from taskd.api.service import OwnReads, Receipt
 from taskd.core import events as ev
-from taskd.core.disk.ages import Ages
-from taskd.core.disk.metadata import MetadataTable
-from taskd.core.disk.nodes import AWAY_MAX_S, KnownNodes
-from taskd.core.disk.outbox import Outbox
 from taskd.core.effects import Change
-from taskd.core.election.other_versions import OtherVersions
-from taskd.core.replication.flaps import Flaps
-from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
@@ -32,9 +25,16 @@ from taskd.daemon.shell import Answered, monotonic
 from taskd.daemon.status import cluster_view as views_module
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import DiskFull, NoLeader, Unavailable
-from taskd.net.dial_errors import DialErrors
 from taskd.protocol.messages import HandlerInfo, NodeInfo, NodeRow, TaskRow, Term
+from taskd.scheduler.disk.ages import Ages
+from taskd.scheduler.disk.metadata import MetadataTable
+from taskd.scheduler.disk.nodes import AWAY_MAX_S, KnownNodes
+from taskd.scheduler.disk.outbox import Outbox
+from taskd.scheduler.election.other_versions import OtherVersions
+from taskd.scheduler.replication.flaps import Flaps
+from taskd.scheduler.replication.standby_tracker import StandbyView
 from taskd.schema.cluster import Handlers
+from taskd.transport.dial_errors import DialErrors
 
 OWN, OTHER, THIRD, WORKER = 5, 1, 8, 9
 

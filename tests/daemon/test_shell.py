@@ -13,8 +13,6 @@ import pytest
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.node import Node
-from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import TaskSpec, encode
 from taskd.daemon import shell as shell_module
@@ -22,9 +20,11 @@ from taskd.daemon.shell import Answered, Shell
 from taskd.daemon.status.metrics import NodeCollector
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoRoom, StoreError, Unavailable
+from taskd.node import Node
 from taskd.protocol import messages as msg
+from taskd.scheduler.replication.standby_tracker import StandbyView
 from taskd.schema.cluster import EventFilter
-from taskd.system import failpoints
+from taskd.util.system import failpoints
 from tests.daemon.shells import HEAD, OTHER_HANDLERS, WORKER, FakeMesh, FakeStore, running, until
 
 TERM = msg.Term(1, HEAD, 1)

@@ -18,7 +18,7 @@ import pytest
 from taskd.config.settings import NodeSection, socket_path
 from taskd.daemon.state_dir import SocketPlace, StateDirectory, choose_socket, identify
 from taskd.errors import AlreadyRunning, ConfigError
-from taskd.system import paths
+from taskd.util.system import paths
 
 NOW_UTC = 1_767_225_600.0  # 2026-01-01
 BOTH = ("scheduler", "worker")

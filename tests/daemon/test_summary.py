@@ -7,11 +7,11 @@ from types import SimpleNamespace
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.leader.explain import explain
 from taskd.core.tasks.spec import ArraySpec, to_thousandths
 from taskd.daemon.status.live_feed import LiveFeed
 from taskd.daemon.status.summary import TaskRates, digest, why_tasks_wait
 from taskd.protocol.messages import GpuUsage, Usage, id_text
+from taskd.scheduler.leader.explain import explain
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveWait
 from tests.support.core_world import World, offer

@@ -1,4 +1,4 @@
-"""The health of a worker, with a real supervisor. Real disks and limits are in integration/test_broken_workers.py."""
+"""The health of a worker, with a real supervisor. Real disks and limits are in e2e/test_broken_workers.py."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from taskd.core.tasks.spec import NOT_MOUNTED, HttpCall, Outcome, TaskSpec, erro
 from taskd.daemon.worker import health
 from taskd.daemon.worker.health import WorkerHealth
 from taskd.protocol.messages import AttemptEnded
-from taskd.runner.base import not_started
-from taskd.runner.http import HttpRunner
-from taskd.runner.http_processes import CallsAsTaskUser
-from taskd.supervisor.machine_check import MACHINE_ERROR
+from taskd.worker.runner.base import not_started
+from taskd.worker.runner.http import HttpRunner
+from taskd.worker.runner.http_processes import CallsAsTaskUser
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from tests.support.stage import Stage, new_key, until
 
 

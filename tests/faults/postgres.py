@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from taskd.supervisor.process_tree import descendants
+from taskd.worker.supervisor.process_tree import descendants
 from tests.faults.fault import WHOLE_CLUSTER, Fault
 from tests.faults.lab import LEADER, STANDBY, Lab
 from tests.faults.processes import stopped

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from taskd.supervisor.holders import BOOT_ID
+from taskd.worker.supervisor.holders import BOOT_ID
 from tests.faults.fault import Fault
 from tests.faults.installation import PACKAGE, Installing
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab, repeating

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 
-from taskd.supervisor.process_tree import command_line_of, name_of
-from taskd.supervisor.shim.process import SHIM_NAME
-from taskd.system import linux
-from taskd.system.subprograms import PROGRAMS
+from taskd.util.system import linux
+from taskd.util.system.subprograms import PROGRAMS
+from taskd.worker.supervisor.process_tree import command_line_of, name_of
+from taskd.worker.supervisor.shim.process import SHIM_NAME
 from tests.faults.fault import Around, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
 from tests.faults.sweeps import Work

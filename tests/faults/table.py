@@ -196,7 +196,7 @@ TABLE = {
     "worker_file_process": process(WORKER, file_process),
     "supervisor": process(WORKER, supervisor),
     "shim": process(WORKER, shims),
-    "curve_process": left_out("no task depends on it; tests/integration/test_curves.py kills it"),
+    "curve_process": left_out("no task depends on it; tests/e2e/test_curves.py kills it"),
     "handler_process": Row(
         gone=BeforeHandlerCall(Killed(WORKER, handler_processes)),
         hangs=BeforeHandlerCall(Stopped(WORKER, handler_processes)),
@@ -225,8 +225,8 @@ TABLE = {
     ),
     "command": left_out(USER_CODE),
     "executor_process": left_out(USER_CODE),
-    "http_process": left_out("a sweep with files makes no HTTP calls; tests/runner tests this process"),
-    "nvidia_smi": left_out("a sweep needs no GPU; see tests/service/test_booted_gpus.py"),
+    "http_process": left_out("a sweep with files makes no HTTP calls; tests/worker/runner tests this process"),
+    "nvidia_smi": left_out("a sweep needs no GPU; see tests/install/test_booted_gpus.py"),
     # -- Disks and directories -----------------------------------------------------------------------------------------
     "leader_disk": scheduler_disk(LEADER)._replace(
         power_cut=[PowerCut((LEADER,), variant="alone"), PowerCut((LEADER, STANDBY, WORKER), variant="whole_lab")]
@@ -351,10 +351,10 @@ TABLE = {
         damaged="taskd does not know the right value",
         flaps=DISK_FLAPS,
     ),
-    "client_disk": left_out("`taskd fetch` reports the error: see tests/integration/test_files.py")._replace(
+    "client_disk": left_out("`taskd fetch` reports the error: see tests/e2e/test_files.py")._replace(
         power_cut=PowerCutAfterFetch()
     ),
-    "settings_and_key": left_out("they are read only at a start or a reload: see tests/integration/test_problems.py"),
+    "settings_and_key": left_out("they are read only at a start or a reload: see tests/e2e/test_problems.py"),
     # -- Sockets, links and ports --------------------------------------------------------------------------------------
     "api_socket": unix_socket("only clients use it, and they say at once that no daemon answers"),
     "worker_files_socket": unix_socket(MovedAway(WORKER, "files-worker.sock")),
@@ -370,7 +370,7 @@ TABLE = {
     "standby_cluster_port": port(WORKER, STANDBY, CLUSTER_PORT),
     "leader_files_port": port(WORKER, LEADER, FILES_PORT),
     "standby_files_port": port(LEADER, STANDBY, FILES_PORT),
-    "https_port": left_out("only clients use it, and they report its errors: see tests/integration/test_remote.py"),
+    "https_port": left_out("only clients use it, and they report its errors: see tests/e2e/test_remote.py"),
     # -- Services ------------------------------------------------------------------------------------------------------
     "mdns": Row(
         gone=NoMulticast(WORKER),

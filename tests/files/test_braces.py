@@ -12,7 +12,7 @@ import pytest
 
 from taskd.errors import InvalidRequest
 from taskd.files.patterns import expand_braces, for_any_entry, from_root, matches, may_contain_match, with_plain_parents
-from taskd.formats.placeholders import as_pattern, fill_item
+from taskd.util.formats.placeholders import as_pattern, fill_item
 from tests.support.package_index import fill
 
 PIECES = ["a", "b", "*", "?", "d/", "{1..3}", "{03..1..2}", "{a..c}", "{a}", "[[:digit:]]", "[![:lower:]]", ".a"]

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from taskd.files.eviction import DiskState, Rank, StoredItem, evict, free_bytes_wanted, surplus, unused
 from taskd.files.left_files import DiskUsage
-from taskd.formats.limits import KEPT_PER_WORKER_MAX
+from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 TOTAL = DiskUsage(2000, 2000)
 USAGES = st.builds(DiskUsage, st.integers(0, 150), st.integers(1, 150))

@@ -30,9 +30,9 @@ from taskd.fileserver import blob_store, download, main, replication, schedulers
 from taskd.fileserver.blob_store import Sender
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.streams import SplicedEnd
-from taskd.ipc.stream_frames import request_head
-from taskd.net.keyring import Keys
 from taskd.protocol.messages import Role
+from taskd.transport.keyring import Keys
+from taskd.util.ipc.stream_frames import request_head
 from tests.support.cluster import eventually
 from tests.support.file_nodes import KEY, SECRET, TASK, Node, named
 

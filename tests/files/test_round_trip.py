@@ -22,7 +22,7 @@ from taskd.files.copies.former_paths import FormerPaths
 from taskd.files.copies.index import CHUNK_BYTES, CopyIndex, DirectoryHistory, SentFile, TreeNode
 from taskd.files.copies.tree import digest_of
 from taskd.files.staging import FileTransfer, Staging
-from taskd.system import mounts
+from taskd.util.system import mounts
 from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree
 
 NAMES = ("a", "b", ".hidden", "caf\udce9", "new\nline")

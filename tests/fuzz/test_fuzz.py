@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from taskd.core.election.leadership import Leadership
 from taskd.protocol import messages as msg
+from taskd.scheduler.election.leadership import Leadership
 from tests.fuzz.__main__ import run
 from tests.fuzz.targets import Tally, play_world
 

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from taskd.system.uv_program import find_uv
+from taskd.util.system.uv_program import find_uv
 from tests.support.pins import UV_PINS
 
 ROOT = Path(__file__).parents[2]

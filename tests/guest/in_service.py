@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from taskd import Client
-from taskd.system.memory import bytes_for_tasks
+from taskd.util.system.memory import bytes_for_tasks
 
 MIB = 1 << 20
 SLOTS = 4

@@ -20,9 +20,9 @@ import pytest
 
 from taskd.core.effects import ConnectStream
 from taskd.core.tasks.spec import Outcome
-from taskd.ipc.stream_frames import SWITCHED, FrameKind
 from taskd.protocol.messages import AttemptKey
-from taskd.supervisor.cgroups import Cgroups, delegated
+from taskd.util.ipc.stream_frames import SWITCHED, FrameKind
+from taskd.worker.supervisor.cgroups import Cgroups, delegated
 from tests.support.stage import USER, Stage, is_there, open_directory, until
 
 ROOT = Path("/sys/fs/cgroup")

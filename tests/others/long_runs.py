@@ -18,8 +18,8 @@ from signal import SIGKILL, SIGTERM
 
 import pytest
 
-from taskd.system.uv_program import find_uv
-from tests.deploy.lab import Lab, at_login, lab_with_executable
+from taskd.util.system.uv_program import find_uv
+from tests.install.deploy.lab import Lab, at_login, lab_with_executable
 from tests.others.long_programs import PROGRAMS, SOURCES, LongProgram
 from tests.others.long_tasks import LongTask, run_by_hand
 from tests.others.own_machines import SeparateWorkers

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.deploy.program import Program
+from taskd.install.deploy.program import Program
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "dist/taskd-folder"
@@ -90,4 +90,4 @@ def test_each_package_in_a_copy_for_another_machine_has_its_licence() -> None:
     packages = set(re.findall(r"([^/]+)\.dist-info/METADATA", names))
     assert any(package.startswith("zeroconf-") for package in packages)
     assert packages == set(re.findall(r"([^/]+)\.dist-info/.*(?:LICENSE|COPYING)", names))
-    assert "taskd/web/ui/lib/LICENSES" in names
+    assert "taskd/dashboard/ui/lib/LICENSES" in names

@@ -70,7 +70,7 @@ def test_nothing_is_missing_and_it_runs(built: tuple[Path, Path], tmp_path: Path
     assert wheel.name == f"taskd_cluster-{VERSION}-py3-none-any.whl"
     with zipfile.ZipFile(wheel) as archive:
         assert packaged() - set(archive.namelist()) == set()
-        assert b"Redistribution and use" in archive.read("taskd/web/ui/lib/LICENSES")
+        assert b"Redistribution and use" in archive.read("taskd/dashboard/ui/lib/LICENSES")
         assert f"taskd_cluster-{VERSION}.dist-info/licenses/LICENSE" in archive.namelist()
         assert not any(archive.getinfo(name).file_size == 0 for name in packaged() if name.endswith(".toml"))
     with tarfile.open(sdist) as archive:

@@ -9,7 +9,7 @@ import asyncpg
 import pytest
 
 from taskd.api.ids import parse_own_id
-from taskd.forwarder.schema import schema
+from taskd.integrations.forwarder.schema import schema
 from tests.support.postgres_server import APPLICATION, FORWARDER, STRANGER, Server
 
 ADD = '{"type": "add", "params": {"left": 1}}'

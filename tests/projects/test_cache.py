@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from taskd.supervisor import cache
-from taskd.supervisor.cache import WorkerCache
-from taskd.supervisor.messages import CacheKey, Configure, TaskNeeds
-from taskd.supervisor.shim.cached_directory import MARKER
-from taskd.supervisor.shim.task_setup import needed_keys
-from taskd.supervisor.shim_messages import ProcessEnvironment
-from taskd.supervisor.shim_pool import ShimKey
-from taskd.supervisor.users import TaskIdentity
+from taskd.worker.supervisor import cache
+from taskd.worker.supervisor.cache import WorkerCache
+from taskd.worker.supervisor.messages import CacheKey, Configure, TaskNeeds
+from taskd.worker.supervisor.shim.cached_directory import MARKER
+from taskd.worker.supervisor.shim.task_setup import needed_keys
+from taskd.worker.supervisor.shim_messages import ProcessEnvironment
+from taskd.worker.supervisor.shim_pool import ShimKey
+from taskd.worker.supervisor.users import TaskIdentity
 
 DATA_BYTES_MAX = 100
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from taskd.client import Client
-from taskd.supervisor.shim.conda_environment import Mirrors
+from taskd.worker.supervisor.shim.conda_environment import Mirrors
 from tests.projects.samples import OBSERVER, SETUPTOOLS
 from tests.support.cluster import Cluster, cluster
 from tests.support.conda import why_no_conda

@@ -15,7 +15,7 @@ import pytest
 
 from taskd.client import Client
 from taskd.client.project import package_list
-from taskd.system.uv_program import find_uv
+from taskd.util.system.uv_program import find_uv
 from tests.projects.samples import FLIT, OBSERVER, OWN, Files, below, script
 from tests.support.notes import SECOND_PYTHON_NOTE
 from tests.support.package_index import (

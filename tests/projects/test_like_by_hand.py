@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.system.uv_program import find_uv
+from taskd.util.system.uv_program import find_uv
 from tests.projects.samples import OBSERVER, SAMPLES, Sample
 from tests.support.notes import SECOND_PYTHON_NOTE, without_wait_notes
 from tests.support.package_index import Index, Taskd, fill, installed_wheels, running_index, source_archive, wheel

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from taskd.client import Client
-from taskd.supervisor import process_tree
-from taskd.system.private_files import save_private
+from taskd.util.system.private_files import save_private
+from taskd.worker.supervisor import process_tree
 from tests.projects.samples import UV_BUILD
 from tests.support.cluster import Cluster, eventually
 from tests.support.inbox import running_inbox

@@ -10,7 +10,7 @@ import pytest
 
 from taskd.client import Client
 from taskd.client.project import package_list
-from taskd.system.uv_program import find_uv
+from taskd.util.system.uv_program import find_uv
 from tests.projects.samples import OBSERVER
 from tests.support.cluster import Cluster, free_port
 from tests.support.conda import conda_python, why_no_conda

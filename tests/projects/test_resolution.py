@@ -17,7 +17,7 @@ from taskd.client.project.local_environment import find_environment
 from taskd.client.project.requirements import path_of_url
 from taskd.client.project.uv_commands import downloadable_pythons
 from taskd.errors import InvalidRequest
-from taskd.system.uv_program import find_uv
+from taskd.util.system.uv_program import find_uv
 from tests.support.package_index import Index, fill, pyproject, wheel
 from tests.support.stage import needs_root
 

@@ -14,7 +14,7 @@ import pytest
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from tests.core.schedulers import cluster, submit
+from tests.scheduler.schedulers import cluster, submit
 from tests.sim.trace_format import brief
 from tests.support.core_world import Host, World
 

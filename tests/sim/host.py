@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.node import Node
 from taskd.core.settings import SchedulerSettings
+from taskd.node import Node
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import CommitId, Term
 from taskd.protocol.session import Standing

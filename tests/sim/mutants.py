@@ -15,61 +15,8 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core import scheduler as scheduler_module
-from taskd.core.context import LeaderContext
 from taskd.core.deadlines import Deadlines
-from taskd.core.disk import metadata as metadata_module
-from taskd.core.disk.ages import COUNT, Ages
-from taskd.core.disk.nodes import KnownNodes
-from taskd.core.disk.outbox import Continue, Outbox
-from taskd.core.disk.recent_changes import RecentChanges
-from taskd.core.election import leadership as leadership_module
-from taskd.core.election import other_versions as other_versions_module
-from taskd.core.election.candidate import Candidate
-from taskd.core.election.election import Election
-from taskd.core.election.leadership import Leadership
-from taskd.core.election.other_versions import OtherVersions
-from taskd.core.election.quiesce import Quiesce
-from taskd.core.leader import leader as leader_module
-from taskd.core.leader import lifecycle as lifecycle_module
-from taskd.core.leader import missing_inputs
-from taskd.core.leader import placement as placement_module
-from taskd.core.leader import placement_rules as rules_module
-from taskd.core.leader import purge as purge_module
-from taskd.core.leader import retention as retention_module
-from taskd.core.leader import worker_registry as registry_module
-from taskd.core.leader.adoption import Adoption
-from taskd.core.leader.array_counts import ArrayCount, ArrayCounts
-from taskd.core.leader.arrays import Arrays
-from taskd.core.leader.at_most_once import AtMostOnceGuard
-from taskd.core.leader.breaker_state import Work
-from taskd.core.leader.breakers import Breakers
-from taskd.core.leader.dependencies import Dependencies, _EndedUpstream
-from taskd.core.leader.dispatch import Dispatch
-from taskd.core.leader.history_review import HistoryReview
-from taskd.core.leader.late_results import LateResults
-from taskd.core.leader.leader import Leader
-from taskd.core.leader.lifecycle import TaskLifecycle
-from taskd.core.leader.memory_needs import MemoryNeeds
-from taskd.core.leader.placement_rules import PlacementRules
-from taskd.core.leader.policy import SchedulingPolicy
-from taskd.core.leader.preemption import Preemption
-from taskd.core.leader.queue_rates import RateLimits
-from taskd.core.leader.reconcile import Reconciler
-from taskd.core.leader.reservation import Reservations
-from taskd.core.leader.retention import Retention
-from taskd.core.leader.schedules import Schedules
-from taskd.core.leader.worker_registry import KnownWorker
-from taskd.core.replication import merge_rules as join_module
-from taskd.core.replication import merger as merger_module
-from taskd.core.replication import standby_tracker as standbys_module
-from taskd.core.replication.merger import Merger
-from taskd.core.replication.page_sender import _Stream
-from taskd.core.replication.standby import Stage, Standby
-from taskd.core.replication.standby_tracker import StandbyTracker
-from taskd.core.scheduler import Scheduler
 from taskd.core.settings import SchedulerSettings
-from taskd.core.signing import Signer
 from taskd.core.tasks import backlog as backlog_module
 from taskd.core.tasks import bounds as bounds_module
 from taskd.core.tasks import checkpoints as checkpoints_module
@@ -84,14 +31,67 @@ from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import Attempt, Condition, Outcome, ResumeState, TaskState, decode_record, encode
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
-from taskd.core.worker import run_queue as run_queue_module
-from taskd.core.worker import worker as worker_module
-from taskd.core.worker.begun_attempt import BegunAttempt
-from taskd.core.worker.failing_works import FailingWorks
-from taskd.core.worker.run_queue import Allocation, RunQueue
-from taskd.core.worker.worker import Worker
 from taskd.protocol import messages as msg
+from taskd.scheduler import scheduler as scheduler_module
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.disk import metadata as metadata_module
+from taskd.scheduler.disk.ages import COUNT, Ages
+from taskd.scheduler.disk.nodes import KnownNodes
+from taskd.scheduler.disk.outbox import Continue, Outbox
+from taskd.scheduler.disk.recent_changes import RecentChanges
+from taskd.scheduler.election import leadership as leadership_module
+from taskd.scheduler.election import other_versions as other_versions_module
+from taskd.scheduler.election.candidate import Candidate
+from taskd.scheduler.election.election import Election
+from taskd.scheduler.election.leadership import Leadership
+from taskd.scheduler.election.other_versions import OtherVersions
+from taskd.scheduler.election.quiesce import Quiesce
+from taskd.scheduler.leader import leader as leader_module
+from taskd.scheduler.leader import lifecycle as lifecycle_module
+from taskd.scheduler.leader import missing_inputs
+from taskd.scheduler.leader import placement as placement_module
+from taskd.scheduler.leader import placement_rules as rules_module
+from taskd.scheduler.leader import purge as purge_module
+from taskd.scheduler.leader import retention as retention_module
+from taskd.scheduler.leader import worker_registry as registry_module
+from taskd.scheduler.leader.adoption import Adoption
+from taskd.scheduler.leader.array_counts import ArrayCount, ArrayCounts
+from taskd.scheduler.leader.arrays import Arrays
+from taskd.scheduler.leader.at_most_once import AtMostOnceGuard
+from taskd.scheduler.leader.breaker_state import Work
+from taskd.scheduler.leader.breakers import Breakers
+from taskd.scheduler.leader.dependencies import Dependencies, _EndedUpstream
+from taskd.scheduler.leader.dispatch import Dispatch
+from taskd.scheduler.leader.history_review import HistoryReview
+from taskd.scheduler.leader.late_results import LateResults
+from taskd.scheduler.leader.leader import Leader
+from taskd.scheduler.leader.lifecycle import TaskLifecycle
+from taskd.scheduler.leader.memory_needs import MemoryNeeds
+from taskd.scheduler.leader.placement_rules import PlacementRules
+from taskd.scheduler.leader.policy import SchedulingPolicy
+from taskd.scheduler.leader.preemption import Preemption
+from taskd.scheduler.leader.queue_rates import RateLimits
+from taskd.scheduler.leader.reconcile import Reconciler
+from taskd.scheduler.leader.reservation import Reservations
+from taskd.scheduler.leader.retention import Retention
+from taskd.scheduler.leader.schedules import Schedules
+from taskd.scheduler.leader.worker_registry import KnownWorker
+from taskd.scheduler.replication import merge_rules as join_module
+from taskd.scheduler.replication import merger as merger_module
+from taskd.scheduler.replication import standby_tracker as standbys_module
+from taskd.scheduler.replication.merger import Merger
+from taskd.scheduler.replication.page_sender import _Stream
+from taskd.scheduler.replication.standby import Stage, Standby
+from taskd.scheduler.replication.standby_tracker import StandbyTracker
+from taskd.scheduler.scheduler import Scheduler
+from taskd.scheduler.signing import Signer
 from taskd.store.postgres import repair as repair_module
+from taskd.worker.state import run_queue as run_queue_module
+from taskd.worker.state import worker as worker_module
+from taskd.worker.state.begun_attempt import BegunAttempt
+from taskd.worker.state.failing_works import FailingWorks
+from taskd.worker.state.run_queue import Allocation, RunQueue
+from taskd.worker.state.worker import Worker
 from tests.sim import disk as disk_module
 from tests.sim.host import Host
 from tests.sim.schedules import SimulatedSchedules

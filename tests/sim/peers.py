@@ -1,4 +1,4 @@
-"""The connections of one running daemon, as taskd.net.mesh keeps them: who dials, who may come in, one a pair."""
+"""The connections of one running daemon, as taskd.transport.mesh keeps them: who dials, who may come in, one a pair."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ class Peers:
         dialer.wait_s = min(max(dialer.wait_s * 2, REDIAL_MIN_S), REDIAL_MAX_S)
         self._plan(dialer, dialer.wait_s * self.world.engine.random.uniform(0.7, 1.3))
 
-    # -- Connections' word, as in taskd.net.mesh -----------------------------------------------------------------------
+    # -- Connections' word, as in taskd.transport.mesh -----------------------------------------------------------------
 
     def connection_open(self, end: End) -> None:
         """A peer's hello was good: take it in, unless we have a living connection to it already."""

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.leader.stalls import stalled_tasks
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, TaskSpec, TaskState, encode, to_thousandths
 from taskd.core.tasks.work import FAILURES_MAX
+from taskd.scheduler.leader.stalls import stalled_tasks
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation

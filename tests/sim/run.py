@@ -11,9 +11,9 @@ from random import Random
 
 from msgspec import Struct
 
-from taskd.core.leader.breaker_state import PAUSE_S_MAX
 from taskd.core.settings import SchedulerSettings
 from taskd.protocol.messages import IDLE_S_MAX
+from taskd.scheduler.leader.breaker_state import PAUSE_S_MAX
 from tests.sim.disk import Database
 from tests.sim.faults import FAULTS, LATER, strike
 from tests.sim.final_checks import check_end, unfinished

@@ -13,10 +13,10 @@ import msgspec
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.leader import schedules as schedules_module
 from taskd.core.tasks.schedule import Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.core.tasks.spec import TaskSpec, encode
 from taskd.protocol.messages import CommitId
+from taskd.scheduler.leader import schedules as schedules_module
 from tests.sim.rows import is_final, record_of
 from tests.sim.violation import Violation
 from tests.sim.work import Plan

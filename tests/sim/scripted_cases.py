@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.leader.breaker_state import PAUSE_S_MAX
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.job_numbers import SLURM_JOB
@@ -29,10 +28,11 @@ from taskd.core.tasks.spec import (
     encode,
 )
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
-from taskd.core.worker.idle_time import IDLE_CHECK_S
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import IDLE_S_MAX
 from taskd.protocol.session import Standing
+from taskd.scheduler.leader.breaker_state import PAUSE_S_MAX
+from taskd.worker.state.idle_time import IDLE_CHECK_S
 from tests.sim.clocks import YEAR_S
 from tests.sim.deliveries import fill_the_store, submit_conversions
 from tests.sim.disk import covers

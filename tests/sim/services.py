@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from taskd.core import effects as fx
-from taskd.core.leader.breaker_state import CALLS_PAUSE_S_MAX
-from taskd.core.leader.prefetch import RECALL_WAITED_S
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.retry import UNAVAILABLE_S_MAX
 from taskd.core.tasks.spec import ArraySpec, Backoff, Outcome, TaskSpec, TaskState
 from taskd.core.tasks.work import FAILURES_MAX
+from taskd.scheduler.leader.breaker_state import CALLS_PAUSE_S_MAX
+from taskd.scheduler.leader.prefetch import RECALL_WAITED_S
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from taskd.core import effects as fx
-from taskd.core.leader import arrays as arrays_module
 from taskd.core.tasks.arrays import array_prefix_of, entry_id, is_array, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskState
 from taskd.protocol.messages import CommitId, TaskRow
+from taskd.scheduler.leader import arrays as arrays_module
 from tests.sim.rows import is_final, record_of, spec_of
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation

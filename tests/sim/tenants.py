@@ -12,9 +12,9 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.core import effects as fx
-from taskd.core.leader.policy import NORMAL, QueueSettings
 from taskd.core.tasks.spec import NOTIFY, TaskSpec
 from taskd.protocol.messages import AttemptKey, CommitId, TaskRow, Term
+from taskd.scheduler.leader.policy import NORMAL, QueueSettings
 from tests.sim.rows import key_of, record_of, spec_of, token_of
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation

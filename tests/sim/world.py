@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 from taskd.core import effects as fx
-from taskd.core.leader import arrays as arrays_module
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import to_thousandths
 from taskd.core.tasks.worker_refusals import guards
 from taskd.protocol import messages as msg
+from taskd.scheduler.leader import arrays as arrays_module
 from tests.sim.absences import Absences
 from tests.sim.adoptions import SimulatedAdoptions
 from tests.sim.clients import Clients

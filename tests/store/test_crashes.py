@@ -18,7 +18,7 @@ from taskd.core.effects import Commit, Purge
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
 from taskd.store.sqlite.store import SQLiteStore
-from taskd.system import failpoints, linux
+from taskd.util.system import failpoints, linux
 from tests.support.store_samples import commit, commit_id, task_id, task_row
 
 ROOT = Path(__file__).parents[2]
@@ -149,7 +149,7 @@ def test_a_failpoint_kills_the_process_and_its_daemon_only_there(tmp_path: Path,
 
 # -- The points themselves ---------------------------------------------------------------------------------------------
 
-VISITOR = """from taskd.system import failpoints
+VISITOR = """from taskd.util.system import failpoints
 for name in 'abacada': failpoints.hit(name); print(name, end='', flush=True)"""
 
 

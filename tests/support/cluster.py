@@ -21,7 +21,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
-from taskd.runner.supervisor_client import SOCKET_NAME
+from taskd.worker.runner.supervisor_client import SOCKET_NAME
 from tests.support.forked import ForkedProcess
 
 Value = TypeVar("Value")
@@ -215,7 +215,7 @@ class Daemon:
 LOOPBACK = {"TASKD_NETWORK_INTERFACES": "127.0.0.1", "TASKD_NETWORK_LISTEN": "127.0.0.1:0"}
 HANDLERS = {
     "TASKD_WORKER_HANDLERS": "handlers_for_tests",
-    "TASKD_WORKER_HANDLER_PATH": str(Path(__file__).parents[1] / "integration"),
+    "TASKD_WORKER_HANDLER_PATH": str(Path(__file__).parents[1] / "e2e"),
     "TASKD_WORKER_SLOTS": "2",
 }
 

@@ -17,8 +17,8 @@ from taskd.files.copies.chunks import ChunkSet
 from taskd.files.copies.index import CopyIndex, DirectoryHistory, decode_index
 from taskd.files.copies.restore import restore
 from taskd.files.copies.sent_files import SentFiles
-from taskd.supervisor import process_tree
-from taskd.supervisor.cgroups import Group
+from taskd.worker.supervisor import process_tree
+from taskd.worker.supervisor.cgroups import Group
 
 
 class DirectoryStore:

@@ -15,10 +15,7 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.node import Node
-from taskd.core.scheduler import Scheduler
 from taskd.core.settings import SchedulerSettings
-from taskd.core.signing import Signer
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import (
     ArraySpec,
@@ -31,9 +28,12 @@ from taskd.core.tasks.spec import (
     encode,
     to_thousandths,
 )
-from taskd.formats.cron import next_after
+from taskd.node import Node
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NodeRow, TaskRow
+from taskd.scheduler.scheduler import Scheduler
+from taskd.scheduler.signing import Signer
+from taskd.util.formats.cron import next_after
 from tests.sim.disk import count_entries, notable_rows, old_ids, sort_out, states_of
 
 Work = Callable[[fx.Begin], Outcome | None]  # what a command does: ends at once with an outcome, or goes on (None)

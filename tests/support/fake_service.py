@@ -29,8 +29,6 @@ from taskd.api.service import (
 from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
-from taskd.core.leader.arrays import progress_of
-from taskd.core.signing import Signer
 from taskd.core.tasks.archives import AbsentArchives
 from taskd.core.tasks.arrays import Entries, array_prefix_of, entry_id, is_array, is_entry
 from taskd.core.tasks.checkpoints import record_copies
@@ -61,6 +59,8 @@ from taskd.protocol.messages import (
     Term,
     id_text,
 )
+from taskd.scheduler.leader.arrays import progress_of
+from taskd.scheduler.signing import Signer
 from taskd.schema.cluster import (
     ClusterView,
     EventFilter,

@@ -19,9 +19,9 @@ from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, judge_cl
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Setup, main
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
-from taskd.net.keyring import KeyRing, Keys, server_name
-from taskd.net.tls import Key, SchedulerKey
 from taskd.protocol.messages import NodeInfo, Role, TaskRow
+from taskd.transport.keyring import KeyRing, Keys, server_name
+from taskd.transport.tls import Key, SchedulerKey
 
 KEY = SchedulerKey(bytes(range(32)))
 SECRET = "secret-of-the-daemon"

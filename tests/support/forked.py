@@ -24,12 +24,12 @@ import msgspec
 
 from taskd.daemon import archive_deletion, archive_retention, old_copies, startup
 from taskd.daemon.file_process import FileProcessMonitor
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.supervisor import main as supervisor
-from taskd.supervisor import main as supervisor_main
-from taskd.supervisor.cgroups import Cgroups
-from taskd.supervisor.shim import copier
-from taskd.system import failpoints
+from taskd.util.system import failpoints
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor import main as supervisor
+from taskd.worker.supervisor import main as supervisor_main
+from taskd.worker.supervisor.cgroups import Cgroups
+from taskd.worker.supervisor.shim import copier
 
 # Among them is what taskd imports when it is needed.
 PRELOADED = ["taskd.cli.commands.start", "taskd.daemon.main", "uvloop", __name__]

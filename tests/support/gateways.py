@@ -14,7 +14,7 @@ from aiohttp import web
 from taskd.client.async_transport import AsyncTransport
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.transport import Transport
-from taskd.web.gateway import Gateway
+from taskd.dashboard.gateway import Gateway
 
 PAGE = "<!doctype html><title>taskd</title>"
 

@@ -18,12 +18,12 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.base import WorkerContext
-from taskd.runner.handlers.child import Child
-from taskd.runner.handlers.pool import HandlerPool
+from taskd.worker.runner.base import WorkerContext
+from taskd.worker.runner.handlers.child import Child
+from taskd.worker.runner.handlers.pool import HandlerPool
 from tests.support.stage import USER, Audience, End, is_there, new_key, open_directory, supervisor_client, until
 
-MODULES = Path(__file__).parents[1] / "runner/modules"
+MODULES = Path(__file__).parents[1] / "worker/runner/modules"
 SYSTEM_PYTHON = "/usr/bin/python3"
 
 
@@ -118,7 +118,7 @@ async def until_gone(*pids: int) -> None:
 
 def _can_run(python: str) -> bool:
     """Whether the task user can run this Python, with taskd."""
-    code = f"import sys; sys.path.append({str(MODULES.parents[2])!r}); import taskd.runner.handlers.process"
+    code = f"import sys; sys.path.append({str(MODULES.parents[3])!r}); import taskd.worker.runner.handlers.process"
     who = pwd.getpwnam(USER)
     try:
         done = subprocess.run(
@@ -144,7 +144,7 @@ def python_for_everybody() -> Iterator[None]:
         packages = directory / "venv" / "lib" / wanted / "site-packages"
         if made.returncode != 0 or not packages.is_dir():
             pytest.skip(f"user {USER} can run neither {sys.executable} nor another {wanted}")
-        (packages / "ours.pth").write_text(f"{sysconfig.get_path('purelib')}\n{MODULES.parents[2]}\n")
+        (packages / "ours.pth").write_text(f"{sysconfig.get_path('purelib')}\n{MODULES.parents[3]}\n")
         directory.chmod(0o755)
         if not _can_run(str(directory / "venv/bin/python")):
             pytest.skip(f"user {USER} cannot read taskd's own files")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.deploy.program import Program
+from taskd.install.deploy.program import Program
 from tests.support.machine import PACKAGES, Machine, debian_root, why_impossible
 from tests.support.package_index import fill
 

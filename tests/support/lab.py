@@ -22,7 +22,6 @@ from taskd.api.server.unix_listener import UnixListener
 from taskd.api.service import ApiResponse, CleanOrder
 from taskd.config.settings import Config, NetworkSection, NodeSection, SchedulerSection
 from taskd.core.events import Loaded
-from taskd.core.scheduler import Scheduler
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.archives import names_in
 from taskd.core.tasks.arrays import is_array, is_entry
@@ -36,9 +35,10 @@ from taskd.fileserver import blob_store
 from taskd.fileserver.blob_store import Sender
 from taskd.fileserver.main import FileProcess, FilesConnection, Setup, sender_headers
 from taskd.fileserver.schedulers import Cluster, FilesPort
-from taskd.net.keyring import Keys
 from taskd.protocol.messages import TaskRow
+from taskd.scheduler.scheduler import Scheduler
 from taskd.store.base import Query, Store
+from taskd.transport.keyring import Keys
 from tests.support.core_world import Host, World, info, offer
 from tests.support.file_nodes import KEY, named
 

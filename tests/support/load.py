@@ -8,7 +8,7 @@ from contextlib import closing
 from types import TracebackType
 from typing import Any
 
-from tests.integration.history import History
+from tests.e2e.history import History
 from tests.support.cluster import Daemon, UnixConnection, eventually
 
 

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from taskd.supervisor.process_tree import name_of
+from taskd.worker.supervisor.process_tree import name_of
 from tests.support.stage import descendants
 
 SUITE = "bookworm"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from taskd.formats.problem import Problem
 from taskd.protocol import messages as msg
+from taskd.util.formats.problem import Problem
 
 unsigned = st.integers(0, (1 << 63) - 1)
 names = st.text(st.characters(exclude_categories=["Cs", "Cc", "Cf", "Zl", "Zp"]), max_size=40)

@@ -15,8 +15,8 @@ from typing import Any
 
 import asyncpg
 
-from taskd.forwarder.schema import schema
-from taskd.supervisor.process_tree import descendants
+from taskd.integrations.forwarder.schema import schema
+from taskd.worker.supervisor.process_tree import descendants
 from tests.support.cluster import eventually
 
 ADMIN = "admin"

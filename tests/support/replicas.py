@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.integration.history import History, Report
+from tests.e2e.history import History, Report
 from tests.support.cluster import HANDLERS, LOOPBACK, Cluster, Daemon, eventually, free_port
 from tests.support.lan import Lan
 

@@ -22,18 +22,18 @@ from taskd.core.effects import Begin
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, Term
-from taskd.runner.base import WorkerContext, base_environment
-from taskd.runner.commands import CommandRunner, held_notes
-from taskd.runner.output.output import Output
-from taskd.runner.output.retention import Stream
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.supervisor.main import SupervisorSettings
-from taskd.supervisor.messages import Configure, Connect
-from taskd.supervisor.process_tree import name_of
-from taskd.supervisor.shim.process import SHIM_NAME
-from taskd.supervisor.workdirs import remove_contents
-from taskd.system import subprograms
+from taskd.util.system import subprograms
 from taskd.version import VERSION
+from taskd.worker.runner.base import WorkerContext, base_environment
+from taskd.worker.runner.commands import CommandRunner, held_notes
+from taskd.worker.runner.output.output import Output
+from taskd.worker.runner.output.retention import Stream
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.main import SupervisorSettings
+from taskd.worker.supervisor.messages import Configure, Connect
+from taskd.worker.supervisor.process_tree import name_of
+from taskd.worker.supervisor.shim.process import SHIM_NAME
+from taskd.worker.supervisor.workdirs import remove_contents
 
 WAIT_S = 20.0  # Never reached, unless something is broken.
 USER = "nobody"  # whom tasks run as if not as ourselves

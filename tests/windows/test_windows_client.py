@@ -126,7 +126,7 @@ def test_ctrl_c_ends_a_wait_for_a_result(windows: WindowsPython) -> None:
 
 def test_a_console_gets_unicode_but_no_control_sequences(windows: WindowsPython) -> None:
     source = (
-        "import click\nfrom taskd.system import standard_streams\nstandard_streams.prepare_standard_streams()\n"
+        "import click\nfrom taskd.util.system import standard_streams\nstandard_streams.prepare_standard_streams()\n"
         "click.echo('gr\\u00f6\\u00dfe\\u2192\\x1b]0;title\\x07')"
     )
     ours, theirs = pty.openpty()

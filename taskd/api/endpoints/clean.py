@@ -27,11 +27,11 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import Conflict, Forbidden, short_list
 from taskd.files.directory_query import DirectoryId
-from taskd.formats.natural_order import natural_key
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.directories import Cleaned
 from taskd.schema.tasks import Selection
 from taskd.store.base import UNFINISHED, Query
+from taskd.util.formats.natural_order import natural_key
 
 OWNERS_LOGGED_MAX = 10
 

@@ -26,9 +26,9 @@ from taskd.curves.joining import AttemptSeries, curves_of
 from taskd.curves.queries import RecordedStream, SeriesQuery, StreamSeries
 from taskd.curves.series import of_both_streams
 from taskd.errors import Forbidden, NotFound, Unavailable
-from taskd.formats.limits import CURVE_POINTS_MAX
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.curves import CurveGap, TaskCurves
+from taskd.util.formats.limits import CURVE_POINTS_MAX
 
 TASKS_AT_ONCE = 8
 ATTEMPTS_MAX = 200

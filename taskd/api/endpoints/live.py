@@ -16,11 +16,11 @@ from taskd.api.task_views import parameters_of, task_view
 from taskd.api.visibility import viewer
 from taskd.core.tasks.arrays import is_array, is_entry
 from taskd.core.tasks.spec import TaskState, decode_spec
-from taskd.formats.causes import causes_of, own_values
-from taskd.formats.natural_order import natural_key
 from taskd.schema.live import Failure, Failures, Me
 from taskd.schema.tasks import TaskView
 from taskd.store.base import DOCTOR_ID_START, Query
+from taskd.util.formats.causes import causes_of, own_values
+from taskd.util.formats.natural_order import natural_key
 
 FAILURES_MAX = 1000
 FAILURES_AT_ONCE = 100  # Rows in memory at once. One row can have several MiB of params and output.

@@ -59,9 +59,9 @@ from taskd.core.tasks.spec import (
 )
 from taskd.core.tasks.sweeps import Sweep, SweepPart
 from taskd.errors import Conflict, Forbidden, TooLarge
-from taskd.formats.limits import IDS_MAX
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import RetriedTasks, RetryPlan, RetryRequest, Selection
+from taskd.util.formats.limits import IDS_MAX
 
 SELECTED_BYTES_MAX = 64 << 20  # Total size of the task specs that one call of `retry_selected` retries.
 # Each request about a sweep reads all its arrays, with their ranges of numbers.

@@ -28,11 +28,11 @@ from taskd.core.events import NewTask, RunLeftOut
 from taskd.core.tasks.schedule import OVERLAPS, Access, Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.errors import Conflict, Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
-from taskd.formats.cron import check_steps, find_next, find_zone, next_after
-from taskd.formats.values import duration_s
 from taskd.protocol.messages import METADATA_BYTES_MAX, MetadataRow, Role, id_text
 from taskd.schema.schedules import ScheduleList, ScheduleRequest, ScheduleView
 from taskd.schema.tasks import Accepted, Submission
+from taskd.util.formats.cron import check_steps, find_next, find_zone, next_after
+from taskd.util.formats.values import duration_s
 
 OWNER = TextLine("owner", "Whose schedule it is, for administrators", 255)
 

@@ -42,7 +42,6 @@ from taskd.core.tasks.history import HISTORY_ROWS_MAX
 from taskd.core.tasks.spec import FINAL, NOTIFY, TaskSpec, TaskState, decode_record
 from taskd.core.tasks.sweeps import running_text
 from taskd.errors import Conflict, DiskFull, InvalidRequest, NotFound, TaskdError, TooLarge, Unavailable
-from taskd.formats.limits import PAGE_TASKS_MAX, WAIT_S_MAX
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.problems import visible_problems
 from taskd.schema.tasks import (
@@ -58,6 +57,7 @@ from taskd.schema.tasks import (
     TaskView,
 )
 from taskd.store.base import Query
+from taskd.util.formats.limits import PAGE_TASKS_MAX, WAIT_S_MAX
 
 PLAN_MAX = 1000  # Tasks in one dry run. Few, because the answer is many times as large as the request.
 PLANNED_COMMANDS_MAX = 20

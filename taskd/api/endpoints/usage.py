@@ -11,10 +11,10 @@ from taskd.api.parameters import Choice, TextLine, parsed
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.visibility import viewer
 from taskd.errors import InvalidRequest
-from taskd.formats.natural_order import natural_key
-from taskd.formats.values import format_duration, format_instant, past_instant_utc
 from taskd.schema.usage import UsageReport, UsageRow
 from taskd.store.usage import GroupBy, UsageQuery, UsageSlice, UsageSums
+from taskd.util.formats.natural_order import natural_key
+from taskd.util.formats.values import format_duration, format_instant, past_instant_utc
 
 SINCE = TextLine("since", "The start: a duration before now such as 30d, or ISO 8601 with a zone. Default: 7d", 64)
 UNTIL = TextLine("until", "The end, in the same form. Default: now", 64)

@@ -26,9 +26,9 @@ from taskd.core.effects import Change
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import TaskState
 from taskd.errors import InvalidRequest, NotFound, Stopping, TooLarge
-from taskd.formats.limits import WAIT_S_MAX
 from taskd.protocol.messages import id_text
 from taskd.schema.tasks import Accepted, AcceptedResults, ProgressView, TaskResult, Waited, WaitRequest
+from taskd.util.formats.limits import WAIT_S_MAX
 
 # After this time the answer is started, so that no proxy takes the silence for a dead connection.
 SILENCE_S_MAX = 60.0

@@ -36,9 +36,9 @@ from taskd.errors import (
     Unauthorized,
     Unavailable,
 )
-from taskd.formats.limits import BODY_BYTES_MAX
-from taskd.net.http_connection import HttpConnection
-from taskd.system.user_directory import UserDirectory
+from taskd.transport.http_connection import HttpConnection
+from taskd.util.formats.limits import BODY_BYTES_MAX
+from taskd.util.system.user_directory import UserDirectory
 
 IDLE_TIMEOUT_S = 75.0  # Time for a request's headers to arrive, from the start of the connection or the last answer.
 STALLED_S = 60.0  # A client that stops reading an archive is disconnected after this time.

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from taskd.api.server.rate_limits import AnonymousConnections
 from taskd.errors import ConfigError
-from taskd.system.private_files import changing, read_private, save_private
+from taskd.util.system.private_files import changing, read_private, save_private
 
 HANDSHAKE_S = 5.0
 SHUTDOWN_S = 2.0

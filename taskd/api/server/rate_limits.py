@@ -9,7 +9,7 @@ from collections import Counter
 from typing import Generic, TypeVar
 
 from taskd.api.time_slicing import FairShare
-from taskd.net.token_bucket import TokenBucket
+from taskd.transport.token_bucket import TokenBucket
 
 BURST_S = 2.0  # A user's burst is this many seconds' worth of requests.
 USERS_KEPT = 1024

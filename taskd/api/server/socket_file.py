@@ -12,8 +12,8 @@ from pathlib import Path
 
 from taskd.api.server.unix_socket import open_socket
 from taskd.errors import ConfigError
-from taskd.formats.problem import Problem
-from taskd.system.own_thread import in_own_thread
+from taskd.util.formats.problem import Problem
+from taskd.util.system.own_thread import in_own_thread
 
 CHECK_S = 3.0
 

@@ -11,7 +11,7 @@ from taskd.api.server.rate_limits import RateLimit
 from taskd.api.server.tokens import Token, TokenFile, digest
 from taskd.api.service import Caller
 from taskd.errors import ConfigError, Overloaded, Unauthorized
-from taskd.system.named_path import NamedPath
+from taskd.util.system.named_path import NamedPath
 
 GUESSES_BURST = 20.0  # Wrong tokens that one address may send at once. Valid tokens are always accepted.
 GUESSES_PER_S = 1.0

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd.errors import ConfigError, NotFound
-from taskd.system.private_files import changing, read_private, save_private
+from taskd.util.system.private_files import changing, read_private, save_private
 
 Role = Literal["user", "admin", "read-only"]
 

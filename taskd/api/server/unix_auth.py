@@ -19,9 +19,9 @@ import struct
 
 from taskd.api.service import Caller
 from taskd.errors import Forbidden
-from taskd.system import linux, user_directory, user_pool
-from taskd.system.socket_group import command_to_add
-from taskd.system.user_directory import UserDirectory
+from taskd.util.system import linux, user_directory, user_pool
+from taskd.util.system.socket_group import command_to_add
+from taskd.util.system.user_directory import UserDirectory
 
 ADMIN_GROUP = "taskd-admin"
 

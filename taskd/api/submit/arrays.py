@@ -23,9 +23,9 @@ from taskd.core.tasks.arrays import BLOCK_BYTES_MAX, BLOCK_ITEMS, NUMBER_MAX
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, encode
 from taskd.errors import InvalidRequest, TooLarge
-from taskd.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
-from taskd.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders, item_placeholders, variable_of
 from taskd.schema.tasks import ArrayRequest, Submission
+from taskd.util.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
+from taskd.util.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders, item_placeholders, variable_of
 
 RANGES_MAX = 30_000
 COMMAS_MAX = 100_000  # Commas in the JSON of `items`, because decoding more items takes too long.

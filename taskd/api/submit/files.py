@@ -21,7 +21,6 @@ from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.files import after_files
 from taskd.files.archive import decompress
 from taskd.files.patterns import expand_braces, split_parents
-from taskd.formats.limits import INPUT_BYTES_MAX
 from taskd.schema.tasks import (
     FILES_MAX,
     CopiedFilesView,
@@ -31,6 +30,7 @@ from taskd.schema.tasks import (
     SubmitDirectory,
     TaskResult,
 )
+from taskd.util.formats.limits import INPUT_BYTES_MAX
 
 
 class _FilesOfResult(msgspec.Struct):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from taskd.errors import InvalidRequest
-from taskd.formats.limits import LIMIT_MAX
+from taskd.util.formats.limits import LIMIT_MAX
 
 NAME_CHARS_MAX = 255
 OWN = "own/"  # The beginning of the name of a limit that belongs to one owner.

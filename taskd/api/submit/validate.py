@@ -47,13 +47,13 @@ from taskd.core.tasks.spec import (
     to_thousandths,
 )
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
-from taskd.formats.limits import DURATION_S_MAX
-from taskd.formats.notify_address import check_form
-from taskd.formats.sizes import size_bytes
-from taskd.formats.urls import is_http_url, without_password
-from taskd.formats.values import duration_s, instant_utc, require_zone
 from taskd.protocol.messages import Role
 from taskd.schema.tasks import CONSTRAINTS_MAX, BackoffRequest, RetryRequest, Submission
+from taskd.util.formats.limits import DURATION_S_MAX
+from taskd.util.formats.notify_address import check_form
+from taskd.util.formats.sizes import size_bytes
+from taskd.util.formats.urls import is_http_url, without_password
+from taskd.util.formats.values import duration_s, instant_utc, require_zone
 
 ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
 ARGUMENTS_BYTES_MAX = 1 << 20  # Size of a command and its environment together: half of Linux's default limit.

@@ -31,8 +31,8 @@ not hold the cluster key, or task output beyond the last lines, which stays on t
 @pass_session
 def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
     """Write a consistent copy of a scheduler's state to FILE, while it is running."""
-    from taskd.formats.backup_file import BackupFile
-    from taskd.system.private_files import sync_directory
+    from taskd.util.formats.backup_file import BackupFile
+    from taskd.util.system.private_files import sync_directory
 
     path = Path(file)
     # The backup is checked and then renamed, which would replace a link, a pipe or a device.
@@ -98,7 +98,7 @@ def restore(
     from taskd.config import settings as config
     from taskd.daemon.admin.restore import not_restored, require_key
     from taskd.daemon.admin.restore import restore as put_in_place
-    from taskd.system import paths
+    from taskd.util.system import paths
 
     settings = config.load(None, os.environ, {"node.key_file": key_file} if key_file else {})
     require_key(config.key_path(settings))

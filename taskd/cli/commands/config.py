@@ -28,7 +28,7 @@ Examples:
 def check(argument: str | None, file: str | None, as_json: bool) -> None:
     """Find mistakes in the configuration before a daemon reads it."""
     from taskd.config import settings
-    from taskd.system import paths
+    from taskd.util.system import paths
 
     path = Path(argument or file or paths.config_file())
     defaults = settings.Config()
@@ -65,7 +65,7 @@ def show(file: str | None, as_json: bool) -> None:
 def _load(file: str | None) -> dict[str, Any]:
     """All settings by key, without passwords. Raises ConfigError."""
     from taskd.config import settings
-    from taskd.formats.urls import public_url, without_password
+    from taskd.util.formats.urls import public_url, without_password
 
     found = settings.load(file or None)
     values = {key: settings.value_of(found, key) for key in settings.SETTINGS}

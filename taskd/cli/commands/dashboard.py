@@ -46,8 +46,8 @@ def dashboard(session: Session, port: int | None, no_open: bool) -> None:
 async def _serve(session: Session, port: int, may_open: bool) -> None:
     """Serve the dashboard until SIGINT or SIGTERM arrives, or stdout loses its reader. Port 0 means any free port."""
     from taskd.client.files.task_files import TaskFiles
-    from taskd.web.gateway import Gateway
-    from taskd.web.session import CODE_S
+    from taskd.dashboard.gateway import Gateway
+    from taskd.dashboard.session import CODE_S
 
     loop = asyncio.get_running_loop()
     end = asyncio.Event()
@@ -80,7 +80,7 @@ async def _open_browser(address: str, files: ExitStack) -> bool:
     The address contains a login code, and all users can read the arguments of a process. So the browser receives a
     private file that redirects to the address. Closing `files` deletes that file.
     """
-    from taskd.web.session import CODE_S
+    from taskd.dashboard.session import CODE_S
 
     try:
         page = files.enter_context(_redirecting_page(address))
@@ -113,7 +113,7 @@ def _has_screen() -> bool:
 
 def _ssh_command(port: int) -> str:
     """The ssh command that forwards the port to the user's computer."""
-    from taskd.web.socket_owner import user_name
+    from taskd.dashboard.socket_owner import user_name
 
     # ssh sets the address and port of the client, then the address and port of this machine.
     *_, host, ssh_port = os.environ.get("SSH_CONNECTION", f"{socket.gethostname()} 22").split()

@@ -21,9 +21,9 @@ from taskd.cli.session import Session, daemon_beside, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.errors import TaskdError
-from taskd.formats.natural_order import natural_key
 from taskd.schema.cluster import ClusterView, Nodes, NodeView, SupervisorView
-from taskd.system import paths
+from taskd.util.formats.natural_order import natural_key
+from taskd.util.system import paths
 from taskd.version import VERSION
 
 LEVEL_CHARS = 4  # as in "warn"

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from taskd.cli.output import size_text
 from taskd.errors import TaskdError
-from taskd.system import mounts, paths
-from taskd.system.paths import is_in_memory
+from taskd.util.system import mounts, paths
+from taskd.util.system.paths import is_in_memory
 
 if TYPE_CHECKING:
     from taskd.config.settings import Config
@@ -117,7 +117,7 @@ def _load_settings(file: str | None, state_dir: str, installation: Installation)
 def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Finding:
     """Check that the cluster key exists and can be loaded."""
     from taskd.config.settings import key_path
-    from taskd.net.keyring import load_keys
+    from taskd.transport.keyring import load_keys
 
     path = key_path(settings)
     try:
@@ -266,7 +266,7 @@ def _interfaces(settings: Config) -> Finding:
     """Check that the configured network interfaces have an address that other machines can reach."""
     from ipaddress import ip_address
 
-    from taskd.net.discovery import lan_addresses
+    from taskd.discovery import lan_addresses
 
     addresses = lan_addresses(settings.network.interfaces)
     shown = ", ".join(addresses)
@@ -284,7 +284,7 @@ def _discovery(settings: Config) -> Finding:
     """Whether mDNS finds schedulers on the LAN. A scheduler on this machine must be among them."""
     if not settings.network.mdns:
         return Finding(OK, "discovery", "mDNS is off; schedulers are found by [network] join only")
-    from taskd.net.discovery import hears_schedulers, lan_addresses
+    from taskd.discovery import hears_schedulers, lan_addresses
 
     addresses = lan_addresses(settings.network.interfaces)
     try:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, Installation, look_at_machine
 from taskd.errors import ConfigError
-from taskd.system import paths
-from taskd.system.subprograms import own_command
+from taskd.util.system import paths
+from taskd.util.system.subprograms import own_command
 
 
 def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path = Path("/")) -> Iterator[Finding]:

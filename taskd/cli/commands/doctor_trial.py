@@ -19,9 +19,9 @@ from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
-from taskd.formats.natural_order import natural_key
 from taskd.schema.cluster import Nodes, NodeView
 from taskd.schema.tasks import Explanation
+from taskd.util.formats.natural_order import natural_key
 
 # The time limit for the test tasks. It is longer than a worker needs to find out that it is out of order.
 TIME_S_MAX = 30.0

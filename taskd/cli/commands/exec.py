@@ -17,7 +17,7 @@ from taskd.cli.selection import references
 from taskd.cli.session import Session, check_local, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Json
-from taskd.formats.value_lists import CHOICE
+from taskd.util.formats.value_lists import CHOICE
 
 
 @click.command(
@@ -134,7 +134,7 @@ def _exec_in_running_task(session: Session, whole_id: str, command: tuple[str, .
     from taskd.client.interactive.copying import copy_process
     from taskd.client.interactive.opening import STREAM_FAILED, StreamBroken, StreamRefused, open_stream
     from taskd.client.interactive.terminal import is_in_background, use_terminal
-    from taskd.ipc.stream_frames import FrameKind
+    from taskd.util.ipc.stream_frames import FrameKind
 
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):  # An exception lets the terminal be restored.
         signal.signal(number, lambda number, frame: sys.exit(128 + number))

@@ -12,8 +12,8 @@ from taskd.cli.selection import for_each, id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
-from taskd.formats.natural_order import natural_key
 from taskd.schema.tasks import Explanation, NodeFit
+from taskd.util.formats.natural_order import natural_key
 
 WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # The text of these reasons says how many tasks come first.
 

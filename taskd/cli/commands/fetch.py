@@ -16,7 +16,7 @@ from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import may_name_several
 from taskd.errors import NotFound
-from taskd.formats.value_lists import CHOICE
+from taskd.util.formats.value_lists import CHOICE
 
 
 @click.command(

@@ -13,7 +13,7 @@ from taskd.cli.output import clean, plural, print_lines, warn
 from taskd.cli.parameters import DURATION
 from taskd.client.request import RETRY_TIMEOUT_S
 from taskd.errors import ConfigError
-from taskd.formats.urls import FORWARD_URL_EXAMPLE, check_database_url
+from taskd.util.formats.urls import FORWARD_URL_EXAMPLE, check_database_url
 
 ROLE = "taskd-forward"  # The user of the systemd unit. PostgreSQL lets it in without a password, on the same machine.
 
@@ -63,7 +63,7 @@ def forward(
     if as_json and (sql is not None or not is_status):
         raise click.UsageError("--json goes with --status")
     if sql is not None:
-        from taskd.forwarder.schema import schema
+        from taskd.integrations.forwarder.schema import schema
 
         if url:
             check_database_url(url, FORWARD_URL_EXAMPLE)
@@ -78,7 +78,7 @@ def forward(
     from taskd.client.async_transport import AsyncTransport
 
     try:
-        from taskd.forwarder import forwarder
+        from taskd.integrations.forwarder import forwarder
     except ModuleNotFoundError as error:
         raise ConfigError(f"{error.name} is missing: {sys.executable} -m pip install {error.name}") from None
     if is_status:

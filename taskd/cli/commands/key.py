@@ -16,7 +16,7 @@ from taskd.cli.parameters import DURATION
 from taskd.errors import ConfigError
 
 if TYPE_CHECKING:
-    from taskd.net.keyring import Keys
+    from taskd.transport.keyring import Keys
 
 _RELOAD = "let the daemons of this machine read the key: taskd reload"
 _RESTART = "if taskd runs on this machine, restart it"  # A reload refuses the key of another cluster.
@@ -73,7 +73,7 @@ def show(role: str, path: Path) -> None:
 @_key_file
 def create(path: Path) -> None:
     """Create the key of a new cluster in advance. Otherwise the first scheduler creates it."""
-    from taskd.net.tls import SchedulerKey
+    from taskd.transport.tls import SchedulerKey
 
     if path.exists():
         raise ConfigError(f"{path} already exists. To replace the key of a cluster: taskd key rotate")
@@ -87,7 +87,7 @@ def create(path: Path) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print the fingerprints as JSON.")
 def fingerprint(path: Path, as_json: bool) -> None:
     """Show which key this machine has, without printing the key."""
-    from taskd.formats.values import format_instant
+    from taskd.util.formats.values import format_instant
 
     found = _load(path)
     if as_json:
@@ -119,7 +119,7 @@ def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]
     The next key of the same cluster, which `taskd key rotate` has made there, replaces the current one.
     """
     from taskd.install.key_file import store_key
-    from taskd.net.keyring import parse_keys
+    from taskd.transport.keyring import parse_keys
 
     if words:
         raise click.UsageError("type `taskd key import` alone, then paste the key: others can read your command line")
@@ -171,7 +171,7 @@ def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
     During the grace period, machines with the new key and machines with the old one can still connect. Machines
     without the new key are refused afterwards. With --grace 0, the old key stops working at the reload.
     """
-    from taskd.deploy.inventory import inventory_path
+    from taskd.install.deploy.inventory import inventory_path
 
     if is_only_here or given or not inventory_path().exists():
         _rotate_file(_key_path(given), grace)
@@ -179,7 +179,7 @@ def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
             note("if you have added machines with `taskd node add`, now type `taskd key rotate` without sudo")
         return
     with fleet_at_terminal() as fleet:
-        from taskd.deploy.rotate import rotate_everywhere
+        from taskd.install.deploy.rotate import rotate_everywhere
 
         rotate_everywhere(fleet, grace)
 
@@ -190,8 +190,8 @@ def _rotate_file(path: Path, grace: float | None) -> None:
     The old key stays valid for `grace` seconds. None means the setting [node] key_grace.
     """
     from taskd.config.settings import load
-    from taskd.formats.values import format_instant
-    from taskd.net.tls import SchedulerKey
+    from taskd.transport.tls import SchedulerKey
+    from taskd.util.formats.values import format_instant
 
     found = _load(path)
     if found.role == "worker":
@@ -225,7 +225,7 @@ def end_grace(path: Path) -> None:
 
 
 def _load(path: Path) -> Keys:
-    from taskd.net.keyring import load_keys
+    from taskd.transport.keyring import load_keys
 
     found = load_keys(path)
     if found is None:

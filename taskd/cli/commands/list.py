@@ -20,8 +20,8 @@ from taskd.client import endpoints
 from taskd.client.arrays import is_array
 from taskd.client.request import Deadline
 from taskd.errors import TaskdError
-from taskd.formats.limits import PAGE_TASKS_MAX
 from taskd.schema.tasks import Explanation, TaskView
+from taskd.util.formats.limits import PAGE_TASKS_MAX
 
 COUNT = 30
 EXPLAINED_MAX = 10

@@ -28,8 +28,8 @@ from taskd.cli.output import (
 from taskd.cli.session import Session, completion, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import short_id
-from taskd.formats.natural_order import natural_key
 from taskd.schema.cluster import GpuView, Nodes, NodeView
+from taskd.util.formats.natural_order import natural_key
 
 CLOCK_OFFSET_S_MAX = 1.0  # Larger differences between clocks are shown.
 DRAIN_POLL_S = 0.5

@@ -26,7 +26,7 @@ fails, the others are still added, and the exit code is 1.""",
 def add(hosts: tuple[str, ...], roles: tuple[Role, ...], join: tuple[str, ...], avoids_sudo: bool) -> None:
     """Install taskd as a service on other machines over ssh, and run a test task on each."""
     with fleet_at_terminal() as fleet:
-        from taskd.deploy.add import Addition
+        from taskd.install.deploy.add import Addition
 
         Addition(fleet, roles, join).run(hosts, avoids_sudo=avoids_sudo)
 
@@ -42,7 +42,7 @@ Running commands continue. If a machine is switched off, repeat the upgrade late
 def upgrade() -> None:
     """Make a backup, install this version on all machines added from here, and restart taskd on them."""
     with fleet_at_terminal() as fleet:
-        from taskd.deploy.upgrade import upgrade_machines
+        from taskd.install.deploy.upgrade import upgrade_machines
 
         upgrade_machines(fleet)
 
@@ -56,7 +56,7 @@ def remove(hosts: tuple[str, ...], is_forced: bool) -> None:
     Only the last 64 KiB of their tasks' output are kept. Save longer output first, with `taskd logs`.
     """
     with fleet_at_terminal() as fleet:
-        from taskd.deploy.remove import abandon_machines, remove_machines
+        from taskd.install.deploy.remove import abandon_machines, remove_machines
 
         if is_forced:
             abandon_machines(fleet, hosts)

@@ -13,9 +13,9 @@ from taskd.cli.parameters import Parsed, count
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Json
-from taskd.formats.limits import LIMIT_MAX
-from taskd.formats.values import format_rate, rate_per_s
 from taskd.schema.cluster import Limits, Queues, QueueView
+from taskd.util.formats.limits import LIMIT_MAX
+from taskd.util.formats.values import format_rate, rate_per_s
 
 
 def _queue_options(function: Callable[..., Any]) -> Callable[..., Any]:

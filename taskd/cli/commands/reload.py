@@ -7,7 +7,7 @@ import click
 from taskd.cli.output import clean, note, warn
 from taskd.cli.session import Session, daemon_beside, pass_session
 from taskd.client import endpoints
-from taskd.system.paths import ROLE_SOCKET_NAMES, answers
+from taskd.util.system.paths import ROLE_SOCKET_NAMES, answers
 
 
 @click.command("reload")

@@ -42,9 +42,9 @@ from taskd.client.draft import TaskDraft
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.client.zone import default_zone, local_zone
-from taskd.formats.values import format_instant
 from taskd.schema.schedules import ScheduleList, ScheduleRequest, ScheduleView
 from taskd.schema.tasks import Accepted
+from taskd.util.formats.values import format_instant
 
 EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh"
 FILE_FIELDS = {"send", "send_each", "data", "project"}

@@ -14,10 +14,10 @@ import click
 from taskd.cli.commands.start import ROLE, Role
 from taskd.cli.output import clean, note, print_json, print_table
 from taskd.errors import ConfigError
-from taskd.system.paths import places
+from taskd.util.system.paths import places
 
 if TYPE_CHECKING:
-    from taskd.deploy.program import Program
+    from taskd.install.deploy.program import Program
     from taskd.install.steps import Steps
     from taskd.install.system_service import SystemService
     from taskd.install.user_service import UserService
@@ -83,7 +83,7 @@ def install(
     from taskd.install.report import lines_after_install
     from taskd.install.request import InstallRequest
     from taskd.install.steps import Steps
-    from taskd.net.keyring import parse_keys
+    from taskd.transport.keyring import parse_keys
 
     given = {"network.join": list(join), "node.cluster": cluster, "worker.task_user": task_user}
     values = {key: value for key, value in given.items() if value}
@@ -138,8 +138,8 @@ def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | U
     """
     import pwd
 
-    from taskd.deploy.machine_facts import survey
-    from taskd.deploy.shell import MachineShell
+    from taskd.install.deploy.machine_facts import survey
+    from taskd.install.deploy.shell import MachineShell
     from taskd.install.system_service import SystemService
     from taskd.install.takeover import user_template
     from taskd.install.user_service import UserService
@@ -202,9 +202,9 @@ def _checked_program(steps: Steps, programs: Path, given: str) -> str:
 
 def _copy_running_program(steps: Steps, roles: tuple[Role, ...]) -> str:
     """Copy the running taskd to the service's directory of programs, and return the command of the copy."""
-    from taskd.deploy.machine import ManagedMachine
-    from taskd.deploy.program import Program
-    from taskd.deploy.shell import MachineShell
+    from taskd.install.deploy.machine import ManagedMachine
+    from taskd.install.deploy.program import Program
+    from taskd.install.deploy.shell import MachineShell
 
     here = ManagedMachine(MachineShell(), avoids_sudo=True)
     here.scope = "system" if _is_for_system(steps) else "user"
@@ -225,8 +225,8 @@ def _check_handlers(steps: Steps, program: Program, roles: tuple[Role, ...]) -> 
     import shlex
 
     from taskd.config import settings
-    from taskd.deploy.handler_imports import lost_in_copy, requirements_of
-    from taskd.system.subprograms import is_self_contained
+    from taskd.install.deploy.handler_imports import lost_in_copy, requirements_of
+    from taskd.util.system.subprograms import is_self_contained
 
     if is_self_contained():
         return
@@ -267,7 +267,7 @@ The service runs each owner's tasks as a separate system user. Each worker has 6
 @click.option("--json", "as_json", is_flag=True, help="Print the users as JSON.")
 def users(*, as_json: bool) -> None:
     """List which system user runs whose tasks on this machine."""
-    from taskd.system.user_pool import Leases
+    from taskd.util.system.user_pool import Leases
 
     leases = Leases().all()
     if as_json:

@@ -35,9 +35,9 @@ from taskd.client import endpoints
 from taskd.client.arrays import is_array
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
-from taskd.formats.deletions import deletion_text
 from taskd.schema.directories import DirectoryListing
 from taskd.schema.tasks import AttemptView, Explanation, LeftFilesView, StoredFiles, TaskDetail
+from taskd.util.formats.deletions import deletion_text
 
 TAIL_LINES = 10
 FILES_SHOWN_MAX = 20

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from taskd.slurm.installation import COMMANDS, write_commands
+from taskd.integrations.slurm.installation import COMMANDS, write_commands
 
 
 @click.group("slurm")

@@ -12,7 +12,7 @@ import click
 
 from taskd.cli.output import plural, print_json
 from taskd.errors import ConfigError
-from taskd.formats.urls import without_password
+from taskd.util.formats.urls import without_password
 
 
 @click.group("store")
@@ -51,7 +51,7 @@ and start them. Workers keep running meanwhile.""",
 def move(url: str, state_dir: str | None, *, back: bool) -> None:
     """Move the tasks of this scheduler into the database at URL."""
     from taskd.config import settings as config
-    from taskd.system import paths
+    from taskd.util.system import paths
 
     directory = Path(state_dir or config.load(None, os.environ, {}).node.state_dir or paths.places().state)
     if back:

@@ -37,7 +37,7 @@ from taskd.client.draft import HttpField, TaskDraft
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.errors import TaskdError
-from taskd.formats.limits import AT_ONCE_MAX, ENTRIES_MAX
+from taskd.util.formats.limits import AT_ONCE_MAX, ENTRIES_MAX
 
 if TYPE_CHECKING:
     from taskd.client.files.fetched_files import FetchedFiles

@@ -42,7 +42,7 @@ def supervisor(user: str, submitters: str, directory: str, allow_user: str, proc
     import pwd
 
     from taskd.errors import ConfigError
-    from taskd.supervisor.main import SupervisorSettings, become
+    from taskd.worker.supervisor.main import SupervisorSettings, become
 
     if os.geteuid() != 0:
         raise ConfigError("the supervisor must run as root, because it starts tasks as other users")

@@ -82,7 +82,7 @@ def create(
 
     The token is shown only once: this machine keeps a digest of it. Anyone who can read the file acts as that user.
     """
-    from taskd.system.private_files import save_private
+    from taskd.util.system.private_files import save_private
 
     if expires == 0:
         raise click.UsageError("--expires 0 would never be valid. For a token that never expires, leave out --expires")

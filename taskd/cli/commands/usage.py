@@ -13,8 +13,8 @@ from taskd.cli.output import clean, plural, print_json, print_table, warn, wrapp
 from taskd.cli.parameters import Parsed
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.formats.values import format_instant, past_instant_utc
 from taskd.schema.usage import UsageReport, UsageRow
+from taskd.util.formats.values import format_instant, past_instant_utc
 
 HEADINGS = ("TASKS", "ATTEMPTS", "CPU HOURS", "USED", "GPU HOURS", "GiB HOURS", "AT PEAK")
 

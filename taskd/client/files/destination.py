@@ -29,8 +29,8 @@ from taskd.files.patterns import ANY_DIRECTORIES, for_any_entry, matches, split_
 from taskd.files.results import State, result_name, state_of
 from taskd.files.tar import PERMISSIONS, Header
 from taskd.files.writing import replace_file
-from taskd.formats.placeholders import Placeholders, item_placeholders
 from taskd.schema.tasks import UNFINISHED
+from taskd.util.formats.placeholders import Placeholders, item_placeholders
 
 
 class Destination(NamedTuple):

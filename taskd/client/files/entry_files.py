@@ -23,9 +23,9 @@ from taskd.client.files.parts import LARGE_BYTES
 from taskd.errors import InvalidRequest
 from taskd.files.archive import HashingWriter, Member, Sink, write
 from taskd.files.tar import BLOCK_BYTES
-from taskd.formats.limits import ENTRIES_MAX
-from taskd.formats.placeholders import Placeholders, fill_item
 from taskd.schema.tasks import ENTRY_PATHS_MAX
+from taskd.util.formats.limits import ENTRIES_MAX
+from taskd.util.formats.placeholders import Placeholders, fill_item
 
 HEADERS_BYTES = 6 * BLOCK_BYTES  # About what an archive of one file takes in addition to the content.
 # Joined archives get larger if there would be more than this many. At most twice as many result, which the API allows.

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from taskd.client.answers import Result
 from taskd.errors import InvalidRequest
-from taskd.formats.placeholders import NAME_PATTERN, PARTS, Placeholders
+from taskd.util.formats.placeholders import NAME_PATTERN, PARTS, Placeholders
 
 _PLACEHOLDER = re.compile(rf"(?<!\{{)\{{((?:{NAME_PATTERN})?(?:\.(?:{'|'.join(PARTS)}))?)\}}")
 

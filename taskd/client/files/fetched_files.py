@@ -36,8 +36,8 @@ from taskd.errors import FilesDeleted, Forbidden, NotFound, TaskdError, short_li
 from taskd.files.archive import decompress
 from taskd.files.tar import BLOCK_BYTES
 from taskd.files.writing import make_durable, remove_partial_files
-from taskd.formats.values import format_duration
 from taskd.schema.tasks import UNFINISHED, FilesView
+from taskd.util.formats.values import format_duration
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
 NAMED_MAX = 4  # The most files that one sentence names.

@@ -26,9 +26,9 @@ from taskd.client.transport import Transport
 from taskd.errors import DirectoryGone, Forbidden, WorkerUnreachable
 from taskd.files.archive import decompress, read_headers
 from taskd.files.patterns import is_literal, matches
-from taskd.formats.placeholders import Placeholders, as_pattern, fill_item
 from taskd.schema.directories import LOCATED_MAX, DirectoryView, PackedFiles
 from taskd.schema.tasks import TaskDetail
+from taskd.util.formats.placeholders import Placeholders, as_pattern, fill_item
 
 TRIES_MAX = 3  # A transfer breaks off if the leader fails, or if the command shortens a file meanwhile.
 _WITHOUT_DIRECTORY = (DirectoryGone.code, WorkerUnreachable.code, Forbidden.code)

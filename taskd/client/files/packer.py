@@ -25,7 +25,7 @@ from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSyst
 from taskd.client.request import words_of
 from taskd.client.transport import Transport
 from taskd.files.archive import Sink
-from taskd.formats.limits import INPUT_BYTES_MAX, PROCESSOR_PATTERN
+from taskd.util.formats.limits import INPUT_BYTES_MAX, PROCESSOR_PATTERN
 
 ENTRY_INPUT_BYTES_MAX = 32 << 10  # The limit is lower for arrays, because each entry has a copy.
 PENDING_MAX = 10_000  # The most records that wait for the ids of their tasks.

@@ -46,7 +46,7 @@ from taskd.errors import (
 from taskd.files.archive import SIZE_CHECK_NAME, WHILE_FETCHING_QUERY, HashingWriter
 from taskd.files.patterns import expand_braces
 from taskd.schema.tasks import TaskDetail
-from taskd.system.paths import files_socket
+from taskd.util.system.paths import files_socket
 
 # The most rounds of uploads for one submission. Several are needed if the leader changes meanwhile.
 UPLOAD_ROUNDS_MAX = 6

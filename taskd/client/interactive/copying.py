@@ -16,7 +16,7 @@ from taskd.client.interactive.opening import (
     read_fields,
     wait_for,
 )
-from taskd.ipc.stream_frames import CHUNK_BYTES, FrameKind, StreamEnd
+from taskd.util.ipc.stream_frames import CHUNK_BYTES, FrameKind, StreamEnd
 
 SILENCE_S = 120.0
 CHECK_S = 1.0

@@ -13,8 +13,8 @@ from taskd.client.request import Json
 from taskd.client.transport import Transport
 from taskd.client.wait_notes import WaitNotes
 from taskd.errors import TaskdError
-from taskd.ipc.stream_frames import FrameKind, StreamEnd, request_head
-from taskd.system import paths
+from taskd.util.ipc.stream_frames import FrameKind, StreamEnd, request_head
+from taskd.util.system import paths
 
 ANSWER_TIMEOUT_S = 20.0
 STREAM_FAILED = 125  # The exit code if taskd fails, and not the command.
@@ -52,7 +52,7 @@ class OpenStream(NamedTuple):
 def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStream:
     """Open a stream to the shim of a running task, through the local daemon, and wait until the shim accepts it.
 
-    `request` has the fields of `OpenRequest` in supervisor/shim/sessions.py.
+    `request` has the fields of `OpenRequest` in worker/supervisor/shim/sessions.py.
 
     Raises ApiError, NoDaemon, ConnectionLost, StreamBroken, StreamRefused.
     """

@@ -12,7 +12,7 @@ from taskd.client.errors import ApiError
 from taskd.client.interactive.opening import OpenStream, StreamRefused, open_stream, wait_for, wait_until_running
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
-from taskd.ipc.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, LOOPBACK, FrameKind, reset_at_close
+from taskd.util.ipc.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, LOOPBACK, FrameKind, reset_at_close
 
 CONNECTIONS_MAX = 100  # Further connections wait.
 PAUSE_S_MIN = 0.2

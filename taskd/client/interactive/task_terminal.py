@@ -10,7 +10,7 @@ from taskd.client.interactive.opening import StreamRefused, wait_until_running
 from taskd.client.interactive.terminal import use_terminal
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
-from taskd.ipc.stream_frames import TASK_TERMINAL
+from taskd.util.ipc.stream_frames import TASK_TERMINAL
 
 
 def use_task_terminal(transport: Transport, task_id: str, warn: Callable[[str], None]) -> None:

@@ -17,7 +17,7 @@ from taskd.client.interactive.copying import copy_process
 from taskd.client.interactive.opening import OpenStream, StreamBroken, open_stream
 from taskd.client.transport import Transport
 from taskd.errors import NoDaemon
-from taskd.ipc.stream_frames import FrameKind
+from taskd.util.ipc.stream_frames import FrameKind
 
 ATTACH_AGAIN_S = 300.0  # as long as the shim keeps a terminal without a client
 FIRST_ATTACH_S = 15.0

@@ -18,7 +18,7 @@ from taskd.client.project.requirements import path_of_url
 from taskd.errors import InvalidRequest
 from taskd.files import environment_archive
 from taskd.files.environment_archive import CondaList
-from taskd.formats.urls import without_login
+from taskd.util.formats.urls import without_login
 
 OLDEST_GLIBC = "2.17"  # micromamba itself needs this version.
 _GLIBC = re.compile(r"__glibc *>= *(2\.[0-9]+)")

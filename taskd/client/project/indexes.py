@@ -12,7 +12,7 @@ from typing import Any
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, uv_settings
 from taskd.client.project.requirements import Pin, options_in
 from taskd.errors import InvalidRequest
-from taskd.formats.urls import without_password
+from taskd.util.formats.urls import without_password
 
 INDEX_OPTIONS = ("--index-url", "--extra-index-url", "--find-links")  # of a requirements.txt
 Index = dict[str, Any]  # a table of `[[tool.uv.index]]`

@@ -22,7 +22,7 @@ from taskd.client.project.discovery import ENVIRONMENTS, Project, why_unreadable
 from taskd.client.project.indexes import plain_url
 from taskd.client.project.requirements import Pin, path_of_url
 from taskd.errors import InvalidRequest
-from taskd.system.uv_program import refuse_foreign_files
+from taskd.util.system.uv_program import refuse_foreign_files
 
 IN_EACH_ENVIRONMENT = frozenset({"pip", "setuptools", "wheel", "pkg-resources"})
 MODULES_COMPARED = 5

@@ -18,7 +18,7 @@ from pathlib import Path
 from taskd.errors import InvalidRequest
 from taskd.files.tar import Header
 from taskd.files.writing import make_durable, replace_file
-from taskd.system import paths
+from taskd.util.system import paths
 
 _URL = "https://conda.anaconda.org/conda-forge/{}/micromamba-2.9.0-0.tar.bz2"
 _BY_PROCESSOR = {  # conda's name for the platform, and the SHA-256 of the package

@@ -21,8 +21,8 @@ from packaging.specifiers import SpecifierSet
 from taskd.client.project.discovery import Project, read_metadata
 from taskd.client.project.indexes import default_index, option_lines
 from taskd.errors import InvalidRequest
-from taskd.system import paths
-from taskd.system.uv_program import find_uv, refuse_foreign_files, uv_variables
+from taskd.util.system import paths
+from taskd.util.system.uv_program import find_uv, refuse_foreign_files, uv_variables
 
 _PLAIN_OUTPUT = ("--no-header", "--no-annotate")
 _CHATTER = re.compile(

@@ -21,8 +21,8 @@ from taskd.core.tasks.spec import (
     decode_spec,
     sent_archives,
 )
-from taskd.formats.limits import ARCHIVE_NAME_PATTERN
 from taskd.protocol.messages import CheckpointCopy, TaskRow
+from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 _NAMES = re.compile(ARCHIVE_NAME_PATTERN.encode())
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.job_numbers import later_number
 from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec
-from taskd.formats.placeholders import Placeholders, as_pattern, fill_item, parameters_text
+from taskd.util.formats.placeholders import Placeholders, as_pattern, fill_item, parameters_text
 
 NUMBER_MAX = (1 << 24) - 1
 NAME_CHARS_MAX = 255

@@ -25,8 +25,8 @@ from taskd.core.tasks.spec import (
     encode,
 )
 from taskd.errors import TooLarge
-from taskd.formats.limits import MOMENT_MAX
 from taskd.protocol.messages import AttemptEnded, AttemptStarted
+from taskd.util.formats.limits import MOMENT_MAX
 
 SPEC_BYTES_MAX = 4 << 20
 ARRAY_SPEC_BYTES_MAX = 14 << 20  # An array has the items of its entries, but no attempts.

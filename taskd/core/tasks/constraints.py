@@ -9,7 +9,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from taskd.formats.sizes import size_bytes
+from taskd.util.formats.sizes import size_bytes
 
 Operator = Literal["=", "!=", ">=", "in", "not in", "has", "lacks"]
 

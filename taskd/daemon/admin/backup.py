@@ -15,12 +15,12 @@ import msgspec
 
 from taskd.daemon.logs import log
 from taskd.errors import Conflict, DatabaseDamaged, DiskFull, StoreError
-from taskd.formats.backup_file import FORMAT, READ_BYTES, Manifest, head, tail
-from taskd.formats.values import format_instant
 from taskd.protocol.messages import NodeInfo
 from taskd.store.sqlite.online_backup import DAMAGED_STATUS, Snapshot, describe
 from taskd.store.sqlite.store import SQLiteStore
-from taskd.system import subprograms
+from taskd.util.formats.backup_file import FORMAT, READ_BYTES, Manifest, head, tail
+from taskd.util.formats.values import format_instant
+from taskd.util.system import subprograms
 
 _NAME = "backup.tmp"
 

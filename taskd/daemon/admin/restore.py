@@ -15,13 +15,13 @@ from taskd.config.settings import Config, key_path, tokens_path
 from taskd.daemon.lost_state import expect_other_database
 from taskd.daemon.state_dir import Identity, StateDirectory, known_identity, write_identity
 from taskd.errors import Conflict, StoreError
-from taskd.formats.backup_file import BackupFile, Manifest
-from taskd.net.keyring import load_keys
-from taskd.net.tls import SchedulerKey
 from taskd.store.cluster_name import record_cluster, recorded_cluster
 from taskd.store.migrations import obsolete_format
 from taskd.store.sqlite.online_backup import adopt, checkpoint
 from taskd.store.sqlite.schema import MIGRATIONS
+from taskd.transport.keyring import load_keys
+from taskd.transport.tls import SchedulerKey
+from taskd.util.formats.backup_file import BackupFile, Manifest
 
 DATABASE = "taskd.db"
 _PARTS = ("", "-wal", "-shm", "-journal")  # The files of one SQLite database.

@@ -12,8 +12,8 @@ from taskd.api.streams import close_stream
 from taskd.daemon.logs import log
 from taskd.daemon.relay.inbox import Inbox, Incoming
 from taskd.errors import Forbidden, TaskdError, Unavailable
-from taskd.net.mesh import Mesh
 from taskd.protocol import messages as msg
+from taskd.transport.mesh import Mesh
 
 # The reader reports its progress after this many bytes, so that the stream never pauses.
 TAKEN_BYTES_MIN = msg.ANSWER_BYTES_AHEAD_MAX // 4

@@ -12,7 +12,7 @@ from taskd.api.failed_requests import FailedRequests
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.errors import InvalidRequest, NotFound, TaskdError, Unavailable
-from taskd.ipc.frames import framed, take_frames
+from taskd.util.ipc.frames import framed, take_frames
 
 PREFIX = "/internal/output/"
 ReadOutput = Callable[[bytes, int, str, int, bool], AsyncIterator[tuple[int, bytes]]]

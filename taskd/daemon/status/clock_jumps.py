@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from taskd.formats.problem import Problem
-from taskd.formats.values import format_duration
+from taskd.util.formats.problem import Problem
+from taskd.util.formats.values import format_duration
 
 JUMP_S_MIN = 10.0
 ACCEPTED_AFTER_S = 600.0  # A clock that stays where it has jumped to was probably corrected.

@@ -6,21 +6,21 @@ import shlex
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
-from taskd.core.leader.leader import Leader
-from taskd.core.leader.schedules import StuckSchedule
-from taskd.core.leader.stalls import find_deadlocks, idle_reservations, stalled_tasks
-from taskd.core.leader.worker_registry import KnownWorker
-from taskd.core.scheduler import Scheduler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_view import ClusterViews
 from taskd.errors import short_list
-from taskd.formats.problem import Problem
-from taskd.formats.values import format_duration
-from taskd.net.dial_errors import DialCause
-from taskd.net.mesh import PeerView
-from taskd.net.refused_nodes import VERSION_ADVICE
 from taskd.protocol.messages import id_text
+from taskd.scheduler.leader.leader import Leader
+from taskd.scheduler.leader.schedules import StuckSchedule
+from taskd.scheduler.leader.stalls import find_deadlocks, idle_reservations, stalled_tasks
+from taskd.scheduler.leader.worker_registry import KnownWorker
+from taskd.scheduler.scheduler import Scheduler
 from taskd.schema.problems import NO_LEADER
+from taskd.transport.dial_errors import DialCause
+from taskd.transport.mesh import PeerView
+from taskd.transport.refused_nodes import VERSION_ADVICE
+from taskd.util.formats.problem import Problem
+from taskd.util.formats.values import format_duration
 
 CLOCK_OFFSET_S_MAX = 1.0  # With a larger offset between clocks, times from different nodes are confusing.
 RECONNECT_S = 10.0  # A node gets this time to restart, or to find a new leader, before it counts as lost.

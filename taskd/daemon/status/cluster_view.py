@@ -11,12 +11,6 @@ import msgspec
 
 from taskd.api.service import HandlerDefaults, ParamsCheck
 from taskd.core import events as ev
-from taskd.core.disk.metadata import MetadataTable
-from taskd.core.disk.nodes import AWAY_MAX_S
-from taskd.core.leader.policy import NORMAL
-from taskd.core.leader.worker_registry import KnownWorker
-from taskd.core.replication.standby_tracker import StandbyView
-from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.slots import SLOT_PARTS
 from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, TaskSpec, TaskState
@@ -24,12 +18,13 @@ from taskd.core.tasks.worker_refusals import kinds_of
 from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import usage_view
-from taskd.formats.problem import Problem
-from taskd.formats.sizes import format_size
-from taskd.net.dial_errors import DialCause
-from taskd.net.mesh import PeerView
 from taskd.protocol.messages import MetadataKind, NodeInfo
-from taskd.runner.supervisor_client import SupervisorClient
+from taskd.scheduler.disk.metadata import MetadataTable
+from taskd.scheduler.disk.nodes import AWAY_MAX_S
+from taskd.scheduler.leader.policy import NORMAL
+from taskd.scheduler.leader.worker_registry import KnownWorker
+from taskd.scheduler.replication.standby_tracker import StandbyView
+from taskd.scheduler.scheduler import Scheduler
 from taskd.schema.cluster import (
     ClusterView,
     HandlerView,
@@ -42,7 +37,12 @@ from taskd.schema.cluster import (
     SupervisorView,
 )
 from taskd.store.usage import WorkerSize
+from taskd.transport.dial_errors import DialCause
+from taskd.transport.mesh import PeerView
+from taskd.util.formats.problem import Problem
+from taskd.util.formats.sizes import format_size
 from taskd.version import VERSION
+from taskd.worker.runner.supervisor_client import SupervisorClient
 
 NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas requires one"
 NO_COPY = "new tasks are refused: min_replicas requires a copy, and the database has no synchronous_standby_names"

@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from taskd.api.bodies import encode
 from taskd.api.service import Caller
-from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import Outcome
 from taskd.daemon.shell import Shell
 from taskd.daemon.status.summary import TaskRates, digest, why_tasks_wait
+from taskd.scheduler.scheduler import Scheduler
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveWait
 from taskd.schema.problems import ProblemView, visible_problems

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from taskd.api.task_views import command_text
-from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import Usage, id_text
+from taskd.scheduler.leader.worker_registry import KnownWorker
 from taskd.schema.cluster import GpuView, NodeTask, UsageView
 
 TASKS_MAX = 10  # Tasks listed for one node. The limit keeps a list of a thousand nodes quick.

@@ -12,14 +12,14 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from taskd.core.leader.worker_registry import KnownWorker
-from taskd.core.scheduler import Scheduler
-from taskd.core.stats import SECONDS_BOUNDS, Histogram
 from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import gpus_outside, used_amounts
-from taskd.net.mesh import PeerView
+from taskd.scheduler.leader.worker_registry import KnownWorker
+from taskd.scheduler.scheduler import Scheduler
+from taskd.scheduler.stats import SECONDS_BOUNDS, Histogram
 from taskd.schema.problems import ProblemView
+from taskd.transport.mesh import PeerView
 from taskd.version import VERSION
 
 _Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)

@@ -17,10 +17,10 @@ from taskd.core.effects import AnnounceNode
 from taskd.daemon.logs import log, log_bug
 from taskd.daemon.shell import Shell
 from taskd.daemon.status.cluster_problems import ClusterProblems, Found
-from taskd.formats.problem import Problem
-from taskd.net.mesh import PeerView
 from taskd.protocol.messages import NODE_PROBLEMS_MAX
 from taskd.schema.problems import ProblemView
+from taskd.transport.mesh import PeerView
+from taskd.util.formats.problem import Problem
 
 CHECK_S = 2.0
 # The list is limited because it is in many answers, and one worker key is enough to connect thousands of nodes.

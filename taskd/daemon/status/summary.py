@@ -8,16 +8,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from taskd.core.leader.explain import explain_ready
-from taskd.core.leader.worker_registry import KnownWorker
-from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT
 from taskd.daemon.status.machine_view import gpus_outside, node_owners, used_amounts, used_totals
-from taskd.formats.natural_order import natural_key
 from taskd.protocol.messages import id_text
+from taskd.scheduler.leader.explain import explain_ready
+from taskd.scheduler.leader.worker_registry import KnownWorker
+from taskd.scheduler.scheduler import Scheduler
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveNode, LiveOwner, LiveWait
+from taskd.util.formats.natural_order import natural_key
 
 CLASSES_MAX = 50  # The reason for waiting is computed for this many scheduling classes.
 OWNERS_MAX = 100

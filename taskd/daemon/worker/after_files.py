@@ -17,8 +17,8 @@ from taskd.errors import Forbidden, ProtocolError, TooLarge
 from taskd.files.after_files import append, directory_of
 from taskd.files.archive import decompress
 from taskd.files.copies.copied_results import CopiedResults
-from taskd.formats.limits import ARCHIVE_NAME_PATTERN
 from taskd.schema.tasks import CopiedFilesView
+from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 LINES_BYTES = 256 << 10  # Results that are read in one step.
 COPY_INDEX_BYTES_MAX = 64 << 20  # The daemon sends no heartbeat while it decodes an index.

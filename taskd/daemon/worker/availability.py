@@ -14,13 +14,13 @@ from msgspec.structs import replace
 
 from taskd.config.hours import minutes_closed
 from taskd.core import events as ev
-from taskd.core.disk.nodes import AWAY_MAX_S
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell
 from taskd.errors import ConfigError
 from taskd.protocol.messages import ClosedBy, Offer
+from taskd.scheduler.disk.nodes import AWAY_MAX_S
 from taskd.schema.cluster import OwnWorker, PauseRequest
-from taskd.system.private_files import read_private, save_private
+from taskd.util.system.private_files import read_private, save_private
 
 # The clock is polled at this interval. A timer would be wrong after the clock is set or the computer sleeps.
 CHECK_S = 1.0

@@ -17,8 +17,8 @@ from pathlib import Path
 from taskd.config.settings import WorkerSection
 from taskd.core.tasks.spec import NOTIFY, THOUSANDTHS_PER_UNIT, to_thousandths
 from taskd.protocol.messages import HandlerInfo, Offer
-from taskd.system.memory import bytes_for_tasks
-from taskd.system.small_files import read_or_empty
+from taskd.util.system.memory import bytes_for_tasks
+from taskd.util.system.small_files import read_or_empty
 
 PIDS_DEFAULT = 32_768  # The kernel's process limit, used if no lower limit is found.
 

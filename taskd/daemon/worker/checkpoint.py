@@ -21,11 +21,11 @@ from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.worker.directories import STATES_S_MAX
 from taskd.errors import DiskFull, NotFound, Unavailable
 from taskd.files.directory_query import DirectoryId, LastUse, UseQuery
-from taskd.formats.limits import MOMENT_MAX
-from taskd.formats.values import format_instant
 from taskd.protocol.messages import id_text
-from taskd.runner.supervisor_client import SupervisorClient
 from taskd.schema.tasks import Checkpoint, CopyView, UsedDirectoryView
+from taskd.util.formats.limits import MOMENT_MAX
+from taskd.util.formats.values import format_instant
+from taskd.worker.runner.supervisor_client import SupervisorClient
 
 WRITEBACK_S = 60.0  # Linux has written a file to its disk after this time.
 

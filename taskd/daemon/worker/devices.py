@@ -20,7 +20,7 @@ from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, ErrorInfo, TaskSpec, error_info
 from taskd.protocol.messages import AttemptKey, Offer
-from taskd.supervisor.machine_check import MACHINE_ERROR
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
 WHOLE_DEVICE = THOUSANDTHS_PER_UNIT
 UUIDS_VARIABLE = "TASKD_RESOURCE_GPU_UUIDS"

@@ -7,10 +7,10 @@ import asyncio
 from taskd.api.time_slicing import FairShare
 from taskd.errors import Unavailable
 from taskd.files.directory_query import DirectoryQuery, FileQuery, StateQuery
-from taskd.runner.base import WorkerContext
-from taskd.runner.directory_reader import DirectoryReader
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.supervisor.messages import encode
+from taskd.worker.runner.base import WorkerContext
+from taskd.worker.runner.directory_reader import DirectoryReader
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.messages import encode
 
 READERS_MAX = 64
 OWNER_READERS_MAX = 8

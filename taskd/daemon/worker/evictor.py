@@ -24,14 +24,14 @@ from taskd.daemon.worker.task_archives import TaskArchives
 from taskd.files.eviction import DiskState, Rank, StoredItem, evict, surplus, unused
 from taskd.files.left_files import NO_USAGE, DiskUsage
 from taskd.fileserver.blob_store import OldArchive
-from taskd.formats.sizes import format_size
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.output.retention import OutputRetention
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.supervisor.disk_guard import PAUSE_S
-from taskd.supervisor.disk_room import measure_disk
-from taskd.supervisor.messages import LISTING_S_MAX, DiskContent, RoomMade, RoomWanted, TaskNeeds
-from taskd.supervisor.shim.task_setup import needed_keys
+from taskd.util.formats.sizes import format_size
+from taskd.worker.runner.output.retention import OutputRetention
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.disk_guard import PAUSE_S
+from taskd.worker.supervisor.disk_room import measure_disk
+from taskd.worker.supervisor.messages import LISTING_S_MAX, DiskContent, RoomMade, RoomWanted, TaskNeeds
+from taskd.worker.supervisor.shim.task_setup import needed_keys
 
 CHECK_S = 5.0  # for the disks of the daemon. The supervisor watches its own.
 DOWNLOAD_CHECK_S = 1.0  # while a download waits for files to leave

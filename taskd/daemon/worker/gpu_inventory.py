@@ -14,9 +14,9 @@ from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, MIXE
 from taskd.core.tasks.spec import to_thousandths
 from taskd.daemon.worker.devices import GpuSet
 from taskd.errors import short_list
-from taskd.formats.natural_order import natural_key
-from taskd.formats.problem import Problem
-from taskd.supervisor.messages import FoundGpu, GpuListing, GpuPlatform, GpusChecked
+from taskd.util.formats.natural_order import natural_key
+from taskd.util.formats.problem import Problem
+from taskd.worker.supervisor.messages import FoundGpu, GpuListing, GpuPlatform, GpusChecked
 
 MODEL_CHARS_MAX = 64
 PROGRAMS_NAMED_MAX = 5

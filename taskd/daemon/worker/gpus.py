@@ -12,8 +12,8 @@ from taskd.daemon.logs import log
 from taskd.daemon.worker.devices import Devices
 from taskd.daemon.worker.gpu_inventory import GpuInventory, GpuSetting, model_word, named_gpus
 from taskd.protocol.messages import GPU_OWNERS_MAX, GPUS_MAX, GpuUsage
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.supervisor.messages import FoundGpu, GpusChecked, QueryGpus
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.messages import FoundGpu, GpusChecked, QueryGpus
 
 PERIOD_S = 5.0
 # Time limit for one call of nvidia-smi. Without persistence mode, a call takes seconds on many GPUs.

@@ -25,10 +25,16 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import NOT_MOUNTED, Outcome, decode_report
 from taskd.daemon.logs import log
-from taskd.formats.problem import Problem
 from taskd.protocol.messages import AttemptEnded
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.supervisor.machine_check import MACHINE_ERROR, check_descriptors, check_disk, check_processes, disk_problem
+from taskd.util.formats.problem import Problem
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.machine_check import (
+    MACHINE_ERROR,
+    check_descriptors,
+    check_disk,
+    check_processes,
+    disk_problem,
+)
 
 CHECK_S = 3.0
 SUPERVISOR_CHECK_S = 8.0  # Interval between the supervisor's checks while all is well. Each check costs a fork.

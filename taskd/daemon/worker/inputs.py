@@ -34,7 +34,6 @@ from taskd.core.tasks.spec import (
     Report,
     error_info,
 )
-from taskd.core.worker.idle_time import NO_PROCESS
 from taskd.daemon.archive_access import ArchiveAccess
 from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
@@ -43,21 +42,22 @@ from taskd.daemon.worker.checkpoint import ResumePlanner
 from taskd.daemon.worker.task_archives import TaskArchives
 from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.errors import DiskFull, NotFound, TaskdError, TooLarge, Unavailable
-from taskd.formats.sizes import format_size
-from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted, id_text
-from taskd.runner.base import EndBuffer, OnProgress, ended, not_started
-from taskd.runner.secrets import SecretRefused, Secrets
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.supervisor.machine_check import MACHINE_ERROR
-from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
+from taskd.util.formats.sizes import format_size
+from taskd.util.ipc.frames import close_all
+from taskd.worker.runner.base import EndBuffer, OnProgress, ended, not_started
+from taskd.worker.runner.secrets import SecretRefused, Secrets
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.state.idle_time import NO_PROCESS
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
+from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
 BYTES_MAX = 1 << 30  # Size limit of one inputs file.
 REPORT_EVERY_S = 1.0  # An attempt that has its files sooner reports no phase.
 
 
 class Inputs:
-    """Attempts that need files before they start; see `TaskRunner` in runner/base.py."""
+    """Attempts that need files before they start; see `TaskRunner` in worker/runner/base.py."""
 
     def __init__(
         self,

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from taskd.client.handler.declaration import LoadProblem
 from taskd.config.settings import WorkerSection
 from taskd.core import events as ev
 from taskd.core.effects import Begin
@@ -36,29 +37,28 @@ from taskd.daemon.worker.thread_counts import with_thread_counts
 from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
-from taskd.formats.limits import HANDLER_ENTRY_POINTS
-from taskd.formats.problem import Problem
-from taskd.handler.declaration import LoadProblem
 from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded, AttemptStarted, Offer
-from taskd.runner.base import WorkerContext, base_environment
-from taskd.runner.commands import CommandRunner
-from taskd.runner.handlers.pool import HandlerPool
-from taskd.runner.http import DirectCalls, HttpRunner
-from taskd.runner.http_processes import CallsAsTaskUser
-from taskd.runner.output.output import Output
-from taskd.runner.output.retention import Stream
-from taskd.runner.python import PythonRunner
-from taskd.runner.runner import Runner
-from taskd.runner.secrets import Secrets
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.store.journal.journal import Journal
-from taskd.supervisor.cgroups import delegated
-from taskd.supervisor.main import SUBMITTER, SupervisorSettings
-from taskd.supervisor.messages import Configure, Connect
-from taskd.system import paths, user_pool
-from taskd.system.socket_group import USUAL_TASK_USER
-from taskd.system.user_directory import UserDirectory
+from taskd.util.formats.limits import HANDLER_ENTRY_POINTS
+from taskd.util.formats.problem import Problem
+from taskd.util.system import paths, user_pool
+from taskd.util.system.socket_group import USUAL_TASK_USER
+from taskd.util.system.user_directory import UserDirectory
 from taskd.version import VERSION
+from taskd.worker.journal.journal import Journal
+from taskd.worker.runner.base import WorkerContext, base_environment
+from taskd.worker.runner.commands import CommandRunner
+from taskd.worker.runner.handlers.pool import HandlerPool
+from taskd.worker.runner.http import DirectCalls, HttpRunner
+from taskd.worker.runner.http_processes import CallsAsTaskUser
+from taskd.worker.runner.output.output import Output
+from taskd.worker.runner.output.retention import Stream
+from taskd.worker.runner.python import PythonRunner
+from taskd.worker.runner.runner import Runner
+from taskd.worker.runner.secrets import Secrets
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.cgroups import delegated
+from taskd.worker.supervisor.main import SUBMITTER, SupervisorSettings
+from taskd.worker.supervisor.messages import Configure, Connect
 
 SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.
 

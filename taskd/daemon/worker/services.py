@@ -1,6 +1,6 @@
 """The HTTP services of [worker.services]. A worker offers the type of each service while it accepts connections.
 
-Failed calls are only listed here. The leader's circuit breakers keep further calls away (core/leader/breakers.py).
+Failed calls are only listed here. The leader's circuit breakers keep further calls away (scheduler/leader/breakers.py).
 
 The reasons for this design are in docs/decisions/0102-services-by-type.md.
 """
@@ -20,11 +20,11 @@ from msgspec.structs import replace
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, HttpCall, TaskSpec, error_info
 from taskd.daemon.logs import log
-from taskd.formats.problem import Problem
-from taskd.formats.urls import public_url
 from taskd.protocol.messages import AttemptKey, HandlerInfo
-from taskd.runner.http import CallResult, HttpCalls
-from taskd.system.own_thread import in_own_thread
+from taskd.util.formats.problem import Problem
+from taskd.util.formats.urls import public_url
+from taskd.util.system.own_thread import in_own_thread
+from taskd.worker.runner.http import CallResult, HttpCalls
 
 TICK_S = 0.5
 CHECK_S = 5.0  # The time between two checks of a service that accepts connections. Some servers log each check.

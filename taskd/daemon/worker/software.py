@@ -24,12 +24,12 @@ from taskd.core.tasks.constraints import SOFTWARE_LABEL
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, ErrorInfo, TaskSpec, error_info
 from taskd.daemon.logs import log
-from taskd.formats.problem import Problem
-from taskd.runner.base import base_environment
-from taskd.supervisor.machine_check import MACHINE_ERROR
-from taskd.system import subprograms
-from taskd.system.own_thread import in_own_thread
-from taskd.system.programs import SHELL
+from taskd.util.formats.problem import Problem
+from taskd.util.system import subprograms
+from taskd.util.system.own_thread import in_own_thread
+from taskd.util.system.programs import SHELL
+from taskd.worker.runner.base import base_environment
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
 CHECK_S = 3.0
 ANSWER_WAIT_S = 1.0  # Time to wait for a check. A slower check continues, and its previous result counts meanwhile.

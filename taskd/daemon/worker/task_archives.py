@@ -16,9 +16,9 @@ from time import monotonic
 from taskd.core.tasks.spec import Outcome, TaskSpec, decode_report
 from taskd.daemon.archive_access import ArchiveAccess, OnBytes
 from taskd.daemon.worker.unpacked_data import UnpackedData
-from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptEnded, AttemptKey
-from taskd.supervisor.machine_check import MACHINE_ERROR
+from taskd.util.ipc.frames import close_all
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
 VERIFY_S = 60.0  # A large file of functions is verified at most this often.
 QUICK_BYTES_MAX = 1 << 20  # So few bytes take a few milliseconds, and are verified for each attempt.

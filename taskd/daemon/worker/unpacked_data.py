@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from taskd.core.tasks.spec import TaskSpec
 from taskd.daemon.files import Files
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.supervisor.messages import DataParts
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.messages import DataParts
 
 KEPT_BYTES_MAX = 1 << 20  # A smaller archive stays. Tasks with little data then start without a question.
 CHECK_S = 1.0

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from taskd.protocol.messages import GpuUsage, Usage
-from taskd.system.small_files import read_or_empty
+from taskd.util.system.small_files import read_or_empty
 
 FIRST_S = 0.5  # Delay before the first report, because measuring the load takes two readings.
 PERIOD_S = 5.0

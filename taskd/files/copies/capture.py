@@ -30,7 +30,7 @@ from taskd.files.results import State, state_of
 from taskd.files.tar import NS_PER_S
 from taskd.files.writing import OnBytes
 from taskd.protocol.messages import PACKS_MAX
-from taskd.system import mounts
+from taskd.util.system import mounts
 
 NODES_MAX = 1_000_000
 FILE_BYTES_MAX = 1 << 40  # A sparse file can have petabytes, and its holes take room in the index too.

@@ -16,7 +16,7 @@ from taskd.errors import TaskdError
 from taskd.files.archive import Sink, WriteArchive
 from taskd.files.copies.index import CHUNK_BYTES, ChunkPlace, Pack
 from taskd.files.writing import write_content
-from taskd.formats.sizes import format_size
+from taskd.util.formats.sizes import format_size
 
 SPOOL = "spool"  # a file in the directory of the shim
 FREE_PER_SPOOLED = 3  # The spool grows only while the disk has this many times its size free.

@@ -21,7 +21,7 @@ from taskd.files.copies.index import INDEX_BYTES_MAX, PART_MISSING, ChunkPlace, 
 from taskd.files.left_files import WORK
 from taskd.files.patterns import matches
 from taskd.files.results import ResultSearch, SentTree, result_name, state_of
-from taskd.formats.limits import ARCHIVE_NAME_PATTERN
+from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 LINKS_MAX = 40  # On the way to one file, as in Linux.
 # Bounds for the search, because a few links to directories can make billions of paths.

@@ -14,10 +14,10 @@ from weakref import WeakSet
 import asyncpg
 
 from taskd.errors import DiskHangs, NoRoom, StoreError
-from taskd.formats.urls import STORE_URL_EXAMPLE, check_database_url
 from taskd.store.base import StoreUnavailable
 from taskd.store.postgres.client_files import read_client_files
-from taskd.system.named_path import NamedPath
+from taskd.util.formats.urls import STORE_URL_EXAMPLE, check_database_url
+from taskd.util.system.named_path import NamedPath
 
 CONNECT_S = 5.0  # The timeout for connecting to one server.
 

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from taskd.errors import NoRoom, Overloaded, StoreError
 from taskd.store.sqlite import wire
-from taskd.system.hangs import HangDetector
+from taskd.util.system.hangs import HangDetector
 
 PING_S = 2.0
 WAITING_MAX = 1000  # Callers that wait. This is far above normal use, so further requests are rejected.

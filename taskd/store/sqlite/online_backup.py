@@ -21,7 +21,7 @@ from msgspec import Struct
 from taskd.core.tasks.job_numbers import COUNTER
 from taskd.errors import DatabaseDamaged, StoreError
 from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, explain, open_reader, open_writer
-from taskd.system import linux
+from taskd.util.system import linux
 
 NICE = 10  # The backup process runs at a lower priority than the daemon.
 # Jobs that were submitted after a backup may still run, and scripts may still have their numbers. So a restore skips

@@ -24,7 +24,7 @@ from taskd.errors import DatabaseDamaged, NoRoom, StoreError
 from taskd.store.sqlite import changes, queries, wire
 from taskd.store.sqlite.reserve import Reserve, allocate_shared_memory
 from taskd.store.sqlite.schema import explain, open_reader, open_writer
-from taskd.system import failpoints
+from taskd.util.system import failpoints
 
 # A checkpoint runs when the write-ahead log has this many pages. The next commit waits for the checkpoint: 2 to 5 ms,
 # rarely 8.

@@ -29,7 +29,6 @@ from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.history import NotableRow
 from taskd.errors import DatabaseDamaged, StoreError
-from taskd.formats.problem import Problem
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import LeaderHeartbeat, Query, metadata_values
 from taskd.store.searches import newest_of, page_of
@@ -38,7 +37,8 @@ from taskd.store.sqlite.changes import CHANGING
 from taskd.store.sqlite.channel import Channel
 from taskd.store.sqlite.schema import explain, open_reader, prepare
 from taskd.store.usage import UsageQuery, UsageSlice
-from taskd.system import subprograms
+from taskd.util.formats.problem import Problem
+from taskd.util.system import subprograms
 
 CLOSE_S = 30.0  # Time for the last commit and checkpoint. Then the process is killed, which loses nothing durable.
 KILLED_S = 2.0  # Time for a killed process to exit. It stays for as long as its disk hangs.

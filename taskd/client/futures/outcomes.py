@@ -1,0 +1,147 @@
+"""Reads how the calls of a task have ended: their values, exceptions and warnings."""
+
+from __future__ import annotations
+
+import pickle
+import re
+import warnings
+from collections import deque
+from collections.abc import Callable, Iterable
+from concurrent.futures.process import BrokenProcessPool, _RemoteTraceback
+from functools import partial
+from io import BytesIO
+from linecache import getline
+from typing import Any
+
+from cloudpickle import cloudpickle
+
+from taskd.client.answers import Result
+from taskd.client.errors import TaskFailed
+
+# worker/runner/python_program.py writes these three forms.
+WireError = tuple[bytes, str, str, str]  # a pickle or nothing, the type, the message and the traceback
+WireWarning = tuple[bytes, str, str, int, str]  # a pickle or nothing, the text, the file, the line and the module
+WireOutcome = tuple[bytes | WireError, list[WireWarning]]  # with the pickle of the value if the call has returned
+
+READ_ONLY_NOTE = (
+    "taskd: if this array is a memmap or in shared memory, a call on another machine cannot write to it. "
+    "Return the values instead, or write to array.copy()."
+)
+
+_FRAME_WITHOUT_CODE = re.compile(r'(?m)^  File "(.+)", line (\d+), in .+$(?!\n    )')
+# For each source file, the registry in which `warnings` notes what it has shown.
+_shown_warnings: dict[str, dict[Any, Any]] = {}
+
+
+class WorkerCrashed(BrokenProcessPool):
+    """The process of a call crashed, ended itself or used too much memory. Other calls continue."""
+
+
+class InitializerRaised(BrokenProcessPool):
+    """The initializer raised an error."""
+
+
+class Outcomes:
+    """How the calls of one task have ended, in their order. They took `took_s` seconds together."""
+
+    def __init__(self, task_id: str, took_s: float, calls: Iterable[WireOutcome], stderr_bytes: int = 0) -> None:
+        self.took_s = took_s
+        self.stderr_bytes = stderr_bytes
+        self._task_id = task_id
+        self._calls = deque(calls)
+
+    def __len__(self) -> int:
+        return len(self._calls)
+
+    def pop(self) -> Any:
+        """Issue the warnings of the next call, and return its value or raise its exception."""
+        ending, issued = self._calls.popleft()
+        for warning in issued:
+            _issue(*warning)
+        if not isinstance(ending, bytes):
+            raise self._exception(*ending)
+        try:
+            return _load(ending)
+        except (Exception, SystemExit) as error:  # SystemExit would only end the thread that reads results.
+            raise BrokenProcessPool(f"the result cannot be read here: {error!r}") from error
+
+    def _exception(self, pickled: bytes, kind: str, message: str, traceback: str) -> BaseException:
+        """Rebuild a call's exception, with the worker's traceback as its cause. TaskFailed if unpickling fails."""
+        traceback = _FRAME_WITHOUT_CODE.sub(_with_source_line, traceback)
+        try:
+            error: BaseException = _load(pickled)
+        except (Exception, SystemExit):  # The user's exception class may raise anything.
+            error = TaskFailed(
+                f"{kind}: {message}", self._task_id, error_type=kind, error_message=message, traceback=traceback
+            )
+        if type(error) is ValueError and message.endswith("is read-only"):
+            error.add_note(READ_ONLY_NOTE)
+        error.__cause__ = _RemoteTraceback(f'\n"""\n{traceback}"""')  # type: ignore[arg-type]  # It takes text.
+        return error
+
+
+def error_of_task(result: Result) -> Exception:
+    """The error for all calls of a task that has ended without their outcomes."""
+    error = result.exception()
+    assert error is not None
+    if result.state == "timed_out":
+        return TimeoutError(error.message)
+    kinds = {"InitializerFailed": InitializerRaised, "ProcessEnded": WorkerCrashed}
+    kind = kinds.get(result.error.type if result.error else "")
+    return error if kind is None else kind(error.message)
+
+
+def _with_source_line(frame: re.Match[str]) -> str:
+    """Add the source line to a frame of a traceback. Workers do not have the text of scripts and notebooks."""
+    return f"{frame[0]}\n    {getline(frame[1], int(frame[2])).strip()}".rstrip()
+
+
+def _issue(pickled: bytes, text: str, file: str, line: int, module: str) -> None:
+    """Issue a warning from a worker. The filters of this program decide whether it is shown, ignored or raised."""
+    try:
+        warning = _load(pickled)
+    except Exception:  # The user's warning class may raise anything.
+        warning = UserWarning(text)
+    warnings.warn_explicit(warning, type(warning), file, line, module, _shown_warnings.setdefault(file, {}))
+
+
+def _load(pickled: bytes) -> Any:
+    return _ResultUnpickler(BytesIO(pickled)).load()  # This trusts the worker: see docs/explanation/security.md.
+
+
+class _ResultUnpickler(pickle.Unpickler):
+    """Leaves the classes of this program as they are.
+
+    A local class comes back by value. cloudpickle would recognise it, and overwrite its attributes with the copies.
+    """
+
+    _known_classes: set[type] | None = None
+
+    def find_class(self, module: str, name: str) -> Any:
+        """Look up a global as usual, but wrap cloudpickle's class builders so that they skip existing classes."""
+        found = super().find_class(module, name)
+        if module != cloudpickle.__name__:
+            return found
+        if self._known_classes is None:
+            self._known_classes = set()
+        if name in ("_make_skeleton_class", "_make_skeleton_enum"):
+            return partial(_find_or_make_class, self._known_classes, found)
+        if name == "_class_setstate":
+            return partial(_fill_new_class, self._known_classes, found)
+        return found
+
+
+def _find_or_make_class(known: set[type], make: Callable[..., type], *arguments: Any) -> type:
+    """Return this program's own class if cloudpickle tracks it, and add it to `known`. Otherwise make a new class."""
+    tracking_id = arguments[-2]
+    found: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id)
+    if found is None:
+        return make(*arguments)
+    known.add(found)
+    return found
+
+
+def _fill_new_class(known: set[type], set_state: Callable[..., object], cls: type, state: object) -> None:
+    """Set the attributes of an unpickled class, unless it is one of this program's own `known` classes."""
+    if cls not in known:
+        set_state(cls, state)

@@ -1,0 +1,288 @@
+"""Pickles functions and arguments for the processes on workers.
+
+Functions and classes of the main program are pickled by name, as the standard pool does it. main_program.py sends what
+these names stand for. Lambdas, nested functions and local classes are pickled by value, with cloudpickle.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import mmap
+import pickle
+import re
+import sys
+import typing
+import weakref
+from collections import ChainMap
+from collections.abc import Callable, Iterator
+from io import BytesIO
+from types import CodeType, FunctionType
+from typing import Any, ClassVar
+
+import cloudpickle
+from msgspec import Struct
+
+from taskd.client.futures import rebuild
+from taskd.client.futures.blobs import Blob, BlobCache
+from taskd.files.archive import Sink
+
+PROTOCOL = 5  # Python 3.9 can read protocol 5, which keeps the data of arrays apart from the pickle.
+FUNCTION_BYTES_MAX = 8 << 10  # The largest pickle that is repeated in each task. A larger pickle is sent as a file.
+# A pickle or an array that is in one task only is sent as a file if it is larger than this.
+ARGUMENTS_BYTES_MAX = 256 << 10
+BUFFERS_MAX = 8  # The most arrays of one pickle that are sent as files, because a task has a limited number of files.
+
+# Objects of libraries that must not be copied, by module and name: the generators behind functions such as
+# `random.gauss`, of which each process has its own, and markers that are compared by identity.
+SINGLETONS = (
+    ("random", "_inst"),
+    ("numpy.random.mtrand", "_rand"),
+    ("torch", "default_generator"),
+    ("dataclasses", "MISSING"),
+)
+
+NOTEBOOK_PACKAGES = ("IPython", "ipykernel")
+
+CachedFunction = type(functools.cache(abs))
+Reduced = Any  # What `__reduce__` returns, or NotImplemented for the way of the standard library.
+WirePickle = tuple[bytes | str, tuple[str, ...]]  # Data or the name of a file, and the names of the files of buffers.
+
+_GLOBAL_OPERATIONS = {"LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
+_LOOKS_UP_TEXT = {"globals", "eval", "exec", "query"}  # as in `globals()["rate"]` and `frame.query("a > @limit")`
+_IDENTIFIER = re.compile(r"[^\W\d]\w*")
+
+cloudpickle.register_pickle_by_value(rebuild)
+
+
+class Pickled(Struct, frozen=True, gc=False):
+    """A value as it was when it was pickled."""
+
+    data: bytes | Blob
+    buffers: tuple[Blob, ...] = ()
+
+    def blobs(self) -> tuple[Blob, ...]:
+        """The files that a process needs to load it."""
+        return self.buffers if isinstance(self.data, bytes) else (self.data, *self.buffers)
+
+    def for_process(self) -> WirePickle:
+        """The form that worker/runner/python_program.py reads."""
+        data = self.data if isinstance(self.data, bytes) else self.data.name
+        return data, tuple([buffer.name for buffer in self.buffers])
+
+
+class PickleOutput:
+    """Collects what a pickler writes. Large parts become blobs."""
+
+    def __init__(self, blobs: BlobCache) -> None:
+        self.file = BytesIO()
+        self.new_bytes = 0  # How much more memory is in use because of this pickle.
+        self._blobs = blobs
+        self._buffers: list[Blob] = []
+
+    def on_buffer(self, buffer: pickle.PickleBuffer) -> bool:
+        """The `buffer_callback` of a pickler: returns whether the data of an array stays inside the pickle."""
+        data = buffer.raw()
+        if len(data) <= ARGUMENTS_BYTES_MAX or len(self._buffers) == BUFFERS_MAX:
+            return True
+        self._buffers.append(self._blob(data))
+        return False
+
+    def finish(self, inline_bytes_max: int) -> Pickled:
+        """The finished pickle. It becomes a blob if it is larger than `inline_bytes_max`."""
+        data = self.file.getvalue()
+        if len(data) > inline_bytes_max:
+            return Pickled(self._blob(data), tuple(self._buffers))
+        self.new_bytes += len(data)
+        return Pickled(data, tuple(self._buffers))
+
+    def _blob(self, data: bytes | memoryview) -> Blob:
+        blob, is_new = self._blobs.get(data)
+        if is_new:
+            self.new_bytes += len(data)
+        return blob
+
+
+def main_globals() -> dict[str, Any]:
+    """The global variables of the main program, or of the notebook."""
+    return vars(sys.modules["__main__"])
+
+
+def name_in_main(value: object) -> str:
+    """The global variable of the main program through which pickle finds a function or class; empty if it does not."""
+    if not isinstance(value, FunctionType | type | CachedFunction | typing.NewType) or value.__module__ != "__main__":
+        return ""
+    return value.__qualname__.partition(".")[0] if _is_found_by_name(value) else ""  # type: ignore[union-attr]
+
+
+def _is_found_by_name(value: Any) -> bool:
+    """Whether looking up the value's module and qualified name, as pickle does, leads to this very object."""
+    found: object = sys.modules.get(value.__module__)
+    for part in getattr(value, "__qualname__", "").split("."):
+        found = getattr(found, part, None)
+    return found is value
+
+
+def _reduce_code(code: CodeType) -> Reduced:
+    """Pickle code with the name of its file, which tracebacks show."""
+    make, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
+    return make, tuple(code.co_filename if argument == "<dynamic-code>" else argument for argument in arguments)
+
+
+def _reduce_weak_dictionary(dictionary: Any) -> Reduced:
+    """Pickle a weak dictionary, such as the cache of `functools.singledispatch`."""
+    return type(dictionary), (dict(dictionary),)
+
+
+class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
+    """Pickles a function or arguments. Afterwards, `names` has the variables of the main program that they need.
+
+    `dump` raises whatever an object raises that cannot be pickled.
+    """
+
+    dispatch_table: ClassVar = ChainMap(
+        {
+            **cloudpickle.Pickler.dispatch_table.maps[0],
+            CodeType: _reduce_code,
+            weakref.WeakKeyDictionary: _reduce_weak_dictionary,
+            weakref.WeakValueDictionary: _reduce_weak_dictionary,
+        },
+        *cloudpickle.Pickler.dispatch_table.maps[1:],
+    )
+
+    def __init__(self, file: Sink, on_buffer: Callable[[pickle.PickleBuffer], bool]) -> None:
+        super().__init__(file, PROTOCOL, on_buffer)
+        self.names: set[str] = set()
+
+    def reducer_override(self, value: Any) -> Reduced:
+        """Pickle a function or class of the main program by name, and add that name to `names`. Copy anything else.
+
+        Pickle calls this for each object that is not of a basic type.
+        """
+        if name := name_in_main(value):
+            self.names.add(name)
+            return NotImplemented
+        return self.reduce_by_value(value)
+
+    def brings_value_of(self, name: str) -> bool:
+        """Whether a function is pickled together with this global variable. Never here: the snapshot has its value."""
+        return False
+
+    def reduce_by_value(self, value: Any) -> Reduced:
+        """How to make a copy of an object. What can be imported is still pickled by name."""
+        if isinstance(value, FunctionType) and value.__globals__ is main_globals():
+            return self._reduce_main_function(value)
+        if isinstance(value, CachedFunction | typing.NewType):
+            return _reduce_wrapper(value)
+        for module, name in SINGLETONS:
+            if module in sys.modules and value is vars(sys.modules[module]).get(name):
+                return getattr, (sys.modules[module], name)
+        if _is_warning_of_notebook(value):
+            # An empty class of the same name is enough, because nothing on a worker issues this warning.
+            return type, (value.__name__, (Warning,), {"__module__": value.__module__})
+        if _is_shared_array(value):
+            return _read_only(value).__reduce_ex__(PROTOCOL)
+        reduced = super().reducer_override(value)
+        return _reduce_class(value, reduced) if issubclass(type(value), type) else reduced
+
+    def _reduce_main_function(self, function: FunctionType) -> Reduced:
+        """Pickle a function of the main program by value, so that its globals are the worker's `__main__`.
+
+        All such functions then share their global variables, as they do here. The names that the function uses are
+        added to `names`.
+        """
+        self.names.update(_global_names(function.__code__))
+        self.globals_ref[id(function.__globals__)] = _MainGlobals()
+        reduced = self._dynamic_function_reduce(function)
+        _, attributes = reduced[2]
+        values = attributes["__globals__"]
+        attributes["__globals__"] = {name: value for name, value in values.items() if self.brings_value_of(name)}
+        return reduced
+
+
+class _MainGlobals:
+    """Becomes the global variables of `__main__` in the process that loads it."""
+
+    def __reduce__(self) -> Reduced:
+        return vars, (sys.modules["__main__"],)
+
+
+@functools.lru_cache(maxsize=4096)
+def _global_names(code: CodeType) -> frozenset[str]:
+    """The global variables that a function reads or writes, with the functions and classes inside it."""
+    return frozenset(_find_global_names(code))
+
+
+def _find_global_names(code: CodeType) -> Iterator[str]:
+    """Yield the global names in the bytecode. If it uses `eval` or the like, also every word in its constants."""
+    for instruction in dis.get_instructions(code):
+        if instruction.opname in _GLOBAL_OPERATIONS:
+            yield instruction.argval
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _find_global_names(constant)
+        elif _LOOKS_UP_TEXT.intersection(code.co_names):
+            yield from _IDENTIFIER.findall(str(constant))
+
+
+def _reduce_wrapper(value: Any) -> Reduced:
+    """Pickle a `functools.cache` function or a NewType by value, unless a worker can import it.
+
+    On their own, these objects can only be pickled by name.
+    """
+    if value.__module__ != "__main__" and _is_found_by_name(value):
+        return NotImplemented
+    if isinstance(value, typing.NewType):
+        return typing.NewType, (value.__name__, value.__supertype__), vars(value)
+    return rebuild.make_cached, (value.__wrapped__, value.cache_parameters())
+
+
+def _reduce_class(cls: Any, reduced: Reduced) -> Reduced:
+    """Complete cloudpickle's copy of a class: with slots, and for an enum with aliases and attributes of members."""
+    if reduced is NotImplemented:
+        return reduced
+    make, arguments, *rest = reduced
+    if make is cloudpickle.cloudpickle._make_skeleton_class:
+        if "__slots__" in vars(cls):
+            arguments[3]["__slots__"] = cls.__slots__  # This argument is the namespace of the class.
+        return rebuild.make_class, arguments, *rest
+    if make is cloudpickle.cloudpickle._make_skeleton_enum:
+        attributes, _ = class_state = rest[0]
+        attributes_by_member = {}
+        for name, member in cls.__members__.items():
+            arguments[3][name] = member.value  # This argument has the members of the enum.
+            attributes.pop(name, None)
+            attributes_by_member[name] = {key: item for key, item in vars(member).items() if not is_reserved(key)}
+        return make, arguments, (class_state, attributes_by_member), None, None, rebuild.fill_enum
+    return reduced
+
+
+def is_reserved(attribute: str) -> bool:
+    """Whether Python keeps its own data under this name, such as `__slotnames__` or the `_value_` of an enum."""
+    return (attribute.startswith("_") and attribute.endswith("_")) or attribute == "_abc_impl"
+
+
+def _is_warning_of_notebook(value: Any) -> bool:
+    """Whether this is a category of warnings of the notebook's kernel. scikit-learn sends all filters of warnings with
+    each call, and the kernel's filters name packages that a worker need not have."""
+    is_category = issubclass(type(value), type) and issubclass(value, Warning)
+    return is_category and value.__module__.partition(".")[0] in NOTEBOOK_PACKAGES
+
+
+def _is_shared_array(value: Any) -> bool:
+    """Whether this is a NumPy array in a mapped file or in shared memory, where other processes see what is written."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or type(value) not in (numpy.ndarray, numpy.memmap):
+        return False
+    while isinstance(value, numpy.ndarray | memoryview):
+        value = value.obj if isinstance(value, memoryview) else value.base
+    is_raw_array = type(getattr(value, "_wrapper", None)).__module__ == "multiprocessing.heap"
+    return isinstance(value, mmap.mmap) or is_raw_array
+
+
+def _read_only(array: Any) -> Any:
+    """A read-only view of a shared array. A call gets a copy, so its writes would be lost without an error."""
+    numpy = sys.modules["numpy"]
+    view = numpy.asarray(array, order=None if array.flags.f_contiguous else "C").view()
+    view.flags.writeable = False
+    return view

@@ -1,0 +1,144 @@
+"""Turns a batch into a task with its files, and the result of that task into outcomes."""
+
+from __future__ import annotations
+
+import pickle
+import re
+import sys
+from base64 import b64decode, b64encode
+from collections.abc import Iterable
+from contextlib import suppress
+from io import BytesIO
+from typing import Any
+
+from msgspec import Struct
+
+from taskd.client import submission
+from taskd.client.answers import Result
+from taskd.client.errors import TaskdError
+from taskd.client.files.task_files import TaskFiles
+from taskd.client.futures.batches import PickledCall
+from taskd.client.futures.blobs import Blob, BlobCache
+from taskd.client.futures.executor_files import ExecutorFiles
+from taskd.client.futures.module_upload import OwnModules
+from taskd.client.futures.outcomes import Outcomes
+from taskd.client.futures.serialization import ARGUMENTS_BYTES_MAX, PROTOCOL, Pickled
+from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
+
+# Matches the name of a file. A pickle in base64 begins with a "g", so it never matches.
+FILE_NAME = re.compile(ARCHIVE_NAME_PATTERN)
+DOWNLOADS_MAX = 3  # Attempts to download one result. A change of leaders breaks a download off.
+
+
+class Initializer(Struct, frozen=True):
+    """What each process loads and calls first."""
+
+    variables: Pickled | None
+    function_and_arguments: Pickled
+
+
+class TaskCodec:
+    """The tasks of one Executor. Its methods block while files move, and raise TaskdError."""
+
+    def __init__(
+        self,
+        files: TaskFiles,
+        blobs: BlobCache,
+        modules: OwnModules,
+        common: ExecutorFiles,
+        params: dict[str, Any],
+    ) -> None:
+        """All tasks share `params`, and the options and archives in `common`, which `files` has uploaded."""
+        self.initializer: Initializer | None = None
+        self._files = files
+        self._blobs = blobs
+        self._modules = modules
+        self._executor_files = common
+        self._params = params
+        self._uploaded_names: set[str] = set(common.archives)  # the names of the files that the cluster should have
+
+    def encode(self, calls: list[PickledCall], task_id: str) -> tuple[bytes, list[Blob]]:
+        """Upload the files of a task that the cluster lacks, and return the JSON of the task and its blobs.
+
+        The caller must keep the blobs until the task has ended, because the file of a dropped blob is released.
+        """
+        first = calls[0]
+        shared = {"function": first.function, "variables": first.variables.pickled}
+        if self.initializer is not None:
+            shared["initial_variables"] = self.initializer.variables
+            shared["initializer"] = self.initializer.function_and_arguments
+        work: dict[str, Any] = {"calls": [call.arguments.for_process() for call in calls]}
+        if "taskd.joblib" in sys.modules:
+            work["has_joblib_backend"] = True
+        modules = self._modules.archive()
+        blobs = [modules, *(blob for call in calls for blob in call.arguments.blobs())]
+        for name, pickled in shared.items():
+            if pickled is not None:
+                work[name] = pickled.for_process()
+                blobs += pickled.blobs()
+
+        params = {**self._params, "modules": modules.name}
+        data = pickle.dumps(work, PROTOCOL)
+        if len(data) > ARGUMENTS_BYTES_MAX:
+            blobs.append(self._blobs.get(data)[0])
+            params["work"] = blobs[-1].name
+        else:
+            params["work"] = b64encode(data).decode()
+        blobs = list(dict.fromkeys(blobs))
+        names = self._upload(blobs)
+        options = {"name": first.name, **self._executor_files.options, "id": task_id, "send": names}
+        return submission.head("python", options, params=params) + b"}", blobs  # `head` leaves the object open.
+
+    def _upload(self, blobs: Iterable[Blob]) -> list[str]:
+        """Upload the files that the cluster lacks. Returns the names for the task's field `send`."""
+        names = [*self._executor_files.send]
+        for name in self._executor_files.archives:
+            if name not in self._uploaded_names:
+                self._files.upload(name)
+                self._uploaded_names.add(name)
+        for blob in blobs:
+            if blob.name not in self._uploaded_names:
+                self._files.store(blob.data)
+                self._uploaded_names.add(blob.name)
+            names.append(blob.name)
+        return names
+
+    def on_files_lost(self, names: Iterable[str] | None) -> None:
+        """Note that the cluster lacks these files, so that they are uploaded again. None means any file."""
+        if names is None:
+            self._uploaded_names.clear()
+        else:
+            self._uploaded_names.difference_update(names)
+
+    def decode(self, result: Result) -> Outcomes:
+        """The outcomes in the result of a task. Large results are downloaded."""
+        text = result.result["calls"]
+        data = self._download(text) if FILE_NAME.fullmatch(text) else b64decode(text)
+        calls = pickle.loads(data)  # noqa: S301  # see docs/explanation/security.md
+        return Outcomes(result.id, result.result["took"], calls, result.result.get("stderr_bytes", 0))
+
+    def _download(self, name: str, tries: int = DOWNLOADS_MAX) -> bytes:
+        """Download a file of outcomes, with up to `tries` tries, and then let the cluster delete it."""
+        file = BytesIO()
+        try:
+            self._files.get(name, 0, file)
+        except TaskdError:
+            if tries == 1:
+                raise
+            return self._download(name, tries - 1)
+        self._release([name])
+        return file.getvalue()
+
+    def release_unused_files(self) -> None:
+        """Let the cluster delete the files that no call needs any more."""
+        self._release(self._blobs.take_unused())
+
+    def release_all_files(self) -> None:
+        """Release the files of an Executor that has ended. The archive of its modules stays for the next run."""
+        self._release([*self._blobs.take_unused(), *self._blobs.in_use()])
+
+    def _release(self, names: Iterable[str]) -> None:
+        with suppress(TaskdError):  # The cluster deletes the files later in any case.
+            for name in names:
+                self._uploaded_names.discard(name)
+                self._files.forget(name)

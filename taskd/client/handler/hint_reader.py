@@ -1,0 +1,292 @@
+"""Reads the JSON of one parameter into a value, according to its type hint.
+
+msgspec reads the JSON, unless the hint uses pydantic; then pydantic does. A hint that neither can use is an error.
+"""
+
+from __future__ import annotations
+
+import abc
+import dataclasses
+import enum
+import os
+import sys
+import types
+import typing
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from fractions import Fraction
+from pathlib import Path, PurePath
+from typing import Any, ClassVar
+
+import msgspec
+
+from taskd.util.formats.json_form import class_name, to_json
+
+_PYDANTIC_PACKAGES = ("pydantic", "pydantic_core", "annotated_types")
+_PYDANTIC_VERSION_MIN = (2, 12)  # The first version whose `validate_json` has `extra`.
+_SCALAR_NAMES = {str: "string", int: "integer", float: "number"}  # the names of these types in JSON Schema
+
+
+class HintReader:
+    """Reads the JSON of one parameter. `kind` is its type for msgspec, which is Raw if pydantic reads it."""
+
+    def __init__(self, hint: Any) -> None:
+        """Choose pydantic or msgspec for this hint. Raises NameError, TypeError, and whatever pydantic raises."""
+        self.kind: Any
+        self.read: Callable[[Any], Any]  # Raises msgspec.DecodeError.
+        parts = list(_parts_of(hint, seen=[]))
+        self.flag_names = {part.__name__ for part in parts if _is_subclass(part, enum.Flag)}
+        hint = _rewritten(hint, _list_for_iterable)
+        if "pydantic" in sys.modules and any(map(_is_from_pydantic, parts)):
+            self.kind = msgspec.Raw
+            self.read = _pydantic_reader(hint, parts)
+        else:
+            hint = _rewritten(hint, _without_paths_next_to_text)
+            self.kind = _rewritten(hint, _stand_in_for_enum)
+            self.read = decoder_for(self.kind)
+            _refuse_unknown_classes(self.kind)
+
+
+def decoder_for(kind: Any) -> Callable[[Any], Any]:
+    """A function that reads JSON text as this type of msgspec, and raises msgspec.DecodeError."""
+    return msgspec.json.Decoder(kind, dec_hook=_from_json).decode
+
+
+def schema_for(kind: Any) -> dict[str, Any]:
+    """The JSON Schema of a type of msgspec. Raises TypeError for a class that cannot be made from JSON."""
+    return msgspec.json.schema(kind, schema_hook=_schema_of)
+
+
+def is_pydantic_field(value: Any) -> bool:
+    fields = sys.modules.get("pydantic.fields")
+    return fields is not None and isinstance(value, fields.FieldInfo)
+
+
+# -- The parts of a hint -----------------------------------------------------------------------------------------------
+
+
+def _parts_of(hint: Any, seen: list[Any]) -> Iterator[Any]:
+    """A hint and all that it is made of, including the hints of fields. Raises NameError."""
+    yield hint
+    if any(hint is other for other in seen):  # A class or an alias can contain itself.
+        return
+    seen.append(hint)
+    for part in _direct_parts_of(hint):
+        yield from _parts_of(part, seen)
+
+
+def _direct_parts_of(hint: Any) -> list[Any]:
+    if origin := typing.get_origin(hint):
+        return [origin, *typing.get_args(hint)]
+    if isinstance(hint, type):
+        return _fields_of(hint)
+    if isinstance(hint, typing.NewType):
+        return [hint.__supertype__]
+    if hasattr(hint, "__value__"):  # An alias from the `type` statement.
+        return [hint.__value__]
+    return []
+
+
+def _fields_of(kind: type) -> list[Any]:
+    """The hints of the fields of a class, and each `pydantic.Field` that a dataclass has as a default."""
+    if _is_from_pydantic(kind):
+        return [field.annotation for field in getattr(kind, "__pydantic_fields__", {}).values()]
+    if dataclasses.is_dataclass(kind):
+        defaults = [field.default for field in dataclasses.fields(kind) if is_pydantic_field(field.default)]
+        return [*typing.get_type_hints(kind, include_extras=True).values(), *defaults]
+    if _is_only_for_msgspec(kind) or issubclass(kind, dict | tuple):  # TypedDict and NamedTuple
+        return list(typing.get_type_hints(kind, include_extras=True).values())
+    return []
+
+
+def _is_only_for_msgspec(part: Any) -> bool:
+    """Whether this is an attrs class or a Struct, which pydantic cannot read."""
+    return isinstance(part, type) and (hasattr(part, "__attrs_attrs__") or issubclass(part, msgspec.Struct))
+
+
+def _is_subclass(part: Any, base: type) -> bool:
+    return isinstance(part, type) and issubclass(part, base)
+
+
+# -- Hints that are read as other hints --------------------------------------------------------------------------------
+
+
+def _rewritten(hint: Any, rule: Callable[[Any], Any]) -> Any:
+    """Apply a rule to a hint and to all that is in its brackets. The fields of classes stay as they are."""
+    arguments = typing.get_args(hint)
+    new_arguments = tuple(_rewritten(argument, rule) for argument in arguments)
+    if new_arguments == arguments:
+        return rule(hint)
+    origin: Any = typing.Union if _is_union(hint) else typing.get_origin(hint)
+    return rule(origin[new_arguments])
+
+
+def _is_union(hint: Any) -> bool:
+    return typing.get_origin(hint) in (typing.Union, types.UnionType)
+
+
+def _list_for_iterable(hint: Any) -> Any:
+    """`list[int]` for `Iterable[int]`."""
+    if (typing.get_origin(hint) or hint) is not Iterable:
+        return hint
+    return types.GenericAlias(list, typing.get_args(hint) or Any)
+
+
+def _without_paths_next_to_text(hint: Any) -> Any:
+    """`str` for `str | Path`: both are text in JSON, and the function accepts text."""
+    members = typing.get_args(hint)
+    if not _is_union(hint) or str not in members:
+        return hint
+    others = []
+    for member in members:
+        kind = typing.get_origin(member) or member  # `PathLike` for `PathLike[str]`
+        if not _is_path(kind):
+            others.append(member)
+    return typing.Union[tuple(others)]  # noqa: UP007  # made at run time
+
+
+class _EnumStandIn(abc.ABC):  # An ABC, because `_stand_in_for_enum` needs `register`.
+    """Replaces an enum that msgspec refuses, so that msgspec asks `_from_json` for the member."""
+
+    members: ClassVar[list[enum.Enum]]
+    forms: ClassVar[list[Any]]  # The JSON form of each member.
+
+    @classmethod
+    def member_for(cls, value: Any) -> enum.Enum:
+        for member, form in zip(cls.members, cls.forms, strict=True):
+            if form == value and isinstance(form, bool) == isinstance(value, bool):  # In Python, True equals 1.0.
+                return member
+        raise ValueError(f"Expected one of {cls.forms}")
+
+
+def _stand_in_for_enum(hint: Any) -> Any:
+    """Replace an enum by an _EnumStandIn unless its values are all text or all integers, as msgspec requires."""
+    if not _is_subclass(hint, enum.Enum):
+        return hint
+    members = list(hint.__members__.values())
+    if {type(member.value) for member in members} in ({str}, {int}):
+        return hint
+    forms = msgspec.json.decode(to_json(members, hint.__name__))
+    stand_in = abc.ABCMeta(hint.__name__, (_EnumStandIn,), {"members": members, "forms": forms})
+    stand_in.register(hint)  # msgspec checks that `_from_json` returns an instance of the stand-in.
+    return stand_in
+
+
+# -- Classes that msgspec does not know --------------------------------------------------------------------------------
+
+
+def _is_path(kind: Any) -> bool:
+    return kind is os.PathLike or _is_subclass(kind, PurePath)
+
+
+def _refuse_unknown_classes(hint: Any) -> None:
+    """Raises TypeError if the hint contains a class that `_from_json` cannot make."""
+    schema_for(hint)  # Building the schema raises for such a class.
+    for part in _parts_of(hint, seen=[]):  # The schema of a dict does not look at its keys.
+        arguments = typing.get_args(part)
+        if arguments and typing.get_origin(part) in (dict, Mapping, MutableMapping):
+            schema_for(arguments[0])
+            if _is_subclass(arguments[0], _EnumStandIn):
+                raise TypeError("an enum can be a key only if its values are all text or all integers")
+
+
+def _schema_of(kind: type) -> dict[str, Any]:
+    """msgspec's hook for the JSON Schema of a class that it does not know.
+
+    Raises TypeError if `_from_json` cannot make it.
+    """
+    if kind is object or _is_subclass(kind, _EnumStandIn):
+        return {"title": kind.__name__}  # Any value fits. msgspec does not accept an empty schema here.
+    if _is_path(kind):
+        return {"type": "string"}
+    if kind is Fraction:
+        return {"type": ["string", "integer"]}
+    for base, name in _SCALAR_NAMES.items():
+        if _is_subclass(kind, base):
+            return {"type": name}
+    raise TypeError(f"{class_name(kind)} cannot be made from JSON")
+
+
+def _from_json(hint: Any, value: Any) -> Any:
+    """msgspec's hook for types that it does not know. Raises TypeError and ValueError, which msgspec reports together
+    with the place."""
+    kind = typing.get_origin(hint) or hint
+    if kind is object:
+        return value
+    if issubclass(kind, _EnumStandIn):
+        return kind.member_for(value)
+    if _is_path(kind):
+        text = _checked(value, str)
+        return Path(text) if kind is os.PathLike else kind(text)
+    if kind is Fraction:
+        return _fraction(_checked(value, str | int))
+    for base in _SCALAR_NAMES:
+        if issubclass(kind, base):
+            return kind(_checked(value, base))
+    raise TypeError(f"{class_name(kind)} cannot be made from JSON")
+
+
+def _checked(value: Any, kind: Any) -> Any:
+    """Return a JSON value as the type `kind`. Raises ValueError if it has another type."""
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None  # msgspec adds the place only to errors other than its own.
+
+
+def _fraction(value: str | int) -> Fraction:
+    numerator, _, denominator = str(value).partition("/")  # Fraction("1e999999999") itself would take hours.
+    try:
+        return Fraction(int(numerator), int(denominator or 1))
+    except (ValueError, ZeroDivisionError):
+        raise ValueError('Expected a fraction such as "1/3"') from None
+
+
+# -- pydantic ----------------------------------------------------------------------------------------------------------
+
+
+def _is_from_pydantic(part: Any) -> bool:
+    """Whether this part of a hint is a model, a type or a constraint of pydantic."""
+    kind = part if isinstance(part, type) else type(part)
+    if hasattr(kind, "__get_pydantic_core_schema__") or hasattr(kind, "__pydantic_validator__"):
+        return True
+    return kind.__module__.partition(".")[0] in _PYDANTIC_PACKAGES
+
+
+def _sets_extra(part: Any) -> bool:
+    """Whether this class itself allows or ignores unknown fields."""
+    config = getattr(part, "model_config", None) or getattr(part, "__pydantic_config__", None)
+    return isinstance(config, dict) and config.get("extra") in ("allow", "ignore")
+
+
+def _pydantic_reader(hint: Any, parts: list[Any]) -> Callable[[Any], Any]:
+    """A function that reads JSON text as this hint with pydantic, and raises errors in the form of msgspec.
+
+    `parts` are all the types that the hint contains. Raises TypeError or NameError if pydantic cannot use the hint.
+    """
+    pydantic = sys.modules["pydantic"]
+    if tuple(map(int, pydantic.VERSION.split(".")[:2])) < _PYDANTIC_VERSION_MIN:
+        raise TypeError(f"pydantic {pydantic.VERSION} is too old; install 2.12 or newer")
+    # By default pydantic drops unknown fields silently. "forbid" would overrule every model in the hint.
+    extra = None if any(map(_sets_extra, parts)) else "forbid"
+    # The hint is wrapped in a list, because pydantic accepts no `config` for a bare model. A model keeps its own
+    # configuration.
+    try:
+        adapter = pydantic.TypeAdapter(list[hint], config={"val_json_bytes": "base64"})
+    except pydantic.PydanticSchemaGenerationError:
+        if kind := next(filter(_is_only_for_msgspec, parts), None):
+            raise TypeError(
+                f"the hint uses pydantic, which cannot read {class_name(kind)}; make it a dataclass"
+            ) from None
+        raise
+    adapter.rebuild()  # Raises NameError if a model refers to a class that is not defined.
+
+    def read(text: Any) -> Any:
+        try:
+            return adapter.validate_json(b"[%b]" % text, by_alias=True, by_name=True, extra=extra)[0]
+        except pydantic.ValidationError as error:
+            first = error.errors()[0]
+            keys = first["loc"][1:]  # without the index in the wrapping list
+            place = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys)
+            raise msgspec.ValidationError(f"{first['msg']} - at `${place}`") from None
+
+    return read

@@ -1,0 +1,228 @@
+"""The type hints of a handler: they turn the JSON of params into its arguments.
+
+This module deals with the function and its schema; `hint_reader.py` deals with a single hint.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import types
+import typing
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from taskd.client.handler.hint_reader import HintReader, decoder_for, is_pydantic_field, schema_for
+from taskd.util.formats.param_schema import SCHEMA_BYTES_MAX, Checker, wrong_params
+
+_NO_PARAMS = b"{}"
+_REQUIRED = inspect.Parameter.empty  # The `default` of a parameter that has no default.
+_OMITTED = object()  # The `default` of a keyword that is not passed to the function if the params lack it.
+_split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class UnusableHint(Exception):
+    """No argument can be made for this type hint."""
+
+
+class InvalidParams(Exception):
+    """The params do not fit the handler."""
+
+
+class Parameters:
+    """The parameters of one function. `schema` is their JSON Schema, as the worker advertises it."""
+
+    def __init__(self, function: Callable[..., Any], *, takes_params: bool) -> None:
+        """With `takes_params`, the first parameter gets all params as one value. Raises UnusableHint."""
+        self._takes_params = takes_params
+        self._named: dict[str, _Parameter] = {}
+        self._extra_reader: HintReader | None = None  # reads the values for **keywords, if the function has them
+        declared = list(inspect.signature(function).parameters.values())
+        if takes_params:
+            whole = _parameters_for(function, declared[0])[0].reader if declared else HintReader(Any)
+            readers = [whole]
+            kind = whole.kind
+            self._decode = whole.read
+        else:
+            for parameter in declared:
+                self._add(function, parameter)
+            readers = [parameter.reader for parameter in self._named.values()]
+            kind = _struct_of(self._named.values(), is_open=self._extra_reader is not None)
+            self._decode = decoder_for(kind)
+        schema = schema_for(kind)
+        _allow_combined_flags(schema, readers)
+        # msgspec silently drops unknown fields of dataclasses and TypedDicts. So params with such types also go through
+        # the Checker that the leader uses.
+        needs_check = _close_objects(schema, keeps_root_open=self._extra_reader is not None)
+        text = msgspec.json.encode(schema)
+        self._checker = Checker(text) if needs_check else None
+        self.schema = text if len(text) <= SCHEMA_BYTES_MAX else b"{}"
+
+    def bind(self, params: bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """The arguments for the function. Raises InvalidParams, which names the wrong field."""
+        params = params or _NO_PARAMS
+        if self._checker is not None and (problem := self._checker.check(params)):
+            raise InvalidParams(problem)
+        try:
+            value = self._decode(params)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            is_open = self._takes_params or self._extra_reader is not None
+            raise InvalidParams(wrong_params(error, None if is_open else tuple(self._named))) from None
+        if self._takes_params:
+            return (value,), {}
+        return (), self._keywords(value, params)
+
+    def _add(self, function: Callable[..., Any], declared: inspect.Parameter) -> None:
+        for parameter in _parameters_for(function, declared):
+            if parameter.takes_other_names:
+                self._extra_reader = parameter.reader
+            else:
+                self._named.setdefault(parameter.name, parameter)
+
+    def _keywords(self, struct: msgspec.Struct, params: bytes) -> dict[str, Any]:
+        """Turn the decoded params into keyword arguments.
+
+        Fields that pydantic reads are still raw JSON in `struct`, and are decoded here. The values for `**keywords` are
+        not in `struct`, and come from the text `params`.
+        """
+        keywords = {}
+        for name, parameter in self._named.items():
+            value = getattr(struct, name)
+            if isinstance(value, msgspec.Raw):
+                keywords[name] = _read(parameter.reader, name, value)
+            elif value is not _OMITTED:
+                keywords[name] = value
+        if self._extra_reader is not None:
+            for name, raw in _split(params).items():
+                if name not in self._named:
+                    keywords[name] = _read(self._extra_reader, name, raw)
+        return keywords
+
+
+def _read(reader: HintReader, name: str, raw: msgspec.Raw) -> Any:
+    """Decode the JSON of the parameter `name`. Raises InvalidParams, which names that parameter."""
+    try:
+        return reader.read(raw)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidParams(wrong_params(error, top=f"params.{name}")) from None
+
+
+def _struct_of(parameters: Iterable[_Parameter], *, is_open: bool) -> Any:
+    """A Struct class with one field for each parameter. With `is_open`, it tolerates unknown fields."""
+    required: list[Any] = []
+    optional: list[Any] = []
+    for parameter in parameters:
+        if parameter.default is _REQUIRED:
+            required.append((parameter.name, parameter.reader.kind))
+        else:
+            default = msgspec.field(default_factory=partial(_same, parameter.default))
+            optional.append((parameter.name, parameter.reader.kind, default))
+    return msgspec.defstruct("Params", required + optional, forbid_unknown_fields=not is_open)
+
+
+def _same(value: Any) -> Any:
+    """Return `value`. As a default factory, this passes on the function's own default object, as a normal call does."""
+    return value
+
+
+def _allow_combined_flags(schema: dict[str, Any], readers: list[HintReader]) -> None:
+    """Remove the list of allowed values from the schema of each Flag enum.
+
+    msgspec reads `READ | WRITE`, but its schema lists only the single members of a Flag.
+    """
+    names = {name for reader in readers for name in reader.flag_names}
+    for definition in schema.get("$defs", {}).values():
+        if definition.get("title") in names:
+            definition.pop("enum", None)
+
+
+def _close_objects(schema: dict[str, Any], *, keeps_root_open: bool) -> bool:
+    """Forbid unknown fields in all objects with named fields. Returns whether any object allowed them before."""
+    has_changed = False
+    for name, definition in schema.get("$defs", {}).items():
+        if keeps_root_open and schema["$ref"] == f"#/$defs/{name}":
+            continue
+        if "properties" in definition and "additionalProperties" not in definition:
+            definition["additionalProperties"] = False
+            has_changed = True
+    return has_changed
+
+
+# -- One parameter -----------------------------------------------------------------------------------------------------
+
+
+@dataclasses.dataclass(frozen=True)
+class _Parameter:
+    name: str
+    reader: HintReader
+    default: Any
+    takes_other_names: bool = False  # the parameter accepts any further names, as **keywords does
+
+
+def _parameters_for(function: Callable[..., Any], declared: inspect.Parameter) -> list[_Parameter]:
+    """One parameter, or those that `**keywords: Unpack[...]` stands for. Raises UnusableHint."""
+    name = declared.name
+    annotation = Any if declared.annotation is declared.empty else declared.annotation
+    written = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
+    if any(kind.__module__ == "fastapi.params" for kind in type(declared.default).__mro__):
+        marker = type(declared.default).__name__
+        raise UnusableHint(
+            f"`{name}: {written} = {marker}(...)` cannot be used: FastAPI does not call a handler, so the function "
+            f"would get the {marker} object itself. Give a plain default, or get the value inside the function"
+        )
+    if is_pydantic_field(declared.default):
+        raise UnusableHint(
+            f"`{name}: {written} = Field(...)` cannot be used: the function would get the Field itself as its default. "
+            f"Write `{name}: Annotated[{written}, Field(...)] = default`"
+        )
+    try:
+        hint = _resolved(function, annotation)
+        is_keywords = declared.kind is declared.VAR_KEYWORD
+        if is_keywords and typing.get_origin(hint) is typing.Unpack:
+            return list(_unpacked(typing.get_args(hint)[0]))
+        return [_Parameter(name, HintReader(hint), declared.default, takes_other_names=is_keywords)]
+    except NameError as error:
+        problem = f"{_first_line(error)}. Import or define it at the top of the module, not under `if TYPE_CHECKING:`"
+    except Exception as error:  # A hint is code, and can raise anything.
+        advice = "Use a type that docs/how-to/python-tasks.md lists, or `Any` to get the plain JSON value"
+        problem = f"{_first_line(error)}. {advice}"
+    raise UnusableHint(f"`{name}: {written}` cannot be used: {problem}")
+
+
+def _unpacked(typed_dict: Any) -> Iterator[_Parameter]:
+    """A parameter for each key. Raises what `HintReader` raises."""
+    if not hasattr(typed_dict, "__required_keys__"):
+        raise TypeError("Unpack needs a TypedDict")
+    for name, hint in typing.get_type_hints(typed_dict, include_extras=True).items():
+        if not name.isidentifier():
+            raise TypeError(f"the key {name!r} is not a valid name for a parameter")
+        marker = typing.get_origin(hint)
+        if marker in (typing.Required, typing.NotRequired):  # `__required_keys__` misses markers in quoted hints.
+            is_required = marker is typing.Required
+            reader = HintReader(typing.get_args(hint)[0])
+        else:
+            is_required = name in typed_dict.__required_keys__
+            reader = HintReader(hint)
+        yield _Parameter(name, reader, _REQUIRED if is_required else _OMITTED)
+
+
+def _first_line(error: Exception) -> str:
+    return str(error).partition("\n")[0].rstrip(".")
+
+
+def _resolved(function: Callable[..., Any], annotation: Any) -> Any:
+    """Evaluate one annotation, which may be a string, with the names of the function's module and class.
+
+    The other hints of the function, such as that of its result, are not evaluated.
+    """
+    defined = inspect.unwrap(function.func if isinstance(function, partial) else function)
+    module = inspect.getmodule(defined)
+    in_module = getattr(defined, "__globals__", vars(module) if module else {})
+    in_class: dict[str, Any] = {}
+    if inspect.ismethod(function):
+        in_class = dict(inspect.getmembers_static(type(function.__self__), inspect.isclass))
+    holder = types.SimpleNamespace(__annotations__={"hint": annotation})
+    return typing.get_type_hints(holder, in_module, in_class, include_extras=True)["hint"]

@@ -1,0 +1,289 @@
+"""The server behind `taskd dashboard`: it serves the pages, and forwards their API requests to one daemon.
+
+It runs as the user who opens the dashboard, so the daemon sees that user. It must therefore answer only this user's
+browser: the kernel reports the user of each connection, and the browser reports the page that sends a request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import os
+import re
+from collections.abc import Callable
+from errno import EADDRINUSE
+from functools import partial
+from pathlib import Path
+
+from aiohttp import ClientError, web
+
+from taskd.client.async_transport import AsyncTransport
+from taskd.client.files.task_files import TaskFiles
+from taskd.dashboard.returned_files import ReturnedArchive, ReturnedArchives, ReturnedFile
+from taskd.dashboard.session import BrowserSession
+from taskd.dashboard.socket_owner import user_name, user_of
+from taskd.errors import (
+    Conflict,
+    Forbidden,
+    InvalidRequest,
+    MethodNotAllowed,
+    NotFound,
+    TaskdError,
+    Unauthorized,
+    Unavailable,
+)
+from taskd.transport.http_connection import HttpConnection, error_document
+
+HOST = "127.0.0.1"
+UI = Path(__file__).parent / "ui"
+PICTURE_BYTES_MAX = 10 << 20  # The page gets pictures unasked, and a task can enlarge one after it was listed.
+CLOSE_S = 0.1  # At shutdown, the time for responses that are still being sent.
+
+# Any port is allowed, because `ssh -L` may listen on another one. DNS rebinding needs a name that an attacker owns.
+_LOOPBACK_HOST = re.compile(r"(127\.0\.0\.1|localhost):[0-9]{1,5}")
+_FILES_PATH = re.compile(r"/files/(?P<task>[0-9a-f-]{36})(?:/(?P<place>[0-9]{1,9}|left))?")
+_HEADERS = {
+    "Server": "taskd",
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+        "require-trusted-types-for 'script'; trusted-types lit-html"
+    ),
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+}
+# The headers that are forwarded. All others are dropped, above all the browser's secret.
+_TO_DAEMON = ("Accept", "Content-Encoding", "Content-Length", "Content-Type", "Idempotency-Key")
+_TO_BROWSER = ("Allow", "Content-Type", "Retry-After")
+
+
+class Misdirected(TaskdError):
+    """The address in the browser is not the one of this dashboard."""
+
+    code = "misdirected"
+    status = 421
+
+
+class BadGateway(TaskdError):
+    """The daemon does not accept the token in the access file any more."""
+
+    code = "bad_gateway"
+    status = 502
+
+
+class Gateway:
+    """Serves browsers on a port of the loopback interface. `say` prints a line for the user."""
+
+    def __init__(self, daemon: AsyncTransport, files: TaskFiles, say: Callable[[str], None], ui: Path = UI) -> None:
+        self._daemon = daemon
+        self._archives = ReturnedArchives(files)
+        self._log = say
+        # Files are looked up in a table, so that the path of a request cannot reach any other file.
+        self._static_files = {f"/{path.relative_to(ui)}": path for path in ui.rglob("*") if path.is_file()}
+        self._session = BrowserSession()
+        self._allowed_uids = {0, os.geteuid()}
+        self._logged_messages: set[str] = set()
+        self._http = web.Server(self._handle, handler_cancellation=True)
+        self._listener: asyncio.Server | None = None
+        self.port = 0
+
+    async def open(self, port: int = 0) -> None:
+        """Start to serve, on a free port if it is 0. Raises TaskdError if the port cannot be used."""
+        loop = asyncio.get_running_loop()
+        try:
+            self._listener = await loop.create_server(partial(_OwnConnection, self._http, self._admits), HOST, port)
+        except OSError as error:
+            why = "in use" if error.errno == EADDRINUSE else os.strerror(error.errno or 0).lower()
+            raise TaskdError(f"port {port} cannot be used ({why}). For a free one: taskd dashboard") from None
+        self.port = self._listener.sockets[0].getsockname()[1]
+
+    def new_address(self) -> str:
+        """An address for a browser. It works once, and for a minute."""
+        return f"http://{HOST}:{self.port}/#code={self._session.new_code(_now())}"
+
+    async def close(self) -> None:
+        """End all connections."""
+        if self._listener is not None:
+            self._listener.close()
+            await self._http.shutdown(CLOSE_S)
+        await self._daemon.close()
+
+    # -- Who may ask ---------------------------------------------------------------------------------------------------
+
+    def _admits(self, transport: asyncio.BaseTransport) -> bool:
+        """Whether a new connection comes from this user or root."""
+        remote = transport.get_extra_info("peername")
+        local = transport.get_extra_info("sockname")
+        try:
+            user = user_of(remote, local) if remote and local else None
+        except OSError as error:
+            self._log_once(f"refused a connection, because the kernel does not say which user it is ({error.strerror})")
+            return False
+        if user is not None and user not in self._allowed_uids:
+            name = user_name(user)
+            self._log_once(f'refused a connection from {name}. Start "taskd dashboard" as {name}')
+        return user in self._allowed_uids
+
+    def _log_once(self, line: str) -> None:
+        if line not in self._logged_messages:
+            self._logged_messages.add(line)
+            self._log(line)
+
+    def _check_page(self, request: web.BaseRequest) -> None:
+        """Reject requests from other pages, and from a host name that only resolves to this machine (DNS rebinding)."""
+        headers = request.headers
+        host = ",".join(headers.getall("Host", ()))
+        if not _LOOPBACK_HOST.fullmatch(host):
+            raise Misdirected(f"open http://{HOST}:{self.port}/ instead, or the local port of `ssh -L` on {HOST}")
+        # A link to the dashboard may be anywhere, for example in a terminal that is a page itself.
+        is_link = request.path == "/" and headers.get("Sec-Fetch-Dest") == "document"
+        is_own = headers.get("Sec-Fetch-Site", "none") in ("same-origin", "none") or is_link
+        if not is_own or headers.get("Origin", f"http://{host}") != f"http://{host}":
+            raise Forbidden("another page has sent this request")
+
+    def _check_secret(self, request: web.BaseRequest) -> None:
+        if not self._session.accepts(",".join(request.headers.getall("Authorization", ()))):
+            raise Unauthorized("this page belongs to a dashboard that has ended; run `taskd dashboard` again")
+
+    # -- Answers -------------------------------------------------------------------------------------------------------
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        try:
+            self._check_page(request)
+            if request.raw_path.startswith("/v1/"):
+                return await self._proxy_to_daemon(request)
+            if path := _FILES_PATH.fullmatch(request.path):
+                return await self._returned_files(request, path["task"], path["place"])
+            if request.path == "/session":
+                return await self._begin_session(request)
+            return self._page(request)
+        except TaskdError as error:
+            return _error(error)
+
+    def _page(self, request: web.BaseRequest) -> web.StreamResponse:
+        if request.method not in ("GET", "HEAD"):
+            raise MethodNotAllowed()
+        file = self._static_files.get("/index.html" if request.path == "/" else request.path)
+        if file is None:
+            raise NotFound("there is no such page")
+        return web.FileResponse(file, headers=_HEADERS)
+
+    async def _begin_session(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Exchange a code for the secret."""
+        if request.method != "POST":
+            raise MethodNotAllowed()
+        try:
+            code = json.loads(await request.read())["code"]
+        except (ValueError, KeyError, TypeError, RecursionError):
+            raise InvalidRequest('send {"code": "..."}', field="code") from None
+        secret = self._session.exchange(str(code), _now())
+        if secret is None:
+            if not self._session.has_code(_now()):  # Only this user can connect, so no other user can trigger this.
+                self._log(f"that address works only once, and for a minute. A new one:\n{self.new_address()}")
+            raise Unauthorized("this address does not work any more; `taskd dashboard` has printed a new one")
+        return _json({"secret": secret})
+
+    async def _returned_files(self, request: web.BaseRequest, task_id: str, place: str | None) -> web.StreamResponse:
+        """Serve the files of a task.
+
+        Without `place`, the answer lists the returned files. A number selects the file with that index in the list.
+        "left" selects the file that the query names, from the task's directory on its worker.
+
+        A browser sends the secret only for a script of the dashboard, so a file can never be opened as a page.
+        """
+        self._check_secret(request)
+        if request.method != "GET":
+            raise MethodNotAllowed()
+        try:
+            if place == "left":
+                bytes_max = PICTURE_BYTES_MAX if "picture" in request.query else math.inf
+                archive = await self._archives.of_left_file(task_id, request.query.get("name", ""), bytes_max)
+                return await _send_file(request, archive, archive.files[0])
+            archive = await self._archives.of(task_id)
+        except TaskdError as error:
+            if error.status == Unauthorized.status:
+                raise BadGateway() from None
+            raise
+        if place is None:
+            files = [{"name": file.name, "bytes": file.bytes} for file in archive.files]
+            return _json({"archive": archive.name, "count": archive.count, "files": files})
+        if request.query.get("archive") != archive.name or int(place) >= len(archive.files):
+            raise Conflict("the task has returned different files since: reload the page")
+        return await _send_file(request, archive, archive.files[int(place)])
+
+    async def _proxy_to_daemon(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Send a request to the daemon, and its answer to the browser as it arrives."""
+        self._check_secret(request)
+        headers = {name: request.headers[name] for name in _TO_DAEMON if name in request.headers}
+        body = request.content if request.body_exists else None
+        try:
+            answer = await self._daemon.forward(request.method, request.raw_path, headers, body)
+        except OSError as error:
+            raise Unavailable(f"the daemon cannot be reached: {error.strerror or 'it does not answer'}") from error
+        try:
+            # The daemon rejected the token of the access file. After a 401, the page would assume that its own secret
+            # is wrong.
+            if answer.status == Unauthorized.status:
+                raise BadGateway()
+            kept = {name: answer.headers[name] for name in _TO_BROWSER if name in answer.headers}
+            out = web.StreamResponse(status=answer.status, headers={**_HEADERS, **kept})
+            await out.prepare(request)
+            async for part in answer.content.iter_any():
+                await out.write(part)  # Waits for a slow reader, and so does the daemon.
+            await out.write_eof()
+        except ClientError as error:
+            raise ConnectionResetError("the daemon closed the connection") from error  # The browser sees this, too.
+        finally:
+            answer.close()
+        return out
+
+
+class _OwnConnection(HttpConnection):
+    """A connection that ends before a byte is read if its user may not connect."""
+
+    def __init__(self, http: web.Server, admits: Callable[[asyncio.BaseTransport], bool]) -> None:
+        super().__init__(http)
+        self._admits = admits
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Serve the connection if it comes from an admitted user, and abort it otherwise."""
+        if self._admits(transport):
+            super().connection_made(transport)
+        elif isinstance(transport, asyncio.Transport):
+            transport.abort()
+
+    def malformed_error(self, reason: str) -> TaskdError:
+        """The error for bytes that are not HTTP. The usual cause is a browser that tries HTTPS."""
+        return InvalidRequest("this is not valid HTTP; use http://")
+
+    def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:
+        """The answer for an error, with the headers of the dashboard."""
+        return _error(error)
+
+
+async def _send_file(request: web.BaseRequest, archive: ReturnedArchive, file: ReturnedFile) -> web.StreamResponse:
+    out = web.StreamResponse(headers={**_HEADERS, "Content-Disposition": "attachment"})
+    out.content_type = "application/octet-stream"
+    out.content_length = file.bytes
+    await out.prepare(request)
+    async for part in archive.content(file):
+        await out.write(part)
+    await out.write_eof()
+    return out
+
+
+def _error(error: TaskdError) -> web.Response:
+    return _json(error_document(error), error.status)
+
+
+def _json(document: object, status: int = 200) -> web.Response:
+    return web.json_response(document, status=status, headers=_HEADERS)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

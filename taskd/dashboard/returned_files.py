@@ -1,0 +1,136 @@
+"""The files that a task has returned or left, one by one. They come as an archive, which is downloaded for that.
+
+The dashboard's process unpacks the archive, so that the daemon never parses what a task has written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+import threading
+from collections.abc import AsyncIterator, Callable
+from typing import BinaryIO, NamedTuple
+from weakref import finalize
+
+import msgspec
+
+from taskd.client import endpoints
+from taskd.client.answers import decode_result
+from taskd.client.arrays import is_array
+from taskd.client.files.fetched_files import NOT_OWN
+from taskd.client.files.task_files import TaskFiles
+from taskd.errors import Forbidden, NotFound, TaskdError, TooLarge
+from taskd.files.archive import decompress, read_headers
+from taskd.files.results import result_name
+from taskd.schema.directories import PackedFiles
+from taskd.schema.tasks import FilesView
+from taskd.util.formats.placeholders import as_pattern
+from taskd.util.system.own_thread import in_own_thread
+
+LISTED_MAX = 1000
+PART_BYTES = 1 << 20
+
+
+class ReturnedFile(NamedTuple):
+    """A file in an archive. `offset` is the position of its first byte."""
+
+    name: str
+    bytes: int
+    offset: int
+
+
+class ReturnedArchive:
+    """A downloaded archive. Its temporary file has no name, and is closed when nobody reads the archive any more."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.files: list[ReturnedFile] = []  # the first LISTED_MAX
+        self.count = 0
+        self.file: BinaryIO = tempfile.TemporaryFile()  # noqa: SIM115  # closed by `finalize`
+        finalize(self, self.file.close)
+
+    def index(self) -> None:
+        """Find the files in `file`. Raises ProtocolError."""
+        self.file.seek(0)
+        for header in read_headers(self.file):
+            if header.is_file and (name := result_name(header.name)):
+                self.count += 1
+                if self.count <= LISTED_MAX:
+                    self.files.append(ReturnedFile(name, header.size, self.file.tell()))
+
+    async def content(self, file: ReturnedFile) -> AsyncIterator[bytes]:
+        """The bytes of one of `files`."""
+        for start in range(0, file.bytes, PART_BYTES):
+            size = min(PART_BYTES, file.bytes - start)
+            yield await asyncio.to_thread(os.pread, self.file.fileno(), size, file.offset + start)
+
+
+class ReturnedArchives:
+    """Downloads one archive at a time, and keeps only the newest."""
+
+    def __init__(self, files: TaskFiles) -> None:
+        self._files = files
+        self._lock = threading.Lock()
+        self._cached_archive: ReturnedArchive | None = None
+
+    async def of(self, task_id: str) -> ReturnedArchive:
+        """The archive of a task. Raises NotFound, Forbidden, and another TaskdError if it cannot be downloaded."""
+        return await _in_thread(lambda: self._cached_or_downloaded(task_id))
+
+    async def of_left_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
+        """An archive with one file of the task's directory, as it is now. Raises TooLarge, and the errors of `of`."""
+        return await _in_thread(lambda: self._download_left_file(task_id, name, bytes_max))
+
+    def _download_left_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
+        """Have the worker pack one file of the task's directory, and download that archive. Blocks."""
+        api = self._files.api
+        pattern = "?".join(map(as_pattern, name.split("?")))  # In a list, `?` stands for a byte that is not UTF-8.
+        packed = msgspec.json.decode(api.request(endpoints.pack_directory(task_id, [pattern], None)), type=PackedFiles)
+        archive = ReturnedArchive("")
+        if packed.stream is not None:
+            with api.open(endpoints.packed_stream(packed.stream)) as stream:
+                while part := stream.read():
+                    archive.file.write(part)
+                    if archive.file.tell() > bytes_max:
+                        raise TooLarge(f"{name} has grown too large to be shown")
+        elif packed.data is not None:
+            archive.file.write(decompress(packed.data))
+        if archive.file.tell():
+            archive.index()
+        if archive.count != 1:
+            raise NotFound("; ".join(packed.warnings) or f"the directory of the task has no such file now: {name}")
+        return archive
+
+    def _cached_or_downloaded(self, task_id: str) -> ReturnedArchive:
+        """The archive that a task has returned. It is downloaded unless it is the one that was used last. Blocks."""
+        with self._lock:
+            call = endpoints.results(task_id)
+            returned = None if is_array(task_id) else decode_result(self._files.api.request(call)).files
+            if returned is None:
+                raise NotFound("this task has returned no files")
+            if not returned.name:
+                raise Forbidden(NOT_OWN)
+            if self._cached_archive is None or self._cached_archive.name != returned.name:
+                self._cached_archive = None
+                self._cached_archive = self._download(returned)
+            return self._cached_archive
+
+    def _download(self, returned: FilesView) -> ReturnedArchive:
+        archive = ReturnedArchive(returned.name)
+        if returned.data:
+            archive.file.write(decompress(returned.data))
+        else:
+            self._files.get(returned.name, returned.bytes, archive.file)
+        archive.index()
+        return archive
+
+
+async def _in_thread(download: Callable[[], ReturnedArchive]) -> ReturnedArchive:
+    try:
+        return await asyncio.wrap_future(in_own_thread(download))
+    except OSError as error:
+        raise TaskdError(
+            f"the files cannot be kept in {tempfile.gettempdir()}: {error.strerror or error}",
+            advice="get them with `taskd fetch`",
+        ) from None

@@ -1,0 +1,390 @@
+"""Finds schedulers by mDNS. Schedulers announce `_taskd._tcp.local.`, and every node listens.
+
+Announcements are not trusted. They are only hints which addresses to try, and their number and size are limited. If the
+LAN is flooded with announcements, listening pauses for a while. Announcements contain no secret. No mDNS error is
+fatal: the error is logged once, and discovery is retried slowly. mDNS reports a killed scheduler only after an hour, so
+the mesh reconnects by itself. A restart with the same name and another port changes the record.
+
+Schedulers announce themselves only at their start, and the mDNS library asks at 0, 1, 5 and 14 s and never again. The
+network may come up later, so every node asks again from time to time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import re
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
+from random import uniform
+from typing import NamedTuple, Protocol
+
+import ifaddr
+from zeroconf import Error as ZeroconfError
+from zeroconf import (
+    IPVersion,
+    RecordUpdate,
+    RecordUpdateListener,
+    ServiceBrowser,
+    ServiceInfo,
+    ServiceStateChange,
+    Zeroconf,
+)
+from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
+
+from taskd.protocol.messages import NodeInfo
+from taskd.transport.connection import address_text
+
+SERVICE = "_taskd._tcp.local."
+RESCAN_S = 10.0
+RETRY_S_MAX = 60.0
+ASK_S_MIN = 30.0
+ASK_S_MAX = 60.0  # Pause between two rounds of queries, random so that nodes do not query together.
+ASK_ALONE_S = 15.0  # The pause while no leader is connected. A round takes 14 s.
+RESOLVE_TIMEOUT_MS = 3000
+RESOLVING_MAX = 64  # Names that are being looked up. Any machine on the LAN can announce any number.
+NAMES_MAX = 256  # Announcements that are remembered.
+ADDRESSES_PER_NAME_MAX = 8
+IGNORED_LOGGED_MAX = 16  # Ignored addresses that are logged in the life of the process.
+GUARD_S = 1.0
+HEARD_PER_S_MAX = 1000  # New or changed mDNS records per second. A LAN full of printers has a few hundred in total.
+HEARD_KEPT_MAX = 20_000  # Names of any service that the mDNS library remembers.
+_NAME = re.compile(r"[0-9a-f]{32}")  # A node announces itself under its store id.
+_CLUSTER_NAME = re.compile(r"[\w.-]{1,63}", re.ASCII)  # Anybody can announce a name, and users see it.
+# Bridges and tunnels of containers and virtual machines. No other machine of the LAN is behind them.
+_VIRTUAL = re.compile(r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|lxd|incus|kube|vmnet|vboxnet|tap|zt)")
+
+
+class HintTaker(Protocol):
+    """The mesh as discovery sees it: the receiver of hints about where schedulers may be."""
+
+    port: int
+    hosts: tuple[str, ...]
+    cluster: str
+
+    def add_hint(self, node_id: int, addresses: Sequence[str], name: str) -> None: ...
+    def remove_hint(self, node_id: int, name: str) -> None: ...
+    def add_twin(self, addresses: Sequence[str]) -> None: ...
+    def add_stranger(self, address: str, cluster: str = "") -> None: ...
+
+
+Adapters = Iterable[ifaddr.Adapter]
+Network = ipaddress.IPv4Network | ipaddress.IPv6Network
+
+
+class _OwnAddress(NamedTuple):
+    """An address of this machine, with its interface."""
+
+    text: str
+    prefix_bits: int
+    interface: str
+    # A socket joins a multicast group on the interface with this index. An interface that is made again has a new
+    # index, even if its name and address are the same.
+    interface_index: int | None
+
+
+def lan_addresses(wanted: Sequence[str] = (), adapters: Adapters | None = None) -> list[str]:
+    """The addresses to use: those of the interfaces in `wanted`, or of all interfaces that lead to other machines. If
+    there are none, those of the loopback interface."""
+    found: list[str] = []
+    loopback: list[str] = []
+    for text, _, interface, _ in _own_addresses(adapters):
+        address = ipaddress.ip_address(text)
+        if wanted:
+            if interface in wanted or text in wanted:
+                found.append(text)
+        elif address.is_loopback:
+            loopback.append(text)
+        elif address.version == 6 and address.is_link_local:
+            continue  # Such an address works only together with the name of an interface.
+        elif not _VIRTUAL.match(interface):
+            found.append(text)
+    return sorted(set(found or loopback))
+
+
+def networks(addresses: Sequence[str], adapters: Adapters | None = None) -> list[Network]:
+    """The networks of these local addresses."""
+    return [
+        ipaddress.ip_network(f"{own.text}/{own.prefix_bits}", strict=False)
+        for own in _own_addresses(adapters)
+        if own.text in addresses
+    ]
+
+
+def _addresses_in_use(wanted: Sequence[str]) -> set[_OwnAddress]:
+    """`lan_addresses` with their interfaces. mDNS must start again when anything in this set changes."""
+    adapters = list(ifaddr.get_adapters())
+    addresses = lan_addresses(wanted, adapters)
+    return {own for own in _own_addresses(adapters) if own.text in addresses}
+
+
+def _own_addresses(adapters: Adapters | None) -> Iterator[_OwnAddress]:
+    for adapter in ifaddr.get_adapters() if adapters is None else adapters:
+        for ip in adapter.ips:
+            text = ip.ip if isinstance(ip.ip, str) else ip.ip[0]
+            yield _OwnAddress(text, ip.network_prefix, adapter.name, adapter.index)
+
+
+def may_dial(address: str, ours: Iterable[Network]) -> bool:
+    """Whether to connect to an announced address: only if it is private or in our networks. Otherwise an attacker could
+    make all nodes of a LAN connect to services on the Internet, or on their own machines."""
+    ip = ipaddress.ip_address(address.partition("%")[0])
+    if ip.is_unspecified or ip.is_multicast or ip.is_reserved:
+        return False
+    if ip.is_loopback or ip.is_global:
+        return any(ip in network for network in ours)
+    return True
+
+
+def hears_schedulers(addresses: Sequence[str], listen_s: float) -> bool:
+    """Whether a scheduler of any cluster answers on these addresses in time. Blocks. Raises OSError."""
+    heard = threading.Event()
+
+    def note(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
+        if state_change is not ServiceStateChange.Removed and _NAME.fullmatch(_instance_name(name)) is not None:
+            heard.set()
+
+    with closing(Zeroconf(interfaces=list(addresses), ip_version=_ip_version(list(addresses)))) as zeroconf:
+        ServiceBrowser(zeroconf, SERVICE, handlers=[note])
+        return heard.wait(listen_s)
+
+
+class Discovery:
+    """Announces this node if it is a scheduler, and reports other schedulers to the mesh."""
+
+    def __init__(
+        self,
+        node: NodeInfo,
+        fingerprints: Callable[[], tuple[str, ...]],
+        mesh: HintTaker,
+        interfaces: Sequence[str],
+        log: Callable[..., None],
+        has_leader: Callable[[], bool],
+    ) -> None:
+        self._node = node
+        self._fingerprints = fingerprints  # returns the fingerprints of the accepted cluster keys
+        self._mesh = mesh
+        self._interfaces = interfaces
+        self._log = log
+        self._has_leader = has_leader
+        self._browser: AsyncServiceBrowser | None = None
+        self._resolving: set[asyncio.Task[None]] = set()
+        self._ids_by_name: dict[str, int] = {}
+        self._networks: list[Network] = []
+        self._logged_as_ignored: set[str] = set()
+        self._problem = ""
+        self._has_logged_other = False  # a cluster with another key or name was found
+
+    async def run(self) -> None:
+        """Announce and listen, and start again whenever addresses or interfaces change. Runs until cancelled."""
+        retry_s = RESCAN_S
+        while True:
+            try:
+                await self._serve(_addresses_in_use(self._interfaces))
+                retry_s = RESCAN_S
+            except (OSError, ZeroconfError, AssertionError, RuntimeError) as error:
+                if str(error) != self._problem:
+                    self._problem = str(error)
+                    self._log(
+                        "warning",
+                        "mDNS does not work; only schedulers named in [network] join are found",
+                        reason=str(error),
+                    )
+                await asyncio.sleep(retry_s)
+                retry_s = min(retry_s * 2, RETRY_S_MAX)
+
+    async def _serve(self, in_use: set[_OwnAddress]) -> None:
+        """Announce and listen until mDNS must start again."""
+        addresses = sorted({own.text for own in in_use})
+        if not addresses:
+            raise OSError("no network interface has an address")
+        self._networks = networks(addresses)
+        zeroconf = AsyncZeroconf(interfaces=addresses, ip_version=_ip_version(addresses))
+        try:
+            await self._start_queries(zeroconf.zeroconf)
+            if "scheduler" in self._node.roles:
+                # Our instance name is unique, so checking for conflicts would only cost a second.
+                await zeroconf.async_register_service(self._announcement(addresses), cooperating_responders=True)
+            if self._problem:
+                self._problem = ""
+                self._log("info", "mDNS works again")
+            await self._until_changed(zeroconf.zeroconf, in_use)
+        finally:
+            for task in self._resolving:
+                task.cancel()
+            await asyncio.gather(*self._resolving, return_exceptions=True)
+            try:
+                if self._browser is not None:
+                    await self._browser.async_cancel()
+                    self._browser = None
+                await zeroconf.async_unregister_all_services()
+            finally:
+                await zeroconf.async_close()
+
+    async def _start_queries(self, zeroconf: Zeroconf) -> None:
+        """Start a round of queries. Known schedulers are reported again, so that they are dialled at once."""
+        before = self._browser
+        self._browser = AsyncServiceBrowser(zeroconf, SERVICE, handlers=[self._on_change])
+        if before is not None:
+            await before.async_cancel()
+
+    async def _until_changed(self, zeroconf: Zeroconf, in_use: set[_OwnAddress]) -> None:
+        """Repeat the queries periodically, and return when our addresses, interfaces or cluster keys have changed.
+
+        Raises OSError if the LAN is flooded with announcements.
+        """
+        records = _RecordCounter()
+        fingerprints = self._fingerprints()
+        zeroconf.add_listener(records, None)
+        rescanned_at = queried_at = asyncio.get_running_loop().time()
+        query_interval_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311  # not a secret
+        while True:
+            await asyncio.sleep(GUARD_S)
+            if records.count > HEARD_PER_S_MAX * GUARD_S or len(zeroconf.cache.names()) > HEARD_KEPT_MAX:
+                raise OSError("the LAN is flooded with mDNS announcements: they are ignored for a while")
+            records.count = 0
+            if self._fingerprints() != fingerprints:
+                return
+            now = asyncio.get_running_loop().time()
+            if now - queried_at >= (query_interval_s if self._has_leader() else ASK_ALONE_S):
+                queried_at = now
+                query_interval_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311
+                await self._start_queries(zeroconf)
+            if now - rescanned_at >= RESCAN_S:
+                rescanned_at = now
+                if _addresses_in_use(self._interfaces) != in_use:
+                    self._log("info", "the machine's addresses or interfaces have changed")
+                    return
+
+    def _announcement(self, addresses: list[str]) -> ServiceInfo:
+        """Build the mDNS record that announces this scheduler: at its listening addresses, or else at `addresses`."""
+        name = self._node.store_id.hex()
+        properties = {
+            "id": str(self._node.node_id),
+            "boot": str(self._node.boot),
+            "cluster": ",".join(self._fingerprints()),
+            "name": self._mesh.cluster,
+            "roles": ",".join(self._node.roles),
+        }
+        return ServiceInfo(
+            SERVICE,
+            f"{name}.{SERVICE}",
+            port=self._mesh.port,
+            properties=properties,
+            server=f"taskd-{name}.local.",
+            parsed_addresses=list(self._mesh.hosts) or addresses,
+        )
+
+    def _on_change(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
+        """Handle an mDNS event: drop the hint of a withdrawn announcement, or start resolving a new or changed one."""
+        if state_change is ServiceStateChange.Removed:
+            node_id = self._ids_by_name.pop(name, None)
+            if node_id is not None:
+                self._mesh.remove_hint(node_id, _instance_name(name))
+            return
+        if _NAME.fullmatch(_instance_name(name)) is None:
+            return  # Nodes of our cluster are named by their store ids.
+        if len(self._resolving) >= RESOLVING_MAX or (
+            name not in self._ids_by_name and len(self._ids_by_name) >= NAMES_MAX
+        ):
+            return  # The name is reported again when its record is refreshed.
+        task = asyncio.get_running_loop().create_task(self._resolve(zeroconf, name))
+        self._resolving.add(task)
+        task.add_done_callback(self._resolving.discard)
+
+    async def _resolve(self, zeroconf: Zeroconf, name: str) -> None:
+        """Fetch an announcement's record, validate it, and report it to the mesh.
+
+        It is reported as a *stranger* if it belongs to another cluster, as a *twin* if another process uses our node
+        id, and otherwise as a hint where to dial.
+        """
+        info = AsyncServiceInfo(SERVICE, name)
+        try:
+            is_known = await info.async_request(zeroconf, RESOLVE_TIMEOUT_MS)
+        except (OSError, ZeroconfError, AssertionError):  # The network is gone. `run` notices that by itself.
+            return
+        if not is_known or not info.port:
+            return
+        fingerprints = (info.properties.get(b"cluster") or b"").decode(errors="replace").split(",")
+        has_our_key = bool(set(fingerprints) & set(self._fingerprints()))
+        # Machines with one home directory share the key, and only the names of their clusters differ.
+        cluster = (info.properties.get(b"name") or b"").decode(errors="replace")
+        if not has_our_key or (_CLUSTER_NAME.fullmatch(cluster) and cluster != self._mesh.cluster):
+            address = next(iter(info.parsed_addresses(IPVersion.All)), "?")
+            self._mesh.add_stranger(address, cluster if has_our_key else "")
+            self._log_other_cluster(address)
+            return
+        self._report_member(name, info, info.port)
+
+    def _report_member(self, name: str, info: AsyncServiceInfo, port: int) -> None:
+        """Report an announced node of our cluster to the mesh, if it has a valid id and an address that we may dial."""
+        try:
+            node_id = int(info.properties.get(b"id") or b"")
+        except ValueError:
+            return
+        addresses = info.parsed_scoped_addresses(IPVersion.All)[:ADDRESSES_PER_NAME_MAX]
+        ignored = [address for address in addresses if not may_dial(address, self._networks)]
+        dialable = [address_text(address, port) for address in addresses if address not in ignored]
+        if node_id != self._node.node_id:
+            for address in ignored:
+                self._log_ignored(address_text(address, port), has_other_address=bool(dialable))
+        if not 0 < node_id < 1 << 63 or not dialable:
+            return
+        if node_id == self._node.node_id:
+            has_our_store = _instance_name(name) == self._node.store_id.hex()
+            is_this_process = has_our_store and info.properties.get(b"boot") == str(self._node.boot).encode()
+            if not is_this_process:
+                self._mesh.add_twin(dialable)
+            return
+        previous_id = self._ids_by_name.get(name)
+        if previous_id not in (None, node_id):
+            self._mesh.remove_hint(previous_id, _instance_name(name))
+        self._ids_by_name[name] = node_id
+        self._mesh.add_hint(node_id, dialable, _instance_name(name))
+
+    def _log_other_cluster(self, address: str) -> None:
+        """Log once that another cluster was found, because the user may have started a second one by mistake.
+
+        A worker that has a leader logs nothing.
+        """
+        if self._has_logged_other:
+            return
+        if "scheduler" not in self._node.roles and self._has_leader():
+            return
+        self._has_logged_other = True
+        is_here = address in lan_addresses(self._interfaces)
+        where = "on this machine" if is_here else "on this network"
+        self._log("info", f"another cluster runs {where}", address=address)
+
+    def _log_ignored(self, address: str, *, has_other_address: bool) -> None:
+        if address in self._logged_as_ignored or len(self._logged_as_ignored) >= IGNORED_LOGGED_MAX:
+            return
+        self._logged_as_ignored.add(address)
+        self._log(
+            "info" if has_other_address else "warning",
+            "an announced address is ignored, because it is outside this machine's networks",
+            address=address,
+            advice="if this scheduler is yours and is not found, name it with --join or in [network] join",
+        )
+
+
+class _RecordCounter(RecordUpdateListener):
+    """Counts new and changed records of everything that is announced on the LAN."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    def async_update_records(self, zc: Zeroconf, now: float, records: list[RecordUpdate]) -> None:
+        self.count += len(records)
+
+
+def _instance_name(name: str) -> str:
+    return name.removesuffix(f".{SERVICE}")
+
+
+def _ip_version(addresses: list[str]) -> IPVersion:
+    versions = {ipaddress.ip_address(address).version for address in addresses}
+    if versions == {4, 6}:
+        return IPVersion.All
+    return IPVersion.V4Only if versions == {4} else IPVersion.V6Only

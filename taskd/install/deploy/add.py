@@ -1,0 +1,318 @@
+"""`taskd node add`: installs the service on other machines, and runs a task on each."""
+
+from __future__ import annotations
+
+import getpass
+import ipaddress
+import json
+import shlex
+import socket
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from taskd.config import settings
+from taskd.errors import NO_DAEMON_EXIT_CODE, ConfigError
+from taskd.install.deploy.cluster import Node, connected_node, list_nodes, wait_for_nodes
+from taskd.install.deploy.fleet import Fleet
+from taskd.install.deploy.inventory import AddedMachine, change_inventory, read_inventory
+from taskd.install.deploy.machine import ManagedMachine
+from taskd.install.deploy.machine_facts import PYTHON_VERSION
+from taskd.install.deploy.program import Program
+from taskd.install.deploy.shell import MachineFailed
+from taskd.install.unit_files import ROLES
+from taskd.install.user_service import LIMITS
+from taskd.util.system import paths, socket_group
+from taskd.version import VERSION
+
+JOIN_TIMEOUT_S = 45.0
+TRIAL_TIMEOUT = "60s"
+CLOCK_OFFSET_S_MAX = 1.0
+_COLUMNS = ("MACHINE", "PROCESSOR", "LIBC", "PYTHON", "SYSTEMD", "SUDO", "CLOCK", "DISK FREE", "PLAN")
+_RESOURCES = {"cpus": "CPU", "gpus": "GPU"}
+_TRUST = (
+    'Set task_user = "self" on {names}? Tasks that are submitted on workers can then run there too. '
+    "But such a task can read the scheduler key, so whoever has the worker key can then get the scheduler key"
+)
+
+
+class Addition:
+    """One run of the command. Raises TaskdError if this machine cannot add others.
+
+    Args:
+        fleet: Gets the machines, and their failures.
+        roles: The roles that they get, in addition to those that they have.
+        join: The addresses of a scheduler for them. If empty, those of this machine.
+    """
+
+    def __init__(self, fleet: Fleet, roles: Sequence[str], join: Sequence[str]) -> None:
+        self._fleet = fleet
+        self._local_machine = here = fleet.here
+        self._console = fleet.console
+        self._roles = roles
+        self._join_addresses = join
+        try:
+            self._nodes = list_nodes(here)
+        except MachineFailed as error:
+            advice = "To start a cluster on this machine: taskd service install --role scheduler,worker --now"
+            if error.details.get("exit_code") != NO_DAEMON_EXIT_CODE:
+                raise
+            raise ConfigError(f"no daemon answers on this machine\n{advice}") from None
+        leader = next((node for node in self._nodes if node["is_leader"]), None)
+        if leader is not None and leader["version"] != VERSION:
+            raise ConfigError(f"the cluster runs taskd {leader['version']}: first type `taskd node upgrade`")
+        if connected_node(self._nodes, here.node_name, "scheduler") is None and not join:
+            raise ConfigError("no scheduler runs on this machine: type the command on one that has a scheduler")
+        self._program = Program()
+        self._settings = _settings_of(here)
+        self._keys: dict[str, str] = {}  # by role
+        self._trusting_machines: list[ManagedMachine] = []  # the machines that get task_user = "self"
+        self._bundles: dict[ManagedMachine, str] = {}  # see `ManagedMachine.bundle_for`
+        self._installed: set[ManagedMachine] = set()
+        self._added_before = read_inventory()
+
+    def run(self, destinations: Sequence[str], *, avoids_sudo: bool) -> None:
+        """Survey the machines, show the plan, install taskd on each, and verify that it works.
+
+        Machines that fail end up in `fleet.failures`. Raises TaskdError if the command as a whole cannot continue.
+        """
+        fleet = self._fleet
+        fleet.connect(destinations, avoids_sudo=avoids_sudo)
+        surveyed = list(fleet.machines)
+        names = Counter(machine.node_name for machine in (self._local_machine, *surveyed))
+        names.update(it.name for destination, it in self._added_before.items() if destination not in destinations)
+        fleet.each(lambda machine: self._check_and_plan(machine, names))
+        if surveyed:
+            self._console.table(_COLUMNS, map(self._row, surveyed))
+        fleet.assemble_bundles(self._program, self._bundles)
+        if not fleet.machines:
+            return
+        self._ask_about_trust()
+        for role in {self._key_role(machine) for machine in fleet.machines}:
+            self._keys[role] = self._local_machine.taskd("key", "show", "--role", role)
+        # Record each machine before it gets the key, so that a key rotation cannot miss it.
+        change_inventory(
+            {it.label: AddedMachine(it.node_name, self._key_role(it) == "scheduler", it.scope) for it in fleet.machines}
+        )
+        started = list(fleet.machines)
+        fleet.each(self._install)
+        self._nodes = wait_for_nodes(self._local_machine, self._have_all_joined, JOIN_TIMEOUT_S)
+        fleet.each(self._verify)
+        self._undo([machine for machine in started if machine not in fleet.machines])
+        if without_sudo := [machine.label for machine in fleet.machines if machine.scope == "user"]:
+            self._console.say(f"without sudo on {', '.join(without_sudo)}: {LIMITS}")
+        self._advise_on_colleagues()
+
+    def _advise_on_colleagues(self) -> None:
+        """Print the command that lets the other members of this machine's group `taskd` submit on the new machines.
+
+        Each machine has its own group, and the installation has added only the user who logged in.
+        """
+        shared = [machine.label for machine in self._fleet.machines if machine.scope == "system"]
+        colleagues = [user for user in socket_group.members() if user != getpass.getuser()]
+        if shared and colleagues:
+            command = socket_group.command_to_add(colleagues)
+            self._console.say(f"to let your colleagues submit on {', '.join(shared)} too, type there: {command}")
+
+    # -- Looking -------------------------------------------------------------------------------------------------------
+
+    def _check_and_plan(self, machine: ManagedMachine, names: Counter[str]) -> None:
+        """Raise MachineFailed if a machine cannot be added. Otherwise record which bundle it needs, if any.
+
+        `names` counts how many machines use each node name.
+        """
+        if names[machine.node_name] > 1:
+            raise MachineFailed(
+                f"its name {machine.node_name} is already used by this machine, or by another one that you have added. "
+                "Always name a machine in the same way, or rename one with `sudo hostnamectl set-hostname NAME`"
+            )
+        if "scheduler" in machine.roles and self._key_role(machine) != "scheduler":
+            raise MachineFailed("it has a scheduler. If it may hold the scheduler key, add --role scheduler,worker")
+        for role in set(machine.roles) - set(self._roles):
+            advice = f"To remove it, type there: taskd service remove --role {role}"
+            self._console.warn(f"{machine.label} keeps its {role}. {advice}")
+        machine.check_fit(self._program)
+        self._bundles[machine] = machine.bundle_for(self._program)
+
+    def _row(self, machine: ManagedMachine) -> list[str]:
+        """The machine's row in the table that shows the plan: see _COLUMNS."""
+        facts = machine.facts
+        is_clock_right = abs(facts.clock_offset_s) <= CLOCK_OFFSET_S_MAX
+        plan = f"{'repair' if machine.roles else 'install'} the {machine.scope} service"
+        if self._bundles.get(machine):
+            plan += " from a bundle"
+        return [
+            machine.label,
+            facts.architecture,
+            facts.glibc or "-",
+            PYTHON_VERSION if machine.python else "-",
+            str(facts.systemd or "-"),
+            facts.sudo,
+            "ok" if is_clock_right else f"{facts.clock_offset_s:+.0f}s",
+            f"{machine.free_bytes / 2**30:.1f}GiB",
+            plan if machine in self._fleet.machines else "nothing: see below",
+        ]
+
+    def _ask_about_trust(self) -> None:
+        """Ask whether machines with both roles in a user's service may run tasks that were submitted on workers.
+
+        Tasks there can read the scheduler key, so by default such a worker refuses them. If the user agrees, these
+        machines get `task_user = "self"`. That includes this machine, when the first other one is added.
+        """
+        here = self._local_machine
+        machines = [machine for machine in self._fleet.machines if self._gets_both_roles(machine)]
+        is_first_time = len({node["name"] for node in self._nodes}) == 1
+        if is_first_time and "worker" in here.roles and not self._settings["worker.task_user"]:
+            machines.insert(0, here)
+        machines = [machine for machine in machines if machine.scope == "user"]
+        if not machines:
+            return
+        names = ", ".join(machine.label for machine in machines)
+        if not (self._console.is_interactive and self._console.confirm(_TRUST.format(names=names))):
+            self._console.say(
+                f"to protect the cluster key, {names} will not run tasks that are submitted on other workers"
+            )
+            return
+        self._trusting_machines = machines
+        if here in machines:
+            here.install(here.program, ["worker"], "--task-user=self", "--now")
+
+    def _gets_both_roles(self, machine: ManagedMachine) -> bool:
+        """Whether a machine will be both a scheduler and a worker, and is not yet."""
+        both = list(ROLES)
+        return self._roles_of(machine) == both and machine.roles != both
+
+    def _roles_of(self, machine: ManagedMachine) -> list[str]:
+        """The roles that a machine will have: the requested ones, and those that it already has."""
+        return [role for role in ROLES if role in self._roles or role in machine.roles]
+
+    def _key_role(self, machine: ManagedMachine) -> str:
+        """Which key a machine gets: that of a scheduler only if the user has given it that role, now or earlier.
+
+        The roles that the machine reports do not count, because a task there could forge them.
+        """
+        before = self._added_before.get(machine.label)
+        was_scheduler = before is not None and before.is_scheduler
+        if was_scheduler or "scheduler" in self._roles:
+            return "scheduler"
+        return "worker"
+
+    def _addresses_for(self, machine: ManagedMachine) -> list[str]:
+        """The addresses at which a machine can reach our scheduler, for networks where mDNS does not work.
+
+        These are our IP address, and before it our host name if that machine resolves it to a non-loopback address.
+        """
+        hosts = [_own_address(machine.facts.connection)]
+        with suppress(ValueError):
+            if not ipaddress.ip_address(machine.facts.caller_address).is_loopback:
+                hosts.insert(0, socket.gethostname())
+        listen = self._settings["network.listen"]
+        port = listen[0].rpartition(":")[2] if listen else ""
+        port = port if port.isdecimal() else str(settings.PORT_DEFAULT)
+        return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in hosts if host]
+
+    # -- Changing ------------------------------------------------------------------------------------------------------
+
+    def _install(self, machine: ManagedMachine) -> None:
+        """Copy taskd to a machine if necessary, and install and start its service with the cluster key."""
+        options = [f"--join={address}" for address in self._join_addresses or self._addresses_for(machine)]
+        if self._settings["node.cluster"] != settings.Config().node.cluster:
+            options.append(f"--cluster={self._settings['node.cluster']}")
+        if machine in self._trusting_machines:
+            options.append("--task-user=self")
+        command = machine.provide(self._program)
+        key = self._keys[self._key_role(machine)]
+        machine.install(command, self._roles_of(machine), *options, "--key-from-stdin", "--now", stdin=key)
+        self._installed.add(machine)
+
+    def _have_all_joined(self, nodes: list[Node]) -> bool:
+        machines = self._fleet.machines
+        return all(connected_node(nodes, it.node_name, role) for it in machines for role in self._roles_of(it))
+
+    def _verify(self, machine: ManagedMachine) -> None:
+        """Check that a machine has joined, run a trial task if its worker is idle, and report it as ready."""
+        nodes = {role: connected_node(self._nodes, machine.node_name, role) for role in self._roles_of(machine)}
+        if not all(nodes.values()):
+            addresses = " or ".join(self._join_addresses or self._addresses_for(machine))
+            raise MachineFailed(
+                f"it has not joined through {addresses}. Open that port in the firewall, or name another address "
+                f"with --join\n{machine.last_log_lines()}".strip()
+            )
+        parts = []
+        if (worker := nodes.get("worker")) is not None:
+            parts += [_amount_text(worker["capacity"].get(name, 0), what) for name, what in _RESOURCES.items()]
+            if worker["state"] != "up" or worker["running"]:
+                parts.append(f"no task was tried, because it is {'busy' if worker['state'] == 'up' else 'drained'}")
+            else:
+                self._run_trial_task(machine)
+        if "scheduler" in nodes:
+            parts.append("a scheduler")
+        self._console.say(f"{machine.label} ready: {', '.join(filter(None, parts))}")
+        if abs(offset_s := machine.facts.clock_offset_s) > CLOCK_OFFSET_S_MAX:
+            self._console.warn(f"{machine.label}: its clock is off by {offset_s:+.0f} s: sudo timedatectl set-ntp true")
+
+    def _run_trial_task(self, machine: ManagedMachine) -> None:
+        """Run `true` as a task on this machine. Raises MachineFailed, with the end of the machine's log."""
+        limits = (f"--deadline={TRIAL_TIMEOUT}", f"--timeout={TRIAL_TIMEOUT}")
+        where = f"--constraint=node={machine.node_name}"
+        try:
+            self._local_machine.taskd("run", "--name=taskd node add", where, *limits, "--", "true")
+        except MachineFailed as error:
+            raise MachineFailed(f"{error.message}\n{machine.last_log_lines()}".strip()) from None
+
+    def _undo(self, machines: list[ManagedMachine]) -> None:
+        """Remove what this run has brought to machines that failed. Their earlier service and data stay."""
+        undone: set[str] = set()
+
+        def undo(machine: ManagedMachine) -> None:
+            """Remove the new service or the unused copy of taskd from one machine, unless it may be in use."""
+            is_connected = any(connected_node(self._nodes, machine.node_name, role) for role in ROLES)
+            # Without nodes, the cluster has not answered, so we assume that the machine has joined.
+            has_joined = not self._nodes or is_connected
+            had_service = bool(machine.roles)
+            if machine in self._installed and (had_service or has_joined):
+                return  # Its worker may be running tasks, and its scheduler may have the only copy of some.
+            if had_service and machine.label in self._added_before:
+                return
+            if machine.program and not had_service:
+                purge = [] if machine.facts.has_data else ["--purge"]
+                machine.taskd("service", "remove", "--role", ",".join(ROLES), *purge)
+            elif self._program.name not in ManagedMachine(machine.shell).facts.program:
+                machine.run(shlex.join(["rm", "-rf", f"{machine.programs}/{self._program.name}"]))
+            undone.add(machine.label)
+
+        self._fleet.each(undo, machines)
+        change_inventory({}, undone)
+
+
+def _settings_of(here: ManagedMachine) -> dict[str, Any]:
+    """The settings of this machine, by `section.key`. Only root may be able to read those of the system service."""
+    if here.scope == "system":
+        found: dict[str, Any] = json.loads(here.taskd("config", "show", "--json"))
+        return found
+    path = Path(paths.places().config, paths.CONFIG_NAME)
+    config = settings.load(path if path.exists() else None, {})
+    return {key: settings.value_of(config, key) for key in settings.SETTINGS}
+
+
+def _own_address(ssh_connection: str) -> str:
+    """Our IP address on the route to a machine, given its variable SSH_CONNECTION. Empty if it is unknown.
+
+    The client address in that variable is not used, because it may be that of a jump host.
+    """
+    with suppress(OSError, IndexError):
+        machine_address = ssh_connection.split()[2]
+        with socket.socket(socket.AF_INET6 if ":" in machine_address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((machine_address, settings.PORT_DEFAULT))  # This chooses a route, and sends nothing.
+            return str(probe.getsockname()[0])
+    return ""
+
+
+def _amount_text(amount: float, what: str) -> str:
+    """An amount with its noun, in the singular or the plural. Empty for 0."""
+    if not amount:
+        return ""
+    noun = what if amount == 1 else f"{what}s"
+    return f"{amount:g} {noun}"

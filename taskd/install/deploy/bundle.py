@@ -1,0 +1,101 @@
+"""Assembles what a machine needs that cannot run a plain copy of this taskd: a Python, and wheels for its processor.
+
+See docs/decisions/0101-bundles.md.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from taskd.install.deploy.machine_facts import PYTHON_VERSION
+from taskd.install.deploy.shell import STEP_TIMEOUT_S, MachineFailed
+from taskd.util.system.programs import BUNDLED_PYTHON
+from taskd.util.system.uv_program import find_uv, uv_variables
+
+PROCESSORS = ("x86_64", "aarch64")  # All dependencies have wheels for these.
+GLIBC_MIN = "2.28"
+SIZE_BYTES = 400 << 20  # An upper estimate, because the disks are checked before a bundle is assembled.
+SITE_PACKAGES = f"lib/python{PYTHON_VERSION}/site-packages"
+_ERROR_LINES_MAX = 4
+
+
+def assemble(directory: Path, processor: str, pins: Sequence[str]) -> dict[str, Path]:
+    """Download into an empty directory. Returns the directories and files of the bundle, by their names in it.
+
+    Args:
+        directory: Has to stay until the files have been read.
+        processor: One of PROCESSORS.
+        pins: All packages except taskd, such as "click==8.1.7".
+
+    Raises:
+        MachineFailed: uv cannot get the Python or a wheel.
+    """
+    python = _own_python(processor) or _download_python(directory / "pythons", processor)
+    packages = directory / "packages"
+    platform = f"{processor}-manylinux_{GLIBC_MIN.replace('.', '_')}"
+    options = ["--python", sys.executable, "--python-platform", platform, "--only-binary", ":all:", "--no-deps"]
+    _run_uv(
+        ["pip", "install", *options, "--link-mode", "copy", "--target", str(packages), *pins],
+        f"the packages of taskd for {processor}",
+        "[[index]]",
+    )
+    installed = {
+        f"{SITE_PACKAGES}/{path.name}": path for path in packages.iterdir() if path.name not in ("bin", ".lock")
+    }
+    return {BUNDLED_PYTHON: python, "bin/uv": packages / "bin/uv", **installed}
+
+
+def _uv_python_name(processor: str, version: str) -> str:
+    """uv's name for a Python, and for its directory."""
+    return f"cpython-{version}-linux-{processor}-gnu"
+
+
+def _own_python(processor: str) -> Path | None:
+    """The directory of the running Python, if it can go into a bundle for this processor. Otherwise None.
+
+    Only a standalone build can: one that uv has downloaded, or one that came in a bundle.
+    """
+    directory = Path(sys.base_prefix).resolve()
+    is_bundled = directory == Path(sys.prefix, BUNDLED_PYTHON).resolve() and processor == os.uname().machine
+    return directory if is_bundled or directory.match(_uv_python_name(processor, f"{PYTHON_VERSION}.*")) else None
+
+
+def _download_python(directory: Path, processor: str) -> Path:
+    _run_uv(
+        ["python", "install", "--no-bin", "--install-dir", str(directory), _uv_python_name(processor, PYTHON_VERSION)],
+        f"Python {PYTHON_VERSION} for {processor}",
+        "python-install-mirror",
+    )
+    return next(directory.glob(_uv_python_name(processor, f"{PYTHON_VERSION}.*")))
+
+
+def _run_uv(arguments: Sequence[str], what: str, setting: str) -> None:
+    """Run uv to download `what`. Raises MachineFailed, with the advice to name a mirror in uv's `setting`.
+
+    uv runs in /, because it reads settings from all parent directories, where another user could have put some.
+    """
+    try:
+        done = subprocess.run(
+            [find_uv(), "--quiet", *arguments],
+            cwd="/",
+            env={**uv_variables(), **os.environ},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=STEP_TIMEOUT_S,
+            check=False,
+        )
+        cause = (done.stderr or f"its exit code is {done.returncode}") if done.returncode else ""
+    except (OSError, subprocess.TimeoutExpired) as error:
+        cause = str(error)
+    if cause:
+        text = (
+            f"it needs {what}, which uv cannot download on this machine. "
+            f"Connect it to the internet, or name a mirror with `{setting}` in /etc/uv/uv.toml"
+        )
+        raise MachineFailed("\n".join([text, *cause.strip().splitlines()[:_ERROR_LINES_MAX]]))

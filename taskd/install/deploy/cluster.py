@@ -1,0 +1,44 @@
+"""Asks the cluster through the taskd of this machine's service, which may need sudo and have another version."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from typing import Any
+
+from taskd.install.deploy.machine import ManagedMachine
+from taskd.install.deploy.shell import MachineFailed
+
+POLL_S = 0.5
+
+Node = dict[str, Any]
+
+
+def list_nodes(here: ManagedMachine) -> list[Node]:
+    """All nodes that the cluster remembers. Raises MachineFailed."""
+    return [json.loads(line) for line in here.taskd("node", "list", "--json").splitlines()]
+
+
+def is_connected(node: Node) -> bool:
+    return node["state"] not in ("lost", "stopped")
+
+
+def connected_node(nodes: list[Node], name: str, role: str) -> Node | None:
+    for node in nodes:
+        if node["name"] == name and role in node["roles"] and is_connected(node):
+            return node
+    return None
+
+
+def wait_for_nodes(here: ManagedMachine, is_done: Callable[[list[Node]], bool], timeout_s: float) -> list[Node]:
+    """The nodes when they satisfy a condition, or when the time is up. There are none while no scheduler leads."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            nodes = list_nodes(here)
+        except MachineFailed:
+            nodes = []
+        if is_done(nodes) or time.monotonic() > deadline:
+            return nodes
+        time.sleep(POLL_S)

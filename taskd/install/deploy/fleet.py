@@ -1,0 +1,174 @@
+"""The machines of one operation: connects to them, works on all at once, and keeps the failure of each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from multiprocessing.pool import ThreadPool
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Protocol, TypeVar
+
+from taskd.errors import ConfigError
+from taskd.install.deploy.inventory import read_inventory
+from taskd.install.deploy.machine import ManagedMachine
+from taskd.install.deploy.machine_facts import PYTHON_VERSION
+from taskd.install.deploy.program import Program
+from taskd.install.deploy.shell import MachineFailed, MachineShell, Unreachable
+
+AT_ONCE = 16
+
+Item = TypeVar("Item")
+
+
+class Console(Protocol):
+    """The user of the command."""
+
+    @property
+    def is_interactive(self) -> bool:
+        """Whether the user can answer questions."""
+
+    def say(self, line: str) -> None: ...
+
+    def warn(self, line: str) -> None: ...
+
+    def table(self, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None: ...
+
+    def confirm(self, question: str) -> bool: ...
+
+    def ask_password(self, question: str) -> str: ...
+
+
+class Fleet:
+    """This machine, and the others.
+
+    Attributes:
+        here: This machine.
+        machines: The other machines that have not failed.
+        failures: Why a machine has failed, by its label.
+    """
+
+    def __init__(self, console: Console, control_directory: Path) -> None:
+        self.console = console
+        self.machines: list[ManagedMachine] = []
+        self.failures: dict[str, MachineFailed] = {}
+        self._control_directory = control_directory
+        self._shells: list[MachineShell] = []
+        self.here = ManagedMachine(MachineShell(), avoids_sudo=True)
+        if _needs_password(self.here):
+            self._ask_password([self.here])
+            self.here.run("true")  # Raises MachineFailed if sudo rejects the password.
+
+    def connect(self, destinations: Iterable[str], *, avoids_sudo: bool = False) -> None:
+        """Log in to machines and survey them in parallel. Each ends up in `machines` or in `failures`.
+
+        Logins that need an answer from the user are then repeated one by one. Raises ConfigError.
+        """
+        shells = {name: MachineShell(_checked_destination(name), self._control_directory) for name in destinations}
+        self._shells += shells.values()
+        scopes = {name: added.scope for name, added in read_inventory().items()}
+        found: dict[str, ManagedMachine] = {}
+
+        def survey_machine(name: str) -> None:
+            found[name] = ManagedMachine(shells[name], avoids_sudo=avoids_sudo, added_scope=scopes.get(name))
+
+        errors = in_parallel(list(shells), survey_machine)
+        for name, shell in shells.items():
+            try:
+                if (error := errors.get(name)) is not None:
+                    if not (isinstance(error, Unreachable) and error.needs_user and self.console.is_interactive):
+                        raise error
+                    shell.log_in()
+                    survey_machine(name)
+                self.machines.append(found[name])
+            except MachineFailed as failure:
+                self.failures[name] = failure
+        self._get_sudo([machine for machine in self.machines if _needs_password(machine)])
+
+    def each(self, step: Callable[[ManagedMachine], object], machines: Sequence[ManagedMachine] | None = None) -> None:
+        """Run a step on these machines, by default on all others. A machine on which it fails is left out from now."""
+        for machine, error in in_parallel(list(self.machines if machines is None else machines), step).items():
+            self.failures.setdefault(machine.label, error)
+            if machine in self.machines:
+                self.machines.remove(machine)
+
+    def assemble_bundles(self, program: Program, bundles: Mapping[ManagedMachine, str]) -> None:
+        """Build one bundle for each processor that is needed. A machine fails if its bundle cannot be built.
+
+        `bundles` maps each machine to its processor, or to "" if it needs no bundle. `program` caches the archives.
+        """
+        for processor in sorted(set(filter(None, bundles.values()))):
+            machines = [machine for machine, wanted in bundles.items() if wanted == processor]
+            self.console.say(f"assembling the bundle for {processor}: Python {PYTHON_VERSION} and taskd's packages")
+            self.each(lambda machine: program.archive(bundles[machine]), machines)
+
+    def report_failures(self) -> None:
+        for label, error in self.failures.items():
+            self.console.warn(f"{label} failed: {error.message}")
+
+    def close(self) -> None:
+        in_parallel(self._shells, MachineShell.close)
+
+    def _get_sudo(self, machines: list[ManagedMachine]) -> None:
+        """Ask for one password for all these machines, and then for the password of each machine that refuses it."""
+        if not self.console.is_interactive:  # Nobody can answer, so `_ask_password` fails each machine with advice.
+            self.each(lambda machine: self._ask_password([machine]), machines)
+            return
+        refusing = machines
+        if len(machines) > 1:
+            self._ask_password(machines)
+            refusing = list(in_parallel(machines, lambda machine: machine.run("true")))
+        for machine in refusing:
+            self._ask_password([machine])
+        self.each(lambda machine: machine.run("true"), refusing)
+
+    def _ask_password(self, machines: list[ManagedMachine]) -> None:
+        """Ask for one sudo password, naming all machines that will get it. Raises MachineFailed without a terminal."""
+        names = ", ".join(machine.label for machine in machines)
+        if not self.console.is_interactive:
+            advice = "type the command at a terminal" + ("" if machines[0].roles else ", or add --no-sudo")
+            raise MachineFailed(f"sudo needs a password on {names}: {advice}")
+        password = self.console.ask_password(f"Password for sudo on {names}")
+        for machine in machines:
+            machine.shell.sudo_password = password
+
+
+@contextmanager
+def opened_fleet(console: Console) -> Iterator[Fleet]:
+    """A Fleet whose ssh connections are closed at the end of the block.
+
+    Raises MachineFailed if this machine's service needs sudo, and that is not available.
+    """
+    with TemporaryDirectory(prefix="taskd-ssh-", dir="/tmp") as directory:  # The path of a socket must be short.
+        fleet = Fleet(console, Path(directory))
+        try:
+            yield fleet
+        finally:
+            fleet.close()
+
+
+def in_parallel(items: list[Item], step: Callable[[Item], object]) -> dict[Item, MachineFailed]:
+    """Run a step for all items, and return the failures."""
+
+    def attempt(item: Item) -> MachineFailed | None:
+        try:
+            step(item)
+        except MachineFailed as error:
+            return error
+        return None
+
+    # Unlike those of a ThreadPoolExecutor, these threads do not delay the exit after Ctrl-C.
+    with ThreadPool(max(1, min(AT_ONCE, len(items)))) as pool:
+        errors = pool.map(attempt, items, chunksize=1)
+    return {item: error for item, error in zip(items, errors, strict=True) if error is not None}
+
+
+def _checked_destination(destination: str) -> str:
+    is_one_word = destination != "" and destination.isprintable() and " " not in destination
+    if not is_one_word or destination.startswith("-"):  # ssh would read that as an option.
+        raise ConfigError(f"{destination!r} is not the name of a machine: write HOST or USER@HOST, as for ssh")
+    return destination
+
+
+def _needs_password(machine: ManagedMachine) -> bool:
+    return machine.scope == "system" and machine.facts.sudo not in ("root", "yes")

@@ -1,0 +1,102 @@
+"""Finds the packages that the configured handlers import, and that a copy of taskd would lack.
+
+The source is only read. It may belong to another user than the one who installs, often root, and its import may need
+variables that only the service has. So modules that are imported by a computed name are not found.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib.metadata
+import importlib.util
+import json
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from urllib.parse import unquote
+
+from taskd.util.formats.limits import HANDLER_ENTRY_POINTS
+
+
+def lost_in_copy(modules: Iterable[str], path: Sequence[str], copied: Iterable[str]) -> list[str]:
+    """The top-level modules that handlers can import in this environment, but not in a copy.
+
+    Args:
+        modules: [worker] handlers. The entry points of installed packages are added.
+        path: [worker] handler_path.
+        copied: The names of the top-level modules of the copy.
+    """
+    installed = [entry_point.module for entry_point in importlib.metadata.entry_points(group=HANDLER_ENTRY_POINTS)]
+    lacking = _imported_from_elsewhere([*modules, *installed], path) - {*copied, *sys.stdlib_module_names, "__main__"}
+    return sorted(name for name in lacking if importlib.util.find_spec(name) is not None)
+
+
+def requirements_of(modules: Iterable[str]) -> list[str]:
+    """What `pip install` needs to install these top-level modules as they are here: versions, or directories."""
+    # An editable installation may list no modules.
+    by_module = {**importlib.metadata.packages_distributions(), "taskd": ["taskd-cluster"]}
+    names = dict.fromkeys(name for module in modules for name in by_module.get(module, [module]))
+    return [_requirement(name) for name in names]
+
+
+def _requirement(name: str) -> str:
+    """The argument for `pip install` that gives this package: its local source, `name==version`, or only its name."""
+    candidates = importlib.metadata.distributions(name=name)
+    distribution = next((candidate for candidate in candidates if candidate.read_text("METADATA")), None)
+    if distribution is None:
+        return name
+    url: str = json.loads(distribution.read_text("direct_url.json") or "{}").get("url", "")  # PEP 610
+    return unquote(url.removeprefix("file://")) if url.startswith("file://") else f"{name}=={distribution.version}"
+
+
+def _imported_from_elsewhere(modules: list[str], path: Sequence[str]) -> set[str]:
+    """Follow the imports through the files in `path`. Returns the top-level names that are not there."""
+    elsewhere = set()
+    seen = set()
+    while modules:
+        module = modules.pop()
+        if not module or module in seen:
+            continue
+        seen.add(module)
+        package = module.rpartition(".")[0]
+        modules.append(package)
+        stems = [Path(directory, *module.split(".")) for directory in path]
+        files = [file for stem in stems for file in (stem / "__init__.py", stem.with_suffix(".py"))]
+        if (file := next(filter(_is_readable_file, files), None)) is not None:
+            modules += _imports_of(file, module if file.name == "__init__.py" else package)
+        elif not package:
+            elsewhere.add(module)
+    return elsewhere
+
+
+def _is_readable_file(path: Path) -> bool:
+    try:
+        return path.is_file()
+    except OSError:
+        return False
+
+
+def _imports_of(file: Path, package: str) -> Iterator[str]:
+    """The absolute names that a file imports anywhere, also in functions. Some of them are not modules."""
+    try:
+        tree = ast.parse(file.read_bytes())
+    except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
+        return  # The worker reports that.
+    for node in _nodes_that_may_run(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            above = package.rsplit(".", node.level - 1)[0] if node.level else ""
+            yield from (".".join(filter(None, (above, node.module, alias.name))) for alias in node.names)
+
+
+def _nodes_that_may_run(tree: ast.AST) -> Iterator[ast.AST]:
+    """Like `ast.walk`, but without the bodies of `if TYPE_CHECKING`."""
+    pending = [tree]
+    while pending:
+        yield (node := pending.pop())
+        match node:
+            case ast.If(test=ast.Name(id="TYPE_CHECKING") | ast.Attribute(attr="TYPE_CHECKING")):
+                pending += node.orelse
+            case _:
+                pending += ast.iter_child_nodes(node)

@@ -1,0 +1,191 @@
+"""One machine, and the steps that adding, upgrading and removing have in common.
+
+A *copy* is a directory with the running taskd that we have unpacked on a machine (program.py). A *bundle* is a copy
+that includes a Python (bundle.py). A machine's *own program* is a taskd that was installed in any other way.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Iterable, Sequence
+
+from taskd.install.deploy.inventory import inventory_path
+from taskd.install.deploy.machine_facts import Scope, survey
+from taskd.install.deploy.program import Program
+from taskd.install.deploy.shell import STEP_TIMEOUT_S, MachineFailed, MachineShell
+from taskd.install.program_copies import SYSTEM_PROGRAMS
+from taskd.install.unit_files import unit, user_unit
+from taskd.util.formats.sizes import format_size
+from taskd.util.system.subprograms import own_command
+from taskd.version import VERSION
+
+SYSTEMD_MIN = 247
+FREE_BYTES_MIN = 300 << 20  # beyond the program: for its bytecode, and for a daemon to start
+# In /var/tmp, another user could have put a program under our name.
+_OWN_DIRECTORY = """
+mkdir -m 700 "$directory" 2>/dev/null
+if [ -L "$directory" ] || [ ! -O "$directory" ]; then echo "$directory belongs to another user" >&2; exit 1; fi
+"""
+_IN_SESSION = 'export XDG_RUNTIME_DIR="${XDG_RUNTIME_DIR:-/run/user/$(id -u)}"; '
+
+
+class ManagedMachine:
+    """A machine that was reached and surveyed. The constructor and all steps can raise MachineFailed.
+
+    Args:
+        added_scope: The scope in the inventory, if the machine is there. The machine must still have that scope.
+
+    Attributes:
+        scope: The service that the machine has, or else the one that it would get.
+        roles: The roles of the service that it has.
+        program: The command that starts taskd there; empty if there is none.
+    """
+
+    def __init__(self, shell: MachineShell, *, avoids_sudo: bool = False, added_scope: Scope | None = None) -> None:
+        """Survey the machine, and work out which kind of service it has or gets, and how taskd is started there."""
+        self.shell = shell
+        self.facts = facts = survey(shell)
+        self.roles = facts.roles.split()
+        may_sudo = facts.sudo == "root" or (facts.sudo != "no" and not avoids_sudo)
+        self.scope: Scope = added_scope or ("system" if may_sudo else "user")
+        if self.roles and facts.scope:
+            self.scope = facts.scope
+        if added_scope not in (None, self.scope):
+            raise MachineFailed(
+                f"it is listed with the {added_scope} service, but reports the {self.scope} service. A task there may "
+                f'have forged that. If you know that it is true, give it "scope": "{self.scope}" in {inventory_path()}'
+            )
+        if avoids_sudo and shell.destination and self.scope == "system":
+            raise MachineFailed("--no-sudo is not possible: you log in as root there, or it has the system service")
+        try:
+            self.program = shlex.split(facts.program) or ([] if shell.destination else own_command())
+        except ValueError as error:
+            raise MachineFailed(f"the command in its unit cannot be read: {error}") from None
+
+    @property
+    def label(self) -> str:
+        """The name that the user has typed."""
+        return self.shell.destination or self.facts.host
+
+    @property
+    def node_name(self) -> str:
+        return self.facts.name or self.facts.host
+
+    @property
+    def programs(self) -> str:
+        """The directory for the copies of taskd."""
+        return str(SYSTEM_PROGRAMS) if self.scope == "system" else f"{self.facts.user_directory}/programs"
+
+    @property
+    def python(self) -> str:
+        """The Python that would run a copy there; empty if there is none.
+
+        The system service cannot use one in a home directory. This machine's user service uses the running Python.
+        """
+        if self.scope == "system":
+            return self.facts.system_python
+        if not self.shell.destination:
+            return getattr(sys, "_base_executable", "")
+        return self.facts.system_python or self.facts.user_python
+
+    @property
+    def free_bytes(self) -> int:
+        return 1024 * (self.facts.system_free_kib if self.scope == "system" else self.facts.user_free_kib)
+
+    @property
+    def has_own_program(self) -> bool:
+        """Whether its service runs a taskd that is not a copy, such as the Debian package. That is never replaced."""
+        return bool(self.facts.program) and not self.program[0].startswith(f"{self.programs}/")
+
+    def runs(self, program: Program) -> bool:
+        """Whether all its daemons are running from a copy of this program."""
+        commands = {"scheduler": self.facts.scheduler_command, "worker": self.facts.worker_command}
+        return all(f"{self.programs}/{program.name}/" in commands[role] for role in self.roles)
+
+    def check_installed(self) -> None:
+        """Raises MachineFailed if the machine has no service."""
+        if not self.roles:
+            raise MachineFailed(f"taskd is not installed there: type `taskd node add {self.label}`, or `node remove`")
+
+    def check_fit(self, program: Program) -> None:
+        """Raises MachineFailed if the program cannot become the service of this machine."""
+        facts = self.facts
+        if facts.system != "Linux":
+            raise MachineFailed(f"it runs {facts.system}, and taskd's daemon needs Linux")
+        if facts.systemd < SYSTEMD_MIN:
+            raise MachineFailed(f"it does not run systemd {SYSTEMD_MIN} or newer: start taskd there by hand")
+        if self.has_own_program:
+            version = self.shell.run(f"{shlex.join(self.program)} --version").split()[-1]
+            if version != VERSION:
+                raise MachineFailed(
+                    f"it has taskd {version} from a package or from pip: install {VERSION} there in the same way"
+                )
+        else:
+            self.check_room_for(program)
+
+    def bundle_for(self, program: Program) -> str:
+        """The processor whose bundle it gets; empty if it gets a plain copy or nothing. Raises MachineFailed."""
+        return "" if self.has_own_program or self._has_copy(program) else program.bundle_for(self.facts, self.python)
+
+    def check_room_for(self, program: Program) -> None:
+        """Raises MachineFailed if a copy would not fit, or would not run."""
+        if self._has_copy(program):
+            return
+        needed = program.size_bytes(program.bundle_for(self.facts, self.python)) + FREE_BYTES_MIN
+        if self.free_bytes < needed:
+            raise MachineFailed(f"its disk is full: {self.programs} needs {format_size(needed >> 20 << 20)}")
+
+    # -- Steps ---------------------------------------------------------------------------------------------------------
+
+    def command_of(self, program: Program) -> str:
+        """The path that starts a copy of the program."""
+        return f"{self.programs}/{program.name}/taskd"
+
+    def copy(self, program: Program) -> str:
+        """Make a copy of the program, unless there is one. Returns the path that starts it."""
+        if not self._has_copy(program):
+            processor = program.bundle_for(self.facts, self.python)
+            script = program.unpack_script(self.programs, self.python, is_bundle=bool(processor))
+            self.run(script, program.archive(processor))
+        return self.command_of(program)
+
+    def provide(self, program: Program) -> list[str]:
+        """Copy taskd to the machine unless it has its own program, and return the command that starts it."""
+        return self.program if self.has_own_program else [self.copy(program)]
+
+    def install(self, command: list[str], roles: Iterable[str], *options: str, stdin: str = "") -> None:
+        """Run `service install` of the taskd that this command starts."""
+        self.program = command
+        own_path = ["--program", command[0]] if len(command) == 1 else []
+        self.taskd("service", "install", "--role", ",".join(roles), *own_path, *options, stdin=stdin)
+
+    def taskd(self, *words: str, stdin: str = "", timeout_s: float | None = STEP_TIMEOUT_S) -> str:
+        """Run a command of taskd as the owner of the service, and return its output."""
+        return self.run(f"exec {shlex.join([*self.program, *words])}", stdin.encode(), timeout_s)
+
+    def systemctl(self, verb: str, roles: Sequence[str]) -> None:
+        if roles:
+            self.run(shlex.join(["systemctl", f"--{self.scope}", verb, *map(self._unit, roles)]))
+
+    def last_log_lines(self) -> str:
+        """The last warnings of its daemons, if they can be read."""
+        units = [f"--unit={self._unit(role)}" for role in ("scheduler", "worker")]
+        journal = ["journalctl", f"--{self.scope}", *units, "--quiet", "--output=cat", "--lines=20"]
+        return self.run(f"{shlex.join(journal)} 2>/dev/null | grep -E 'warning|error|taskd:' | tail -n 2").strip()
+
+    def run(self, script: str, stdin: bytes = b"", timeout_s: float | None = STEP_TIMEOUT_S) -> str:
+        """Run a script as the owner of the service."""
+        if self.scope == "user":
+            return self.shell.run(_IN_SESSION + script, stdin, timeout_s=timeout_s)
+        return self.shell.run(script, stdin, with_sudo=self.facts.sudo != "root", timeout_s=timeout_s)
+
+    def _has_copy(self, program: Program) -> bool:
+        """Whether a copy is there and starts. An upgrade of the system may have removed its Python."""
+        checks = f"{shlex.quote(self.command_of(program))} --version >/dev/null 2>&1 && echo taskd-is-there; true"
+        if self.scope == "user" and self.facts.is_home_shared:
+            checks = f"directory={shlex.quote(self.facts.user_directory)}{_OWN_DIRECTORY}{checks}"
+        return "taskd-is-there" in self.shell.run(checks)
+
+    def _unit(self, role: str) -> str:
+        return unit(role) if self.scope == "system" else user_unit(self.facts.host.partition(".")[0], role)

@@ -1,0 +1,82 @@
+"""Looks at a machine before anything is changed there."""
+
+from __future__ import annotations
+
+import shlex
+import socket
+import sys
+import time
+from importlib import resources
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from taskd.install.deploy.shell import MachineFailed, MachineShell
+
+PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
+PYTHON = f"python{PYTHON_VERSION}"
+TIMEOUT_S = 60.0
+_PREFIX = "taskd-fact "  # The files of a login shell may print other lines.
+
+Scope = Literal["system", "user"]
+"""Whose service it is, in the words of systemctl."""
+
+
+class Survey(Struct, frozen=True):
+    """What survey.sh has found.
+
+    Attributes:
+        clock_offset_s: How far the machine's clock is ahead of ours at least; 0 if no difference can be told.
+        connection: The variable SSH_CONNECTION: our address and port, then the machine's.
+        caller_address: The address that the machine finds for our host name, if any.
+        user_directory: A directory of the user on a local disk.
+        scope: The service that is installed, if any. `roles`, `program` and `name` describe it.
+        scheduler_command: The command line of the scheduler, if it runs. `worker_command` is the worker's.
+        has_data: Whether an earlier taskd has left settings, a key or tasks.
+    """
+
+    host: str
+    system: str
+    architecture: str
+    user_directory: str
+    clock_offset_s: float = 0.0
+    glibc: str = ""
+    systemd: int = 0
+    system_python: str = ""
+    user_python: str = ""
+    connection: str = ""
+    caller_address: str = ""
+    sudo: Literal["root", "yes", "password", "no"] = "no"
+    is_home_shared: bool = False
+    user_free_kib: int = 0
+    system_free_kib: int = 0
+    scope: Scope | None = None
+    roles: str = ""
+    program: str = ""
+    name: str = ""
+    scheduler_command: str = ""
+    worker_command: str = ""
+    has_data: bool = False
+
+
+def survey(shell: MachineShell) -> Survey:
+    """Run survey.sh on a machine, and return its facts with its clock offset. Raises MachineFailed, Unreachable."""
+    script = (resources.files("taskd") / "install" / "deploy" / "survey.sh").read_text()
+    # Connect first, so that the login does not blur the comparison of the clocks.
+    shell.run("true", timeout_s=TIMEOUT_S)
+    before_utc = time.time()
+    output = shell.run(f"python={PYTHON} caller={shlex.quote(socket.gethostname())}\n{script}", timeout_s=TIMEOUT_S)
+    after_utc = time.time()
+    lines = [line.partition(_PREFIX)[2].partition("=") for line in output.splitlines() if _PREFIX in line]
+    facts: dict[str, object] = {name: value.strip() for name, _, value in lines if value.strip()}
+    try:
+        their_utc = int(str(facts.get("time_s")))  # It is rounded down to a second.
+        # The offset is how far their time lies outside the interval in which the script ran.
+        facts["clock_offset_s"] = max(0.0, their_utc - after_utc) + min(0.0, their_utc + 1 - before_utc)
+        found = msgspec.convert(facts, Survey, strict=False)
+    except (ValueError, OverflowError) as error:
+        raise MachineFailed(f"this does not look like a Linux machine with a shell: {error}") from None
+    if found.scope == "user" and facts.get("is_directory_foreign"):
+        raise MachineFailed(f"{found.user_directory} belongs to another user, so its program is not run")
+    return found

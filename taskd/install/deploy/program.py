@@ -1,0 +1,259 @@
+"""Packs the taskd that is running into an archive, for machines that have no internet, git or pip.
+
+The folder of the executable is packed as it is. From an installation by pip or uv, the packages of taskd and of its
+dependencies are packed; the other machine unpacks them into a virtual environment of its own Python. A machine that
+cannot run these gets a bundle instead (bundle.py).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.metadata
+import io
+import json
+import os
+import platform
+import shlex
+import sys
+import tarfile
+import tempfile
+import threading
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from packaging.requirements import Requirement
+
+from taskd.errors import ConfigError
+from taskd.install.deploy import bundle
+from taskd.install.deploy.machine_facts import PYTHON, Survey
+from taskd.install.deploy.shell import MachineFailed
+from taskd.util.system.programs import BUNDLED_PYTHON
+from taskd.util.system.subprograms import is_self_contained
+from taskd.util.system.uv_program import find_uv
+from taskd.version import VERSION
+
+DISTRIBUTION = "taskd-cluster"
+USE_THE_EXECUTABLE = "the executable needs no Python: `make binary` builds it, then use dist/taskd-folder/taskd"
+_BY_HAND = "install taskd there by hand, as docs/how-to/install.md shows"
+
+# A directory gets its name only when it is complete. The variables are set by `Program.unpack_script`.
+_UNPACK = """
+set -e
+umask 022
+cd /
+mkdir -p "$programs"
+partial=$(mktemp -d "$programs/partial.XXXXXX")
+trap 'rm -rf "$partial"; rmdir "$programs" 2>/dev/null || true' EXIT
+printf '#!/bin/sh\\n' >"$partial/taskd"
+chmod 755 "$partial/taskd"
+if ! "$partial/taskd" 2>/dev/null; then
+    echo "no program can run from $programs: is its file system mounted with noexec?" >&2
+    exit 1
+fi
+[ -z "$python" ] || [ -n "$bundled" ] || "$python" -I -m venv --without-pip "$partial"
+tar -xzf - --no-same-owner --warning=no-timestamp -C "$partial"
+if [ -n "$bundled" ]; then
+    ln -s "../$bundled/bin/$python" "$partial/bin/python"
+    echo "home = $partial/$bundled/bin" >"$partial/pyvenv.cfg"
+    "$partial/bin/python" -I -B -m taskd.install.deploy.relocate "$programs/$name/$bundled"
+fi
+if [ -n "$python" ]; then
+    printf '#!/bin/sh\\nexec "%s/bin/python" -P -m taskd "$@"\\n' "$programs/$name" >"$partial/taskd"
+    "$partial/bin/python" -I -m compileall -qq -j0 "$partial/lib" ${bundled:+"$partial/$bundled/lib/$python"} || true
+    "$partial/bin/python" -I -c 'import taskd.daemon.main'
+fi
+if [ -n "$bundled" ]; then
+    printf 'home = %s\\ninclude-system-site-packages = false\\n' "$programs/$name/$bundled/bin" >"$partial/pyvenv.cfg"
+fi
+chmod 755 "$partial" "$partial/taskd"
+sync -f "$partial"
+rm -rf "${programs:?}/${name:?}"  # a copy that no longer starts
+mv -T "$partial" "$programs/$name"
+"""
+
+
+class Program:
+    """This taskd, as it is copied. Raises ConfigError if it cannot be copied.
+
+    Attributes:
+        name: The name of a copy's directory: the version, and a digest that tells two builds of one version apart.
+    """
+
+    def __init__(self) -> None:
+        self._files = dict(_files_of_folder() if is_self_contained() else _files_of_packages())
+        self.name = f"{VERSION}-{_digest(self._files)}"
+        self._archives: dict[str, bytes | MachineFailed] = {}  # by the argument of `archive`
+        self._lock = threading.Lock()
+
+    def bundle_for(self, machine: Survey, python: str) -> str:
+        """The processor whose bundle a machine with this Python needs; empty if it can run a plain copy.
+
+        Raises MachineFailed if it can run neither.
+        """
+        glibc = platform.libc_ver()[1]
+        is_alike = machine.architecture == platform.machine() and _version_numbers(machine.glibc) >= _version_numbers(
+            glibc
+        )
+        if is_alike and (python or is_self_contained()):
+            return ""
+        if machine.architecture not in bundle.PROCESSORS:
+            processors = " and ".join(bundle.PROCESSORS)
+            raise MachineFailed(
+                f"its processor is {machine.architecture}, and there are bundles only for {processors}: {_BY_HAND}"
+            )
+        if _version_numbers(machine.glibc) < _version_numbers(bundle.GLIBC_MIN):
+            raise MachineFailed(f"its C library is not glibc {bundle.GLIBC_MIN} or newer: {_BY_HAND}")
+        if is_self_contained():
+            raise MachineFailed(
+                f"this executable needs the processor {platform.machine()} and glibc {glibc}: build it on the oldest "
+                "system, or install taskd here with `uv tool install .`, which serves all machines"
+            )
+        return machine.architecture
+
+    @property
+    def modules(self) -> set[str]:
+        """The names of the top-level modules that a copy has, besides the standard library."""
+        names = (name.removeprefix(f"{bundle.SITE_PACKAGES}/") for name in self._files)
+        return {name.partition("/")[0].partition(".")[0] for name in names}
+
+    def size_bytes(self, bundle_for: str) -> int:
+        """About how much of the disk a copy takes, or the bundle for this processor."""
+        return bundle.SIZE_BYTES if bundle_for else sum(path.stat().st_size for path in self._files.values())
+
+    def unpack_script(self, programs: str, python: str, *, is_bundle: bool = False) -> str:
+        """The script that reads `archive` from its standard input, and makes a copy in the directory `programs`."""
+        variables = {
+            "programs": programs,
+            "name": self.name,
+            "python": PYTHON if is_bundle else "" if is_self_contained() else python,
+            "bundled": BUNDLED_PYTHON if is_bundle else "",
+        }
+        return "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items()) + _UNPACK
+
+    def archive(self, bundle_for: str = "") -> bytes:
+        """A compressed tar archive with a plain copy, or with the bundle for this processor. Raises MachineFailed.
+
+        Each archive is built only once, even if several threads ask for it. A failure is cached too.
+        """
+        with self._lock:
+            if bundle_for not in self._archives:
+                try:
+                    self._archives[bundle_for] = (
+                        self._pack_bundle(bundle_for) if bundle_for else _pack(self._files, keeps_links=False)
+                    )
+                except MachineFailed as error:
+                    self._archives[bundle_for] = error
+            if isinstance(archive := self._archives[bundle_for], MachineFailed):
+                raise archive
+            return archive
+
+    def _pack_bundle(self, processor: str) -> bytes:
+        """Download a Python and the dependencies for this processor, and pack them with taskd's own files."""
+        own = {
+            name: path.resolve()
+            for name, path in self._files.items()
+            if name.startswith(f"{bundle.SITE_PACKAGES}/taskd")
+        }
+        with tempfile.TemporaryDirectory(prefix="taskd-bundle-") as directory:
+            return _pack(bundle.assemble(Path(directory), processor, pinned_dependencies()) | own, keeps_links=True)
+
+
+def pinned_dependencies() -> list[str]:
+    """The installed packages that taskd needs, such as "click==8.1.7". Raises ConfigError."""
+    return [f"{name}=={it.version}" for name, it in _distributions().items() if name != DISTRIBUTION]
+
+
+def _pack(paths: Mapping[str, Path], *, keeps_links: bool) -> bytes:
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w:gz", compresslevel=1, dereference=not keeps_links) as archive:
+        for name, path in paths.items():
+            archive.add(path, name, filter=_readable_by_all)
+    return content.getvalue()
+
+
+def _files_of_folder() -> Iterator[tuple[str, Path]]:
+    """The files of the PyInstaller build that is running, each as its name in the archive and its path."""
+    folder = Path(sys.executable).resolve().parent
+    libraries = Path(getattr(sys, "_MEIPASS", "")).resolve()
+    if libraries.parent != folder:
+        raise ConfigError("a service cannot run from the single file: use the same program as a folder, taskd-folder")
+    yield "taskd", Path(sys.executable)
+    yield from _files_below(libraries, libraries.name)
+
+
+def _files_of_packages() -> Iterator[tuple[str, Path]]:
+    """The files of taskd, uv and all dependencies, each as its name in the archive and its path."""
+    # An editable installation does not list the files of the package, and its other files lead to the checkout.
+    yield from _files_below(Path(__file__).parents[2], f"{bundle.SITE_PACKAGES}/taskd")
+    yield "bin/uv", Path(find_uv())
+    for name, distribution in _distributions().items():
+        if distribution.files is None:
+            raise ConfigError(f"the package {name} has no list of files to copy; {USE_THE_EXECUTABLE}")
+        for file in distribution.files:
+            # Of taskd itself only the metadata is still missing. ".." leads out of site-packages, as for scripts.
+            is_wanted = file.parts[0].endswith(".dist-info") if name == DISTRIBUTION else file.parts[0] != ".."
+            path = Path(str(file.locate()))
+            if is_wanted and path.is_file() and not _marks_as_editable(path):
+                yield f"{bundle.SITE_PACKAGES}/{file}", path
+
+
+def _marks_as_editable(path: Path) -> bool:
+    """Whether this file marks a package as installed with `pip install -e`.
+
+    A copy must not have it, or `service install` would assume that the copy imports code from the checkout.
+    """
+    return path.name == "direct_url.json" and bool(json.loads(path.read_bytes()).get("dir_info", {}).get("editable"))
+
+
+def _distributions() -> dict[str, importlib.metadata.Distribution]:
+    """taskd and all that it needs, with the driver for PostgreSQL if that is installed."""
+    found = {}
+    wanted = [Requirement(f"{DISTRIBUTION}[postgres]")]
+    for requirement in wanted:  # The loop also visits the items that it appends.
+        # A checkout in the working directory has metadata of another form, which is not installed.
+        candidates = importlib.metadata.distributions(name=requirement.name)
+        distribution = next((candidate for candidate in candidates if candidate.read_text("METADATA")), None)
+        if distribution is None:
+            continue
+        found[requirement.name] = distribution
+        for needed in map(Requirement, distribution.requires or ()):
+            extras = ("", *requirement.extras)
+            applies = needed.marker is None or any(needed.marker.evaluate({"extra": extra}) for extra in extras)
+            if applies and needed not in wanted:
+                wanted.append(needed)
+    if DISTRIBUTION not in found:
+        raise ConfigError("this taskd is not installed, so it cannot be copied: type `uv tool install .` first")
+    return found
+
+
+def _files_below(directory: Path, name: str) -> Iterator[tuple[str, Path]]:
+    for path in directory.rglob("*"):
+        if path.is_file():
+            yield f"{name}/{path.relative_to(directory)}", path
+
+
+def _digest(files: dict[str, Path]) -> str:
+    """A short hash that identifies this build.
+
+    It covers the content of taskd's own files, and the names of all files, which include the versions of all packages.
+    """
+    digest = hashlib.sha256()
+    for name, path in sorted(files.items()):
+        # pip and uv each leave files of their own in a .dist-info directory.
+        is_of_installer = ".dist-info/" in name and not name.endswith("/METADATA")
+        if not name.endswith(".pyc") and not is_of_installer:
+            digest.update(os.fsencode(name))
+            if "taskd" in name.split("/"):
+                digest.update(path.read_bytes())
+    return digest.hexdigest()[:8]
+
+
+def _readable_by_all(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    """A filter for tar that lets all users read a file, whatever its mode here, and drops fractions of its mtime."""
+    member.mode = 0o755 if member.mode & 0o100 or member.isdir() else 0o644
+    member.mtime = int(member.mtime)
+    return member
+
+
+def _version_numbers(version: str) -> list[int]:
+    return [int(part) for part in version.split(".") if part.isdecimal()]

@@ -1,0 +1,25 @@
+"""`python -m taskd.install.deploy.relocate DIRECTORY` tells the Python of a bundle where it will be.
+
+Its settings for builds name the directory in which it was downloaded. On this machine another user could create that
+directory, and put headers there that would be compiled into the extensions of a project.
+"""
+
+from __future__ import annotations
+
+import runpy
+import sys
+import sysconfig
+from pathlib import Path
+
+
+def relocate(directory: str) -> None:
+    """Replace the prefix in the files that `sysconfig` reads. Raises OSError."""
+    for file in Path(sysconfig.get_path("stdlib")).glob("_sysconfigdata*.py"):
+        variables = runpy.run_path(str(file))["build_time_vars"]
+        old = variables["prefix"]
+        moved = {name: it.replace(old, directory) if isinstance(it, str) else it for name, it in variables.items()}
+        file.write_text(f"build_time_vars = {moved!a}\n")
+
+
+if __name__ == "__main__":
+    relocate(sys.argv[1])

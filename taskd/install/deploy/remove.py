@@ -1,0 +1,87 @@
+"""`taskd node remove`: drains machines, uninstalls taskd there, and lets the cluster forget them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from taskd.errors import ConfigError
+from taskd.install.deploy.cluster import Node, connected_node, is_connected, list_nodes, wait_for_nodes
+from taskd.install.deploy.fleet import Fleet
+from taskd.install.deploy.inventory import change_inventory, read_inventory
+from taskd.install.deploy.machine import ManagedMachine
+from taskd.install.deploy.shell import MachineFailed
+from taskd.install.unit_files import ROLES
+
+LEAVE_TIMEOUT_S = 30.0
+_REASON = "--reason=it is being removed"
+
+
+def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
+    """Remove machines, given by destination or by name. `fleet.failures` has those that stay. Raises TaskdError."""
+    here = fleet.here
+    names = dict(map(_find, wanted))
+    nodes = list_nodes(here)
+    staying = [node for node in nodes if node["name"] not in names.values()]
+    if not any(node["replication"] in ("leading", "in_sync") for node in staying):
+        raise ConfigError("no other scheduler has a copy of all tasks yet: see `taskd status`, and try again")
+    fleet.connect(names)
+
+    def uninstall(machine: ManagedMachine) -> None:
+        """Drain the machine's worker, wait for its tasks, and remove the service with all its data."""
+        worker = connected_node(nodes, names[machine.label], "worker")
+        if "worker" in machine.roles:
+            fleet.console.warn(f"{machine.label}: only the last lines of its tasks' output will be kept")
+        if worker is not None:
+            if worker["running"]:
+                fleet.console.say(f"{machine.label}: waiting for its tasks to end: {worker['running']}")
+            here.taskd("node", "drain", str(worker["node_id"]), _REASON, "--wait", timeout_s=None)
+        if machine.program:
+            machine.taskd("service", "remove", "--role", ",".join(ROLES), "--purge")
+
+    fleet.each(uninstall)
+    for destination, name in names.items():
+        if (error := fleet.failures.get(destination)) is not None:
+            fleet.failures[destination] = MachineFailed(f"{error.message}\nIf it is gone for good, add --force")
+        else:
+            change_inventory({}, [destination])
+            _forget(fleet, destination, name, LEAVE_TIMEOUT_S)
+
+
+def abandon_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
+    """Remove machines without contacting them, because they are gone or cannot be trusted. Raises TaskdError."""
+    names = dict(map(_find, wanted))
+    change_inventory({}, names)  # First, so that they never get the next key.
+    for destination, name in names.items():
+        fleet.console.warn(f"{destination} keeps taskd and the key: shut it out with `taskd key rotate`")
+        if (worker := connected_node(list_nodes(fleet.here), name, "worker")) is not None:
+            fleet.here.taskd("node", "drain", str(worker["node_id"]), _REASON)
+        _forget(fleet, destination, name, timeout_s=0)
+
+
+def _find(text: str) -> tuple[str, str]:
+    """The destination and the name of a machine. Raises ConfigError."""
+    for destination, added in read_inventory().items():
+        if text in (destination, added.name):
+            return destination, added.name
+    raise ConfigError(
+        f"{text} was not added from here. Type `taskd service remove` on that machine, then `taskd node forget {text}`"
+    )
+
+
+def _forget(fleet: Fleet, destination: str, name: str, timeout_s: float) -> None:
+    """Wait up to `timeout_s` for a machine's nodes to disconnect, and make the cluster forget them."""
+
+    def has_left(nodes: list[Node]) -> bool:
+        if not nodes:  # The cluster has not answered.
+            return False
+        of_machine = [node for node in nodes if node["name"] == name]
+        return not any(map(is_connected, of_machine))
+
+    try:
+        for node in wait_for_nodes(fleet.here, has_left, timeout_s):
+            if node["name"] == name:
+                fleet.here.taskd("node", "forget", str(node["node_id"]))
+    except MachineFailed as error:
+        fleet.failures[destination] = MachineFailed(f"{error.message}\nLater, type: taskd node forget {name}")
+    else:
+        fleet.console.say(f"{destination} is removed")

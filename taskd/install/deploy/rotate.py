@@ -1,0 +1,84 @@
+"""`taskd key rotate` for a cluster that `taskd node add` has made: brings the new key to all its machines."""
+
+from __future__ import annotations
+
+import time
+
+from taskd.install.deploy.cluster import is_connected, list_nodes
+from taskd.install.deploy.fleet import Fleet
+from taskd.install.deploy.inventory import AddedMachine, read_inventory
+from taskd.install.deploy.machine import ManagedMachine
+from taskd.install.deploy.shell import MachineFailed
+from taskd.transport.keyring import Keys, parse_keys
+from taskd.util.formats.values import format_instant
+
+
+def rotate_everywhere(fleet: Fleet, grace_s: float | None) -> None:
+    """Make a new key. The old key ends when all machines have the new one.
+
+    `grace_s` limits how long the old key is accepted otherwise; None means the setting. `fleet.failures` has the
+    machines that lack the new key. Raises TaskdError.
+    """
+    here = fleet.here
+    inventory = read_inventory()
+    fleet.connect(inventory)
+    known = {here.node_name, *(added.name for added in inventory.values())}
+    for name in sorted({node["name"] for node in list_nodes(here) if is_connected(node)} - known):
+        fleet.failures[name] = MachineFailed("it was not added from here: install the key with `taskd key import`")
+    if grace_s == 0:
+        here.taskd("key", "end-grace")
+    # Two valid keys mean that an earlier rotation is incomplete, so complete it first. A new rotation must still
+    # follow, because a machine may have left with that key since.
+    elif len(_keys(here).valid(time.time())) > 1 and not _distribute_key(fleet, inventory):
+        return
+    here.taskd("key", "rotate", "--only-here", *([] if grace_s is None else [f"--grace={grace_s:f}s"]))
+    if _distribute_key(fleet, inventory):
+        fleet.console.say("the old key is no longer accepted")
+
+
+def _keys(here: ManagedMachine) -> Keys:
+    return parse_keys(here.taskd("key", "show", "--role", "scheduler"))
+
+
+def _distribute_key(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
+    """Bring this machine's key to the others, and end the previous key. Returns whether that has succeeded."""
+    here = fleet.here
+    keys = _keys(here)
+    _reload(here)
+
+    def bring_key(machine: ManagedMachine) -> None:
+        """Install the key on one machine: only the worker key, unless the inventory lists it as a scheduler."""
+        machine.check_installed()
+        its_keys = keys if inventory[machine.label].is_scheduler else keys.of_workers()
+        machine.taskd("key", "import", stdin=its_keys.text)
+        _reload(machine)
+        fleet.console.say(f"{machine.label} has the key {keys.current.fingerprint}")
+
+    fleet.each(bring_key)
+    if keys.previous is None:
+        return True
+    if not fleet.failures:
+        fleet.each(_end_grace)
+    if fleet.failures:
+        fleet.console.warn(
+            f"the old key is still accepted, until {format_instant(keys.until_utc)}. "
+            "Type the command again when all machines are back, or revoke the old key now with --grace 0"
+        )
+        return False
+    _end_grace(here)  # This machine is the last, because its file shows whether a rotation is complete.
+    return True
+
+
+def _end_grace(machine: ManagedMachine) -> None:
+    """Make a machine stop accepting the previous key."""
+    machine.taskd("key", "end-grace")
+    _reload(machine)
+
+
+def _reload(machine: ManagedMachine) -> None:
+    """Make the running daemons of a machine read the key again, and wait until they have.
+
+    A stopped service reads it when it starts. Without a service, the daemon is assumed to have been started by hand.
+    """
+    if machine.facts.scheduler_command or machine.facts.worker_command or not machine.roles:
+        machine.taskd("reload")

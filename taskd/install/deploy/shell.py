@@ -1,0 +1,160 @@
+"""Runs shell scripts on a machine: through the system's ssh, or directly on this machine."""
+
+from __future__ import annotations
+
+import base64
+import os
+import shutil
+import subprocess
+import time
+from pathlib import Path
+from selectors import EVENT_READ, EVENT_WRITE, DefaultSelector
+
+from taskd.errors import TaskdError
+from taskd.util.formats.sizes import format_size
+
+CONNECT_TIMEOUT_S = 15
+STEP_TIMEOUT_S = 900.0  # enough to copy the program over a slow line
+SSH_FAILED = 255  # The exit code of ssh for its own errors.
+ERROR_LINES_MAX = 6
+ANSWER_BYTES_MAX = 1 << 20  # Another machine may be hostile, and this machine usually has a scheduler.
+PART_BYTES = 1 << 16
+_ALIVE = ("-oServerAliveInterval=5", "-oServerAliveCountMax=6", f"-oConnectTimeout={CONNECT_TIMEOUT_S}")
+
+
+class MachineFailed(TaskdError):
+    """A step on one machine has failed."""
+
+    code = "machine_failed"  # If a command has failed, `details` has its "exit_code".
+
+
+class Unreachable(MachineFailed):
+    """ssh cannot log in to a machine. `needs_user` is True if a password or an answer would help."""
+
+    def __init__(self, message: str, *, needs_user: bool = False) -> None:
+        super().__init__(message)
+        self.needs_user = needs_user
+
+
+class MachineShell:
+    """The shell of one machine. All calls share one ssh connection, so a password is asked for once.
+
+    Args:
+        destination: What ssh takes, such as "anna@lab2". Empty for this machine.
+        control_directory: A private directory for the socket of the shared connection.
+    """
+
+    def __init__(self, destination: str = "", control_directory: Path | None = None) -> None:
+        self.destination = destination
+        self.sudo_password: str | None = None
+        self._ssh = ["ssh", "-T", "-oControlMaster=auto", f"-oControlPath={control_directory}/%C", *_ALIVE]
+
+    def log_in(self) -> None:
+        """Connect, and let ssh ask its questions at the terminal. Raises Unreachable."""
+        command = [*self._ssh, "-oControlPersist=10m", "--", self.destination, "true"]
+        if subprocess.run(command, stdin=subprocess.DEVNULL, check=False).returncode != 0:
+            raise Unreachable("ssh cannot log in")
+
+    def close(self) -> None:
+        """Close the shared ssh connection, if there is one."""
+        if self.destination and shutil.which("ssh"):
+            subprocess.run([*self._ssh, "-Oexit", "--", self.destination], capture_output=True, check=False)
+
+    def run(
+        self, script: str, stdin: bytes = b"", *, with_sudo: bool = False, timeout_s: float | None = STEP_TIMEOUT_S
+    ) -> str:
+        """Run a script for sh, and return its output. Secrets belong in `stdin`. Raises MachineFailed, Unreachable."""
+        # In Base64 a script passes unchanged through any login shell, such as csh or fish.
+        words = ["sh", "-c", f'eval "$(echo {base64.b64encode(script.encode()).decode()} | base64 -d)"']
+        if with_sudo and self.sudo_password is None:
+            words = ["sudo", "-n", *words]
+        elif with_sudo:
+            words = ["sudo", "-k", "-S", "--prompt=", *words]  # With -k, sudo always reads the first line.
+            stdin = f"{self.sudo_password}\n".encode() + stdin
+        if self.destination:
+            line = " ".join(f"'{word}'" for word in words)
+            words = [*self._ssh, "-oControlPersist=10m", "-oBatchMode=yes", "--", self.destination, line]
+        try:
+            # This machine is trusted, and its list of nodes can be longer.
+            done = _run(words, stdin, timeout_s, ANSWER_BYTES_MAX if self.destination else None)
+        except subprocess.TimeoutExpired:
+            raise MachineFailed(f"a command has not ended within {timeout_s:.0f} s") from None
+        except FileNotFoundError:
+            raise MachineFailed(f"{words[0]} is not installed on this machine: install it") from None
+        errors = done.stderr.decode(errors="replace")
+        if done.returncode == SSH_FAILED and self.destination:
+            raise _unreachable(self.destination, errors)
+        if done.returncode != 0:
+            problem = _last_lines(errors) or f"a command ended with exit code {done.returncode}"
+            raise MachineFailed(problem, details={"exit_code": done.returncode})
+        return done.stdout.decode(errors="replace")
+
+
+def _run(
+    words: list[str], stdin: bytes, timeout_s: float | None, bytes_max: int | None
+) -> subprocess.CompletedProcess[bytes]:
+    """Like subprocess.run, but raises MachineFailed if output and errors together are longer than `bytes_max`."""
+    deadline = None if timeout_s is None else time.monotonic() + timeout_s
+
+    def left_s() -> float | None:
+        """The seconds until the deadline, or None without one. Raises TimeoutExpired once it has passed."""
+        if deadline is not None and time.monotonic() >= deadline:
+            raise subprocess.TimeoutExpired(words, timeout_s or 0.0)
+        return None if deadline is None else deadline - time.monotonic()
+
+    pipe = subprocess.PIPE
+    with subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=pipe) as process, DefaultSelector() as selector:
+        assert process.stdin is not None
+        output = bytearray()
+        errors = bytearray()
+        unsent = memoryview(stdin)
+        os.set_blocking(process.stdin.fileno(), False)
+        selector.register(process.stdin, EVENT_WRITE)
+        for file, received in ((process.stdout, output), (process.stderr, errors)):
+            assert file is not None
+            selector.register(file, EVENT_READ, received)
+        try:
+            while selector.get_map():
+                for key, _ in selector.select(left_s()):
+                    if key.fileobj is process.stdin:
+                        unsent = _write_some(key.fd, unsent)
+                        if not unsent:
+                            selector.unregister(process.stdin)
+                            process.stdin.close()
+                    elif part := os.read(key.fd, PART_BYTES):
+                        key.data.extend(part)
+                    else:
+                        selector.unregister(key.fileobj)
+                if bytes_max is not None and len(output) + len(errors) > bytes_max:
+                    raise MachineFailed(f"it has answered with more than {format_size(bytes_max)}: check that machine")
+            return subprocess.CompletedProcess(words, process.wait(left_s()), bytes(output), bytes(errors))
+        except BaseException:
+            process.kill()
+            raise
+
+
+def _write_some(pipe: int, data: memoryview) -> memoryview:
+    """Write one part of the data to a pipe, and return the rest. The rest is dropped if the reader is gone."""
+    try:
+        return data[os.write(pipe, data[:PART_BYTES]) :]
+    except BrokenPipeError:
+        return data[:0]
+
+
+def _unreachable(destination: str, errors: str) -> Unreachable:
+    """Translate the stderr of a failed ssh login into an error with advice."""
+    if "IDENTIFICATION HAS CHANGED" in errors:
+        return Unreachable(
+            "its ssh host key differs from the known one. If the machine was reinstalled, "
+            f"`ssh {destination}` prints how to forget the old key"
+        )
+    if "Host key verification failed" in errors:
+        return Unreachable(f"its ssh host key is not known yet: log in once with `ssh {destination}`", needs_user=True)
+    if "Permission denied" in errors:
+        return Unreachable(f"ssh cannot log in without a password: run `ssh-copy-id {destination}`", needs_user=True)
+    return Unreachable(_last_lines(errors) or "the connection has ended")
+
+
+def _last_lines(text: str) -> str:
+    lines = [line.strip().removeprefix("taskd: ") for line in text.splitlines() if line.strip()]
+    return "\n".join(lines[-ERROR_LINES_MAX:])

@@ -1,0 +1,1 @@
+"""Adapters for other systems: Slurm commands, notifications, and the PostgreSQL outbox forwarder."""

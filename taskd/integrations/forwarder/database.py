@@ -1,0 +1,64 @@
+"""The connection to the application's database. Its errors say what to do next."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import asyncpg
+from asyncpg import Connection
+
+from taskd.errors import ConfigError, TaskdError, Unavailable
+from taskd.util.formats.urls import FORWARD_URL_EXAMPLE, check_database_url
+
+VERSION_MIN = 13  # The first version of PostgreSQL with gen_random_uuid().
+CONNECT_S = 10.0
+ANSWER_S = 30.0  # A statement takes milliseconds. After this time, the connection is probably dead.
+
+
+@asynccontextmanager
+async def connected(url: str) -> AsyncIterator[Connection]:
+    """A connection for the body of `async with`.
+
+    Raises Unavailable if the database cannot be reached, also while the body runs, and ConfigError for a problem that
+    needs an administrator.
+    """
+    check_database_url(url, FORWARD_URL_EXAMPLE)
+    try:
+        connection = await asyncpg.connect(
+            url,
+            timeout=CONNECT_S,
+            command_timeout=ANSWER_S,
+            server_settings={"application_name": "taskd forward"},
+            statement_cache_size=0,  # PgBouncer may give each statement another connection.
+        )
+        try:
+            version = connection.get_server_version().major
+            if version < VERSION_MIN:
+                raise ConfigError(f"PostgreSQL {version} is too old: `taskd forward` needs {VERSION_MIN} or newer")
+            yield connection
+        finally:
+            connection.terminate()
+    except (OSError, ValueError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
+        raise _explained(error, url) from error
+
+
+def _explained(error: Exception, url: str) -> TaskdError:
+    """Turn a database error into a ConfigError with advice, or into Unavailable if a retry may help."""
+    name = url.partition("?")[0].rpartition("/")[2] or "DATABASE"
+    text = str(error).partition("\n")[0] or type(error).__name__
+    create = f"run `taskd forward --sql APPLICATION_ROLE postgresql://YOUR_ROLE@ | psql {name}` as its administrator"
+    match error:
+        case asyncpg.UndefinedTableError() | asyncpg.UndefinedColumnError():
+            return ConfigError(f"the database has no table for tasks yet: {create}")
+        case asyncpg.InsufficientPrivilegeError():
+            return ConfigError(f"{text}: connect as the role taskd-forward, or give this role its rights: {create}")
+        case asyncpg.InvalidAuthorizationSpecificationError() if "does not exist" in text:
+            return ConfigError(f"{text}: {create}")
+        case asyncpg.InvalidAuthorizationSpecificationError():
+            return ConfigError(f"{text}. Put the password in ~/.pgpass, or in the file named by $PGPASSFILE")
+        case asyncpg.InvalidCatalogNameError():
+            return ConfigError(f"{text}: `psql --list` shows all databases")
+        case ValueError():
+            return ConfigError(f"{text}. Example of a URL: {FORWARD_URL_EXAMPLE}")
+    return Unavailable(f"the database does not answer: {text}")

@@ -1,0 +1,222 @@
+"""Reads tasks from the database, submits them, and deletes their rows.
+
+The id of a row is the id of its task. So a row that is sent twice makes one task, whatever died in between, and several
+forwarders can run at the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+from uuid import UUID
+
+import msgspec
+from asyncpg import Connection, Record
+
+from taskd.client import endpoints
+from taskd.client.async_transport import AsyncTransport
+from taskd.client.errors import ApiError
+from taskd.errors import ConfigError, TaskdError
+from taskd.integrations.forwarder.database import connected
+from taskd.schema.tasks import Submission
+
+POLL_S = 0.5
+AGAIN_S = 2.0  # Pause after an error, and before resending rows whose tasks still wait for a second copy.
+REPORT_S = 10.0  # Interval between log lines with the number of submitted tasks.
+BUILT_IN = ("command", "http", "python")
+REASONS_MAX = 20
+
+# At most 500 rows and 5 MB. taskd accepts such a list whole or not at all.
+_READ = """
+SELECT id, task FROM (
+    SELECT id, (task || jsonb_build_object('id', id))::text AS task,
+        sum(octet_length(task::text)) OVER (ORDER BY id) AS bytes
+    FROM (SELECT * FROM taskd_outbox.tasks WHERE refused IS NULL AND id > $1 ORDER BY id LIMIT 500) AS oldest
+) AS batch WHERE bytes <= 5000000 ORDER BY id"""
+_DELETE = "DELETE FROM taskd_outbox.tasks WHERE id = ANY($1::uuid[])"
+_REFUSE = "UPDATE taskd_outbox.tasks SET refused = $2 WHERE id = ANY($1::uuid[])"
+_STATUS = """
+SELECT refused, count(*) AS count, min(id::text) AS oldest FROM taskd_outbox.tasks
+GROUP BY refused ORDER BY refused IS NOT NULL, count(*) DESC LIMIT $1"""
+
+_decode_task = msgspec.json.Decoder(Submission).decode
+
+
+class Forwarder:
+    """Forwards the tasks of one database.
+
+    `types` has the names and patterns of the task types to forward. With `is_replicated`, rows stay until their tasks
+    are on two disks. `say` is called with each line for the log.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        taskd: AsyncTransport,
+        types: Sequence[str],
+        max_age_s: float,
+        is_replicated: bool,
+        say: Callable[[str], None],
+    ) -> None:
+        self._url = url
+        self._transport = taskd
+        self._types = types
+        self._max_age_s = max_age_s
+        self._is_replicated = is_replicated
+        self._log = say
+        self._submitted_count = 0
+        self._next_report_at = 0.0
+
+    async def run(self) -> None:
+        """Forward tasks until SIGTERM or Ctrl-C. Raises ConfigError for a problem that needs an administrator."""
+        running = asyncio.ensure_future(self._run())
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, running.cancel)
+        try:
+            await running
+        except asyncio.CancelledError:
+            self._log("stopped; new tasks wait in the database")
+        finally:
+            await self._transport.close()
+
+    async def _run(self) -> None:
+        """Poll the table and forward its tasks for ever, reconnecting after errors. Each change is logged once."""
+        is_working = False  # The last poll has succeeded.
+        last_error = ""
+        is_awaiting_replication = False  # Some rows stay until their submitted tasks are on a second disk.
+        while True:
+            try:
+                async with connected(self._url) as database:
+                    while True:
+                        was_awaiting_replication = is_awaiting_replication
+                        is_awaiting_replication = not await self._forward(database)
+                        if is_awaiting_replication and not was_awaiting_replication:
+                            self._log("tasks are on one disk only, so their rows stay: see `taskd cluster status`")
+                        if not is_working:
+                            self._log(f"forwarding tasks of these types: {', '.join(self._types)}")
+                            is_working = True
+                        self._log_count_if_due()
+                        await asyncio.sleep(AGAIN_S if is_awaiting_replication else POLL_S)
+            except ConfigError:
+                raise
+            except TaskdError as error:
+                if is_working or error.message != last_error:
+                    self._log(f"{error.message.rstrip('.')}; trying again until it works")
+                is_working = False
+                last_error = error.message
+            await asyncio.sleep(AGAIN_S)
+
+    def _log_count_if_due(self) -> None:
+        if self._submitted_count and time.monotonic() >= self._next_report_at:
+            self._log(f"submitted tasks: {self._submitted_count}")
+            self._submitted_count = 0
+            self._next_report_at = time.monotonic() + REPORT_S
+
+    async def _forward(self, database: Connection) -> bool:
+        """Submit all tasks in the table. Returns false if some rows stay until their tasks have a second copy."""
+        kept = UUID(int=0)  # The last row that stays for now.
+        while rows := await database.fetch(_READ, kept):
+            good: list[Record] = []
+            bad: dict[str, list[Record]] = defaultdict(list)
+            for row in rows:
+                reason = await self._reason_to_refuse(row)
+                (bad[reason] if reason else good).append(row)
+            for reason, refused in bad.items():
+                await self._refuse(database, refused, reason)
+            if good and not await self._submit(database, good):
+                kept = rows[-1]["id"]
+        return kept.int == 0
+
+    async def _reason_to_refuse(self, row: Record) -> str:
+        """Why this task must not be submitted. Empty if it may be."""
+        try:
+            task = _decode_task(row["task"])  # As the API does, which derives a missing type from other fields.
+        except (msgspec.DecodeError, RecursionError):
+            return await self._why_invalid(row)
+        name = task.type
+        if not self._is_allowed_type(name):
+            return f"tasks of the type {name} are not forwarded: start `taskd forward` with --type {name}"
+        # A task that sets PATH could make a handler run other programs.
+        sets_environment = task.env or task.cwd or task.secrets
+        if sets_environment and name not in BUILT_IN:
+            return "env, cwd and secrets are only for commands: use params"
+        if task.notify:  # An address would let the sender reach any server.
+            return "notify is not forwarded: submit a task that sends the message, with `after`"
+        created_ms = row["id"].int >> 80  # The first 48 bits of a UUIDv7 are its time.
+        if created_ms / 1000 < time.time() - self._max_age_s:
+            return "older than --max-age, so taskd may have run it and forgotten it"
+        return ""
+
+    def _is_allowed_type(self, task_type: str) -> bool:
+        """Whether `--type` names this type, or has a pattern for it."""
+        if task_type in self._types:
+            return True
+        # A pattern such as * never matches the built-in types, because they let the sender run any program or reach any
+        # server.
+        if task_type in BUILT_IN:
+            return False
+        return any(fnmatchcase(task_type, pattern) for pattern in self._types)
+
+    async def _why_invalid(self, row: Record) -> str:
+        """What the API says about a task that cannot be decoded here. The task is not submitted."""
+        try:
+            await self._transport.request(endpoints.plan(f"[{row['task']}]".encode()))
+        except ApiError as error:
+            if not _is_about_a_task(error):
+                raise
+            return _reason_of(error)
+        return "the task needs a newer version of taskd than `taskd forward` has"
+
+    async def _refuse(self, database: Connection, rows: Sequence[Record], reason: str) -> None:
+        await database.execute(_REFUSE, [row["id"] for row in rows], reason)
+        self._log(f"refused tasks: {len(rows)}, from {rows[0]['id']} on: {reason}")
+
+    async def _submit(self, database: Connection, rows: Sequence[Record]) -> bool:
+        """Submit these tasks and delete their rows. Returns false if rows stay until there is a second copy.
+
+        taskd accepts all tasks of a request or none. After a rejection, each half is sent again until the invalid task
+        is found.
+        """
+        body = f"[{','.join(row['task'] for row in rows)}]"
+        try:
+            answer = json.loads(await self._transport.request(endpoints.submit(body.encode())))
+        except ApiError as error:
+            if not _is_about_a_task(error):
+                raise
+            if len(rows) == 1:
+                await self._refuse(database, rows, _reason_of(error))
+                return True
+            half = len(rows) // 2
+            halves = [await self._submit(database, part) for part in (rows[:half], rows[half:])]
+            return all(halves)
+        if self._is_replicated and answer["durability"] != "replicated":
+            return False
+        await database.execute(_DELETE, [row["id"] for row in rows])
+        self._submitted_count += len(rows)
+        return True
+
+
+def _is_about_a_task(error: ApiError) -> bool:
+    """Whether a task is invalid. Other errors, such as a full disk, are temporary or affect all tasks.
+
+    A field such as `[3].params` points to one task of the submitted list.
+    """
+    return error.status in (400, 404, 409, 413) or (error.field or "").startswith("[")
+
+
+def _reason_of(error: ApiError) -> str:
+    """The error of a list with one task, as the reason for its refusal."""
+    field = (error.field or "").removeprefix("[0]").lstrip(".")
+    return f"{field}: {error.message}" if field else error.message
+
+
+async def status(url: str) -> list[Record]:
+    """How many tasks wait (`refused` is None) or were refused, by reason. Raises Unavailable, ConfigError."""
+    async with connected(url) as database:
+        rows: list[Record] = await database.fetch(_STATUS, REASONS_MAX)
+    return rows

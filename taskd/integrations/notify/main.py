@@ -1,0 +1,106 @@
+"""The process of a `notify` task. It gets its job on standard input, and the results of the tasks in TASKD_INPUTS.
+
+Other users may see this program's output, and Apprise's log can contain the address. So only fixed texts are printed.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import sys
+from collections.abc import Iterator
+from logging.handlers import BufferingHandler
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.client.answers import Result
+from taskd.core.tasks.spec import Notification
+from taskd.integrations.notify.message import MessageSubject, NotifyMessage, message_of
+from taskd.util.formats.notify_address import service_of
+from taskd.util.system import linux
+
+LOG_RECORDS_MAX = 10_000
+ANSWER_S_MAX = 60.0  # With Apprise's 4 s, a slow server would get the message again from each attempt.
+# Causes of a failure, by a pattern for Apprise's log.
+CAUSES = {
+    r"Connection refused": "the connection was refused",
+    r"timed out": "the server did not answer in time. If it is only slow, it may still have received the message",
+    r"Name or service not known|name resolution": "the host name is unknown on this worker",
+    r"Network is unreachable|No route to host": "this worker cannot reach the server",
+    r"CERTIFICATE_VERIFY_FAILED": "the server's certificate is not trusted",
+    r"error=30\d\b": "the server redirects to another address. If it needs TLS, add an s, as in ntfys://",
+    r"\(53[45], |error=40[13]\b": "the server rejected the password or token",
+}
+_STATUS = re.compile(r"(?:error=|Exception: \()([45]\d\d)\b")
+
+
+class NotifyJob(Struct, frozen=True):
+    """The standard input of this program; see worker/runner/notify.py."""
+
+    notification: Notification
+    subject: MessageSubject
+
+
+class NotSent(Exception):
+    """The message was not delivered. The text contains no part of the address."""
+
+
+def main(_arguments: list[str]) -> None:
+    """Run the program."""
+    linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read the address from our memory.
+    job = msgspec.json.decode(sys.stdin.buffer.read(), type=NotifyJob)
+    results = _results(os.environ["TASKD_INPUTS"])
+    message = message_of(job.subject, results, only_failures=job.notification.only_failures)
+    if message is None:
+        sys.stdout.write("no message is needed\n")
+        return
+    sys.stdout.write(f"{message.title}\n{message.body}\n")
+    try:
+        send(message, job.notification.address)
+    except NotSent as error:
+        sys.exit(f"the message was not sent: {error}")
+
+
+def _results(path: str) -> Iterator[Result]:
+    """The results without their large parts, because an array can have a million entries."""
+    decode = msgspec.json.Decoder(Result).decode
+    with open(path, "rb") as file:
+        for result in map(decode, file):
+            if result.index is None:
+                yield replace(result, result=None)
+            else:
+                error = replace(result.error, traceback="") if result.error is not None else None
+                array = sys.intern(result.array or "")
+                yield replace(result, id="", array=array, name="", result=None, files=None, error=error)
+
+
+def send(message: NotifyMessage, address: str) -> None:
+    """Send a message. Raises NotSent."""
+    import apprise  # noqa: PLC0415  # A quiet run of a schedule does not need it.
+
+    apprise.URLBase.socket_read_timeout = ANSWER_S_MAX  # The address can set another time.
+    log = BufferingHandler(LOG_RECORDS_MAX)
+    logger = logging.getLogger("apprise")
+    logger.addHandler(log)
+    logger.setLevel(logging.DEBUG)
+    try:
+        service = service_of(address)
+    except ValueError as error:
+        raise NotSent(error) from None
+    kind = apprise.NotifyType.SUCCESS if message.is_success else apprise.NotifyType.FAILURE
+    if not apprise.Apprise(service).notify(message.body, message.title, kind, apprise.NotifyFormat.TEXT):
+        raise NotSent(f"{service.service_name}: {_cause(log.buffer)}")
+
+
+def _cause(records: list[logging.LogRecord]) -> str:
+    """Explain a failure by searching Apprise's log for known patterns, without quoting the log."""
+    text = "\n".join(record.getMessage() for record in records)
+    for pattern, cause in CAUSES.items():
+        if re.search(pattern, text):
+            return cause
+    if status := _STATUS.search(text):
+        return f"the server answered with the status {status[1]}"
+    return "the server did not accept it. To see why, try the address with: apprise -vv -b test ADDRESS"

@@ -1,0 +1,344 @@
+"""The columns that squeue, sacct and scontrol show of a job: one function for each."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import time
+
+from taskd.client.arrays import short_id
+from taskd.integrations.slurm import values
+from taskd.integrations.slurm.dependencies import PREFIXES
+from taskd.integrations.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABLE
+from taskd.integrations.slurm.jobs import PENDING, Job
+from taskd.integrations.slurm.output_files import file_name
+
+NULL = "(null)"
+NOT_AVAILABLE = "N/A"
+# Slurm's words for the reasons of `taskd explain`. A reason that Slurm does not have keeps its own word.
+_WAIT_REASONS = {
+    "": "None",
+    "Starting": "None",
+    "Assigned": "None",
+    "Share": "Priority",
+    "WorkerReserved": "Priority",
+    "Memory": "Resources",
+    "Deliveries": "Resources",
+    "Preemption": "Resources",
+    "UserMax": "QOSResourceLimit",
+    "Reservation": "Resources",
+    "Backoff": "BeginTime",
+    "Limit": "Dependency",  # Only --dependency=singleton gives a job a limit.
+    "Entries": "JobArrayTaskLimit",
+    "WorkerClosed": "ReqNodeNotAvail",
+    "CannotStart": "ReqNodeNotAvail",
+    "Setup": "None",
+}
+# By the code of the state. PSI/J stops at a reason that it does not know, such as Slurm's OutOfMemory.
+_END_REASONS = {
+    "F": "NonZeroExitCode",
+    "OOM": "NonZeroExitCode",
+    "TO": "TimeLimit",
+    "DL": "TimeLimit",
+    "NF": "NodeDown",
+    "PR": "NodeDown",
+}
+
+
+# -- Which job ---------------------------------------------------------------------------------------------------------
+
+
+def job_id(job: Job) -> str:
+    """Such as 100000420, 100000420_7 or 100000420_[8-300%20]."""
+    if job.array_number is None:
+        return str(job.number)
+    index = array_index(job)
+    return f"{job.array_number}_{index}" if index.isdecimal() else f"{job.array_number}_[{index}]"
+
+
+def number(job: Job) -> str:
+    return str(job.number)
+
+
+def array_number(job: Job) -> str:
+    """The number of the job's array, or its own number if it is not part of an array."""
+    return str(job.array_number or job.number)
+
+
+def array_index(job: Job) -> str:
+    """The index of an entry, or the indexes of several pending entries with their limit, such as 8-300%20."""
+    limit = f"%{job.at_once}" if job.at_once else ""
+    return values.ranges_text(job.indexes) + limit if job.indexes else NOT_AVAILABLE
+
+
+def name(job: Job) -> str:
+    return job.name
+
+
+def user(job: Job) -> str:
+    return job.owner
+
+
+def user_id(job: Job) -> str:
+    try:
+        return str(pwd.getpwnam(job.owner).pw_uid)
+    except KeyError:
+        return NOT_AVAILABLE
+
+
+def account(job: Job) -> str:
+    return job.labels.get("account", "")
+
+
+def partition(job: Job) -> str:
+    return job.queue
+
+
+def cluster(job: Job) -> str:
+    return "taskd"
+
+
+def qos(job: Job) -> str:
+    return job.qos
+
+
+def comment(job: Job) -> str:
+    return job.env.get("SLURM_JOB_COMMENT", "")
+
+
+def priority(job: Job) -> str:
+    return str(job.priority)
+
+
+# -- Its state ---------------------------------------------------------------------------------------------------------
+
+
+def state(job: Job) -> str:
+    return job.slurm_state.word
+
+
+def state_code(job: Job) -> str:
+    return job.slurm_state.code
+
+
+def reason(job: Job) -> str:
+    """One word: why the job waits, or why it has failed."""
+    if job.slurm_state is PENDING:
+        return _WAIT_REASONS.get(job.wait_reason, job.wait_reason)
+    if job.outcome == "spawn_failed":
+        return "JobLaunchFailure"
+    is_cancelled_by_taskd = job.state == "cancelled" and job.reason and not job.cancelled_by
+    if is_cancelled_by_taskd and not job.attempt and "SLURM_JOB_DEPENDENCY" in job.env:
+        return "DependencyNeverSatisfied"
+    return _END_REASONS.get(state_code(job), "None")
+
+
+def reason_text(job: Job) -> str:
+    """Why the job has ended, in taskd's words. For a failed script this is its last line of errors."""
+    return job.reason
+
+
+def exit_code(job: Job) -> str:
+    return f"{job.exit_code or 0}:{job.signal or 0}"
+
+
+def restarts(job: Job) -> str:
+    return str(job.restarts)
+
+
+def dependency(job: Job) -> str:
+    """The conditions that the job waits for, with the short ids of the other tasks."""
+    kinds = {prefix.rstrip(":"): kind for kind, prefix in PREFIXES.items()}
+    parts = (text.rpartition(":") for text in job.after)
+    return ",".join(f"{kinds[prefix]}:{short_id(task_id)}" for prefix, _, task_id in parts) or NULL
+
+
+# -- Where -------------------------------------------------------------------------------------------------------------
+
+
+def node_list(job: Job) -> str:
+    return "" if job.slurm_state is PENDING else job.worker_name or ""
+
+
+def assigned_nodes(job: Job) -> str:
+    return node_list(job) or "None assigned"
+
+
+def batch_host(job: Job) -> str:
+    return node_list(job) or "n/a"
+
+
+def nodes_or_reason(job: Job) -> str:
+    return node_list(job) or f"({reason(job)})"
+
+
+def node_count(job: Job) -> str:
+    """Always 1, because a job runs on one machine."""
+    return "1"
+
+
+def features(job: Job) -> str:
+    """The job's --constraint in Slurm's syntax, such as `ssd&(a100|h100)`, without the constraints that taskd adds."""
+    labels = [text for text in job.constraints if " " not in text]  # not `node in ...` of --nodelist
+    clauses = [text for text in labels if not text.startswith(("software.", "files"))]
+    if len(clauses) > 1:
+        clauses = [f"({clause})" if "|" in clause else clause for clause in clauses]
+    return "&".join(clauses) or NULL
+
+
+def work_directory(job: Job) -> str:
+    return job.directory
+
+
+def command(job: Job) -> str:
+    return job.command
+
+
+def standard_input(job: Job) -> str:
+    return _stream_file(job, INPUT_VARIABLE)
+
+
+def standard_output(job: Job) -> str:
+    return _stream_file(job, OUTPUT_VARIABLE)
+
+
+def standard_error(job: Job) -> str:
+    return _stream_file(job, ERROR_VARIABLE)
+
+
+def _stream_file(job: Job, variable: str) -> str:
+    """The path of a standard stream's file, from the pattern in this variable of the job. Empty if it has none."""
+    if variable not in job.env:
+        return ""
+    variables = job.env | {"SLURM_JOB_ID": number(job), "SLURM_JOB_USER": job.owner}
+    if job.array_number is not None:
+        variables |= {"SLURM_ARRAY_JOB_ID": array_number(job), "SLURM_ARRAY_TASK_ID": array_index(job)}
+    if job.worker_name:
+        variables["SLURMD_NODENAME"] = job.worker_name
+    return os.path.join(job.directory, file_name(job.env[variable], variables))
+
+
+# -- Resources ---------------------------------------------------------------------------------------------------------
+
+
+def cpus(job: Job) -> str:
+    return f"{job.resources.get('cpus', 1):.0f}"
+
+
+def tasks(job: Job) -> str:
+    return job.env.get("SLURM_NTASKS", "1")
+
+
+def cpus_per_task(job: Job) -> str:
+    return job.env.get("SLURM_CPUS_PER_TASK", "1")
+
+
+def memory(job: Job) -> str:
+    return values.size_text(job.resources.get("memory", 0))
+
+
+def gres(job: Job) -> str:
+    """The generic resources of the job, such as `gres:gpu:2`."""
+    return ",".join(f"gres:{kind}:{amount}" for kind, amount in _generic_resources(job).items()) or NOT_AVAILABLE
+
+
+def tres(job: Job) -> str:
+    """All resources, such as `cpu=4,mem=8G,node=1,gres/gpu=1`."""
+    generic = (f"gres/{kind}={amount}" for kind, amount in _generic_resources(job).items())
+    return ",".join([f"cpu={cpus(job)}", f"mem={memory(job)}", "node=1", *generic])
+
+
+def _generic_resources(job: Job) -> dict[str, int]:
+    """The amounts of all resources other than CPUs and memory, by their names in Slurm."""
+    amounts = {kind: round(amount) for kind, amount in job.resources.items() if kind not in ("cpus", "memory")}
+    return {"gpu" if kind == "gpus" else kind: amount for kind, amount in amounts.items()}
+
+
+def over_subscribe(job: Job) -> str:
+    """Whether other jobs may run on the job's machine, in Slurm's words."""
+    return "NO" if job.exclusive else "OK"
+
+
+def memory_peak(job: Job) -> str:
+    return f"{job.memory_peak_bytes >> 10}K" if job.memory_peak_bytes else ""
+
+
+def cpu_used(job: Job) -> str:
+    return values.duration_text(job.cpu_s)
+
+
+def cpu_reserved(job: Job) -> str:
+    return values.duration_text(int(cpu_reserved_seconds(job)))
+
+
+def cpu_reserved_seconds(job: Job) -> str:
+    return str(elapsed_s(job) * int(cpus(job)))
+
+
+# -- Times -------------------------------------------------------------------------------------------------------------
+
+
+def submit_time(job: Job) -> str:
+    return values.instant_text(job.submitted)
+
+
+def eligible_time(job: Job) -> str:
+    """The earliest time at which the job may start: that of --begin, or else its submission."""
+    return values.instant_text(job.not_before or job.submitted)
+
+
+def start_time(job: Job) -> str:
+    return values.instant_text(job.started)
+
+
+def end_time(job: Job) -> str:
+    return values.instant_text(job.finished)
+
+
+def expected_start(job: Job) -> str:
+    """When the job has started, or else the time of --begin. taskd does not predict start times."""
+    return values.instant_text(job.started or job.not_before, NOT_AVAILABLE)
+
+
+def expected_end(job: Job) -> str:
+    """When the job has ended, or else when it will reach its time limit."""
+    limit_utc = job.started + job.timeout if job.started and job.timeout else None
+    return values.instant_text(job.finished or limit_utc, NOT_AVAILABLE)
+
+
+def elapsed_s(job: Job) -> int:
+    """The whole seconds that the job has run, until its end or until now. 0 before its start."""
+    return max(0, int((job.finished or time.time()) - job.started)) if job.started else 0
+
+
+def elapsed_seconds(job: Job) -> str:
+    return str(elapsed_s(job))
+
+
+def elapsed(job: Job) -> str:
+    return values.duration_text(elapsed_s(job))
+
+
+def elapsed_short(job: Job) -> str:
+    return values.duration_text(elapsed_s(job), is_short=True)
+
+
+def time_limit(job: Job) -> str:
+    return values.duration_text(job.timeout) if job.timeout else "UNLIMITED"
+
+
+def time_limit_short(job: Job) -> str:
+    return values.duration_text(job.timeout, is_short=True) if job.timeout else "UNLIMITED"
+
+
+def time_limit_minutes(job: Job) -> str:
+    return str(int(job.timeout) // 60) if job.timeout else "UNLIMITED"
+
+
+def time_left(job: Job) -> str:
+    return values.duration_text(job.timeout - elapsed_s(job), is_short=True) if job.timeout else "UNLIMITED"
+
+
+def nothing(job: Job) -> str:
+    """For columns about things that taskd does not have, such as reservations, or does not measure."""
+    return ""

@@ -1,0 +1,120 @@
+"""sbatch: submits a job script."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from taskd.client.request import Json
+from taskd.client.result_stream import wait_for_result
+from taskd.client.transport import Transport
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import environment, job_submission
+from taskd.integrations.slurm import options as opt
+from taskd.integrations.slurm.connection import connect
+from taskd.integrations.slurm.header import read_header
+from taskd.integrations.slurm.job_ids import JobId
+from taskd.integrations.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABLE, JobInput
+from taskd.integrations.slurm.mail import notification_fields
+from taskd.integrations.slurm.parser import GivenOptions
+
+COMMAND = opt.SBATCH
+SCRIPT_BYTES_MAX = 4 << 20  # as Slurm's max_script_size
+
+
+class JobScript(NamedTuple):
+    """`path` is the script's absolute path, or its default job name if it is not a file."""
+
+    text: str
+    path: str
+    arguments: Sequence[str]
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Submit a job script and print its number. Returns 0, or with --wait the exit code of the job."""
+    given, words = COMMAND.parse(arguments)
+    script = _read_script(given, words)
+    options = all_options(script.text, given, os.environ)
+    task, job = job_of(script, options, os.environ)
+    with connect() as transport:
+        task = job_submission.after_earlier_jobs(transport, task, options)
+        job_submission.check_machines(
+            transport, task, COMMAND.name, other_way=lambda: _submit_advice(task, options, script, words)
+        )
+        if options.get(opt.TEST_ONLY):
+            print("sbatch: the job would be accepted")
+            return 0
+        task_id, number = job_submission.submit(transport, task | notification_fields(options, COMMAND.name), job)
+        if options.get(opt.PARSABLE):
+            print(number, flush=True)
+        elif not options.get(opt.QUIET):
+            print(f"Submitted batch job {number}", flush=True)
+        if options.get(opt.WAIT):
+            return _wait(transport, task_id, number, is_array=opt.ARRAY in options)
+    return 0
+
+
+def _submit_advice(task: Json, options: GivenOptions, script: JobScript, words: Sequence[str]) -> str:
+    """Advice with the equivalent `taskd submit` command, for a job that would not see the current directory."""
+    from taskd.integrations.slurm.submit_command import SubmitCommand
+
+    return SubmitCommand(task, options, script.text, words, os.environ).advice()
+
+
+def _wait(transport: Transport, task_id: str, number: int, *, is_array: bool) -> int:
+    """Wait for the job to end, and return its exit code. For an array, that is the highest code of its entries."""
+    code = job_submission.exit_code(wait_for_result(transport, task_id))
+    if not (code and is_array):
+        return code
+    from taskd.integrations.slurm.jobs import JobFilter, find_jobs
+
+    return max(code, *(job.exit_code or 0 for job in find_jobs(transport, JobFilter([JobId(number, None, "")]))), 0)
+
+
+def _read_script(options: GivenOptions, words: Sequence[str]) -> JobScript:
+    """The job script: the line of --wrap, the file that the first word names, or else standard input."""
+    if opt.WRAP in options:
+        if words:
+            raise InvalidRequest("--wrap takes no script and no arguments: put the whole line in quotation marks")
+        return JobScript(f"#!/bin/sh\n{options.text(opt.WRAP)}\n", "wrap", ())
+    with open(words[0] if words else 0, encoding="utf-8", errors="surrogateescape", newline="") as file:
+        text = file.read(SCRIPT_BYTES_MAX + 1)
+    if len(text) > SCRIPT_BYTES_MAX:
+        raise InvalidRequest("the script is larger than 4 MiB: move its data into a file of its own")
+    return JobScript(text, os.path.abspath(words[0]) if words else "sbatch", words[1:])
+
+
+def all_options(script: str, given: GivenOptions, environ: Mapping[str, str]) -> GivenOptions:
+    """The options of the script, overridden by variables and then by the command line. Raises InvalidRequest."""
+    options, foreign = read_header(script)
+    options.update(COMMAND.from_environment(environ, given), opt.ALTERNATIVES)
+    options.update(given, opt.ALTERNATIVES)
+    if foreign and not options.get(opt.IGNORE_PBS):
+        advice = "write them as #SBATCH lines, or add --ignore-pbs"
+        if "\n#SBATCH" not in script:
+            raise InvalidRequest(f"the script's {foreign} lines are not supported: {advice}")
+        job_submission.warn(COMMAND.name, f"the script's {foreign} lines have no effect: {advice}")
+    return options
+
+
+def job_of(script: JobScript, options: GivenOptions, environ: Mapping[str, str]) -> tuple[Json, JobInput]:
+    """The task for the API, and its input. Raises InvalidRequest."""
+    name = options.text(opt.JOB_NAME) or os.path.basename(script.path)
+    program = script.path if os.path.isabs(script.path) else name
+    task = job_submission.task_of(options, name, [program, *script.arguments])
+    if directory := options.get(opt.CHDIR):
+        task["cwd"] = os.path.abspath(directory)
+        if not os.path.isdir(directory):
+            job_submission.warn(
+                COMMAND.name, f"--chdir: {directory} does not exist here. If no worker has it, the job fails"
+            )
+    output = options.text(opt.OUTPUT) or ("slurm-%A_%a.out" if opt.ARRAY in options else "slurm-%j.out")
+    task["env"][OUTPUT_VARIABLE] = output
+    task["env"][ERROR_VARIABLE] = options.text(opt.ERROR) or output
+    source = options.text(opt.INPUT)
+    task["env"][INPUT_VARIABLE] = os.devnull if source.lower() in ("", "none") else source
+    export = environment.export_of(options.text(opt.EXPORT), environ)
+    variables = environment.of_submitter(environ) if export.is_all else {}
+    job = job_submission.input_of(options, script.text, script.arguments, variables | export.variables)
+    return task, job._replace(needs_login=not export.is_all or opt.GET_USER_ENV in options)

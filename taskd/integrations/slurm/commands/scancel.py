@@ -1,0 +1,176 @@
+"""scancel: cancels jobs, or sends them a signal."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from collections.abc import Iterator, Sequence
+
+from taskd.client import endpoints
+from taskd.client.errors import ApiError
+from taskd.client.transport import Transport
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import columns, jobs, values
+from taskd.integrations.slurm.connection import connect
+from taskd.integrations.slurm.jobs import Job, JobFilter
+from taskd.integrations.slurm.parser import Command, GivenOptions, Option, flag, text_option
+
+JOBS_AT_ONCE = 1000
+ENTRIES_AT_ONCE = 10_000  # The API takes no longer range.
+
+STATE = jobs.states_option("state", "t", aliases=["states"], variable="SCANCEL_STATE")
+USER = jobs.user_option(variable="SCANCEL_USER")
+ACCOUNT = jobs.account_option(variable="SCANCEL_ACCOUNT")
+QOS = jobs.qos_option(variable="SCANCEL_QOS")
+NAME = jobs.list_option("name", "n", "names", aliases=["jobname"], variable="SCANCEL_NAME")
+PARTITION = jobs.list_option("partition", "p", "partitions", variable="SCANCEL_PARTITION")
+NODELIST = jobs.hosts_option("w")
+SIGNAL = Option(
+    "signal",
+    "s",
+    read=values.signal_number,
+    value="NAME",
+    help="Send this signal to the tasks of srun, and do not cancel the job. KILL cancels it.",
+)
+BATCH = flag("batch", "b", variable="SCANCEL_BATCH", help="Send the signal only to the process of the script.")
+FULL = flag("full", "f", variable="SCANCEL_FULL", help="Send the signal to all processes of the job.")
+FILTERS = (USER, jobs.ME, ACCOUNT, QOS, STATE, NAME, PARTITION, NODELIST)
+
+COMMAND = Command(
+    "scancel",
+    "[JOB...]",
+    "Cancel the jobs that are named and that match all options. They get TERM, and KILL 30 s later. "
+    "Without JOB or --user, only your own jobs are cancelled.",
+    [
+        *FILTERS,
+        *(SIGNAL, BATCH, FULL),
+        flag(
+            "interactive",
+            "i",
+            variable="SCANCEL_INTERACTIVE",
+            refusal="list the jobs with squeue first, and name those to cancel",
+        ),
+        text_option("wckey", variable="SCANCEL_WCKEY", refusal="these keys are not recorded, so choose jobs by --name"),
+        jobs.CLUSTERS,
+        flag("ctld"),
+        flag("hurry", "H"),
+        flag("quiet", "Q"),
+        flag("verbose", "v"),
+    ],
+)
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Cancel or signal the unfinished jobs that the arguments select. Returns 1 if that fails for any job."""
+    given, words = COMMAND.parse(arguments)
+    options = COMMAND.from_environment(os.environ, given)
+    options.update(given, [[BATCH, FULL]])
+    # A variable alone chooses no jobs, or `scancel $JOB` with an empty $JOB could cancel all.
+    has_filter = any(option in given for option in FILTERS)
+    if not words and not has_filter:
+        raise InvalidRequest("no job is named: write scancel NUMBER, or scancel --me")
+    ids = jobs.ids_in(words) if words else None
+    if any(job_id.step not in ("", "batch") for job_id in ids or ()):
+        raise InvalidRequest("a single step cannot be named: kill its srun in the script, or name the whole job")
+    owners = jobs.owners_of(options, USER)
+    wanted = JobFilter(
+        ids=ids,
+        owners=["me"] if owners is None and ids is None else owners,
+        names=options.get(NAME),
+        accounts=options.get(ACCOUNT),
+        qualities=options.get(QOS),
+        partitions=options.get(PARTITION),
+        hosts=options.get(NODELIST),
+        states=options.get(STATE),
+    )
+    signal_number = options.get(SIGNAL)
+    with connect() as transport:
+        found = jobs.find_jobs(transport, wanted, ended_within_s=0)
+        if signal_number is None or signal_number == signal.SIGKILL:
+            errors = list(_cancel(transport, found, wanted))
+        else:
+            errors = list(_send_signal(transport, found, signal_number, _target(options, words)))
+        for unknown in _unknown_numbers(transport, wanted, found):  # As in Slurm, this is not a failure.
+            print(f"scancel: warning: there is no job {unknown}", file=sys.stderr)
+    for error in errors:
+        print(f"scancel: error: {error}", file=sys.stderr)
+    return 1 if errors else 0
+
+
+def _cancel(transport: Transport, found: Sequence[Job], wanted: JobFilter) -> Iterator[str]:
+    """Cancel jobs, and yield an error for each request that is refused.
+
+    Only jobs that were named by id are cancelled a second time, which may kill them without their grace time.
+    """
+    whole_arrays = _whole_arrays(found, wanted)
+    # An array must end before its running entries, because further entries would take their places.
+    requests = [[str(number)] for number in whole_arrays]
+    by_owner: dict[str, list[str]] = {}  # A request is refused as a whole if it names a job of another user.
+    for job in reversed(found):  # The newest go first, because they would start in the slots that become free.
+        if job.array_number in whole_arrays:
+            continue
+        if job.is_unwritten:
+            requests += [[entries] for entries in _ranges_of_entries(job)]
+        else:
+            by_owner.setdefault(job.owner, []).append(job.id)
+    for ids in by_owner.values():
+        requests += [ids[start : start + JOBS_AT_ONCE] for start in range(0, len(ids), JOBS_AT_ONCE)]
+    for references in requests:
+        try:
+            transport.request(
+                endpoints.cancel({"ids": references}) if wanted.ids else endpoints.cancel_once(*references)
+            )
+        except ApiError as error:
+            yield f"Kill job error: {error.message}"
+
+
+def _whole_arrays(found: Sequence[Job], wanted: JobFilter) -> set[int]:
+    """The numbers of the arrays that can be cancelled as a whole, because no state, host or index narrows them."""
+    if wanted.states is not None or wanted.hosts is not None:
+        return set()
+    arrays = {job.array_number for job in found if job.array_number is not None}
+    if wanted.ids is None:
+        return arrays
+    return arrays & {job_id.number for job_id in wanted.ids if job_id.indexes is None}
+
+
+def _ranges_of_entries(job: Job) -> Iterator[str]:
+    """The entries that `job` stands for, as references such as ID.1-10000 that are small enough for the API."""
+    for first, last in job.indexes:
+        for start in range(first, last + 1, ENTRIES_AT_ONCE):
+            yield f"{job.id}.{start}-{min(last, start + ENTRIES_AT_ONCE - 1)}"
+
+
+def _target(options: GivenOptions, words: Sequence[str]) -> str:
+    """Which processes of a job get the signal. `words` are the ids as the user has typed them."""
+    if options.get(FULL):
+        return "all"
+    if options.get(BATCH):
+        return "script"
+    if words and all(word.endswith(".batch") for word in words):
+        return "script"
+    return "steps"
+
+
+def _send_signal(transport: Transport, found: Sequence[Job], number: int, target: str) -> Iterator[str]:
+    """Send a signal, and yield an error for each job that does not get it."""
+    reached: set[str] = set()
+    running = [job for job in found if job.started]
+    for start in range(0, len(running), JOBS_AT_ONCE):
+        attempts = {job.id: job.attempt for job in running[start : start + JOBS_AT_ONCE]}
+        reached.update(json.loads(transport.request(endpoints.signal_jobs(attempts, number, target)))["ids"])
+    for job in found:
+        if job.id not in reached:
+            yield f"job {columns.job_id(job)} got no signal, because it does not run on a connected machine"
+
+
+def _unknown_numbers(transport: Transport, wanted: JobFilter, found: Sequence[Job]) -> list[int]:
+    """The job numbers that the user has named and that do not exist, not even among the jobs that have ended."""
+    seen = {number for job in found for number in (job.number, job.array_number)}
+    missing = [job_id for job_id in wanted.ids or () if job_id.number not in seen]
+    known = {
+        number for job in jobs.find_jobs(transport, JobFilter(missing)) for number in (job.number, job.array_number)
+    }
+    return [job_id.number for job_id in missing if job_id.number not in known]

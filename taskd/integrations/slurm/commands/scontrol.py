@@ -1,0 +1,240 @@
+"""scontrol: shows jobs, machines and lists of hosts, and requeues jobs."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from taskd.client import endpoints
+from taskd.client.transport import Transport
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import columns, hostlist, jobs, values
+from taskd.integrations.slurm.connection import connect
+from taskd.integrations.slurm.jobs import RUNNING, Job, JobFilter
+from taskd.integrations.slurm.machines import DEFAULT_PARTITION, machines, partitions
+from taskd.integrations.slurm.parser import Command, flag, text_option
+from taskd.integrations.slurm.table import printable
+from taskd.util.system import job_processes
+
+KEPT_S = 300  # `show job` without a number lists jobs for so long after their end.
+REQUEUE_CHECK_S = 0.2
+DELIVERY_S = 2.0  # A request to requeue is repeated for this long if the job has already got its TERM.
+REQUEUE_S_MAX = 120.0  # A job has 30 s to end after TERM, and the leader may change meanwhile.
+
+# The fields of one thing, line by line.
+Description = Sequence[Mapping[str, object]]
+
+ONELINER = flag("oneliner", "o", help="Print each job, node or partition on one line.")
+COMMAND = Command(
+    "scontrol",
+    "show job|node|partition|hostnames|hostlist|config [NAME] | requeue JOB...",
+    "Show details, or requeue a running job: it gets TERM, and starts again when it has ended.",
+    [
+        ONELINER,
+        text_option("clusters", "M"),
+        flag("all", "a"),
+        flag("details", "d"),
+        flag("quiet", "Q"),
+        flag("verbose", "v"),
+    ],
+)
+_INSTEAD = {
+    "update": "jobs cannot be changed, so cancel the job and submit it again. For machines, see taskd node --help",
+    "hold": "pause the job's whole queue with: taskd queue pause NAME",
+    "release": "resume the job's whole queue with: taskd queue resume NAME",
+    "suspend": "write scancel --full --signal=STOP JOB",
+    "resume": "write scancel --full --signal=CONT JOB",
+    "write": 'copy the script from inside the job with: cp "$0" FILE',
+    "ping": "write taskd status",
+}
+
+
+def run(arguments: Sequence[str]) -> int:
+    options, words = COMMAND.parse(arguments)
+    action = words[0].lower() if words else ""
+    if action == "requeue" and len(words) > 1:
+        _requeue(words[1:])
+    elif action == "show" and len(words) > 1:
+        kind, _, name = words[1].partition("=")
+        _show(kind.lower(), name or ",".join(words[2:]), is_one_line=bool(options.get(ONELINER)))
+    else:
+        advice = _INSTEAD.get(action, f"write scontrol {COMMAND.arguments}")
+        raise InvalidRequest(f"`scontrol {' '.join(words[:2])}` is not supported: {advice}")
+    return 0
+
+
+# -- show --------------------------------------------------------------------------------------------------------------
+
+
+def _show(kind: str, name: str, *, is_one_line: bool) -> None:
+    """Print the answer to `scontrol show KIND NAME`. Without a name, all jobs, nodes or partitions are shown."""
+    if kind in ("hostname", "hostnames"):
+        print("\n".join(_hosts(name or os.environ.get("SLURM_JOB_NODELIST", ""))))
+    elif kind == "hostlist":
+        print(hostlist.compress(_hosts(name)))
+    elif kind == "config":
+        settings = {"ClusterName": "taskd", "MaxArraySize": values.INDEXES_MAX + 1, "MinJobAge": f"{KEPT_S} sec"}
+        print("\n".join(f"{setting:23} = {value}" for setting, value in settings.items()))
+    elif describe := _DESCRIBERS.get(kind.removesuffix("s")):
+        with connect() as transport:
+            for description in describe(transport, name):
+                lines = [" ".join(printable(f"{key}={value}") for key, value in line.items()) for line in description]
+                print(" ".join(lines) if is_one_line else "\n   ".join(lines) + "\n")
+    else:
+        raise InvalidRequest(f"`scontrol show {kind}` is not supported: write scontrol {COMMAND.arguments}")
+
+
+def _hosts(text: str) -> list[str]:
+    """Expand a list of hosts such as lab[1-4]. Raises InvalidRequest if it is invalid or empty."""
+    try:
+        hosts = hostlist.expand(text)
+    except ValueError as error:
+        raise InvalidRequest(f"{text}: {error}") from None
+    if not hosts:
+        raise InvalidRequest("the list of hosts is empty: write one, such as lab[1-4]")
+    return hosts
+
+
+def _describe_jobs(transport: Transport, name: str) -> Iterator[Description]:
+    """Describe the jobs with the ids in `name`, or without ids all unfinished and recently ended jobs."""
+    found = _named_jobs(transport, [name]) if name else jobs.find_jobs(transport, JobFilter(), KEPT_S)
+    return map(_describe_job, jobs.with_pending_entries_joined(found))
+
+
+def _describe_job(job: Job) -> Description:
+    array = {"ArrayJobId": job.array_number, "ArrayTaskId": columns.array_index(job)} if job.array_number else {}
+    return [
+        {"JobId": job.number, **array, "JobName": job.name},
+        {"UserId": f"{job.owner}({columns.user_id(job)})"},
+        {"Priority": job.priority, "Account": columns.account(job) or columns.NULL, "QOS": columns.qos(job)},
+        {"JobState": columns.state(job), "Reason": columns.reason(job), "Dependency": columns.dependency(job)},
+        {"Requeue": int(job.may_requeue), "Restarts": job.restarts, "BatchFlag": 1, "ExitCode": columns.exit_code(job)},
+        {"RunTime": columns.elapsed(job), "TimeLimit": columns.time_limit(job)},
+        {"SubmitTime": columns.submit_time(job), "EligibleTime": columns.eligible_time(job)},
+        {"StartTime": columns.start_time(job), "EndTime": columns.expected_end(job).replace("N/A", "Unknown")},
+        {"Partition": job.queue},
+        {"NodeList": columns.node_list(job) or columns.NULL},
+        {"BatchHost": columns.batch_host(job)},
+        {
+            "NumNodes": 1,
+            "NumCPUs": columns.cpus(job),
+            "NumTasks": columns.tasks(job),
+            "CPUs/Task": columns.cpus_per_task(job),
+        },
+        {"TRES": columns.tres(job)},
+        {
+            "MinMemoryNode": columns.memory(job),
+            "Features": columns.features(job),
+            "OverSubscribe": columns.over_subscribe(job),
+        },
+        {"Command": columns.command(job)},
+        {"WorkDir": job.directory},
+        {"Comment": columns.comment(job) or columns.NULL},
+        {"StdErr": columns.standard_error(job)},
+        {"StdIn": columns.standard_input(job)},
+        {"StdOut": columns.standard_output(job)},
+        {"TresPerNode": columns.gres(job)},
+    ]
+
+
+def _describe_nodes(transport: Transport, name: str) -> Iterator[Description]:
+    known = {machine.name: machine for machine in machines(transport)}
+    for host in _hosts(name) if name else known:
+        if host not in known:
+            raise InvalidRequest(f"Node {host} not found: sinfo lists all")
+        machine = known[host]
+        yield [
+            {"NodeName": host},
+            {"CPUAlloc": machine.cpus_used, "CPUTot": machine.cpus},
+            {"AvailableFeatures": ",".join(machine.features)},
+            {"Gres": machine.gres},
+            {"NodeAddr": host, "NodeHostName": host},
+            {"RealMemory": machine.memory, "AllocMem": machine.memory_used, "FreeMem": machine.memory_free or "N/A"},
+            {"State": machine.state.word.upper()},
+            {"Reason": machine.reason or "None"},
+        ]
+
+
+def _describe_partitions(transport: Transport, name: str) -> Iterator[Description]:
+    """Describe the named partition, or all. Any name is valid, because a queue exists as soon as a job names it."""
+    is_up = dict(partitions(transport))
+    members = machines(transport)
+    for partition in [name] if name else is_up:
+        yield [
+            {"PartitionName": partition},
+            {"Default": "YES" if partition == DEFAULT_PARTITION else "NO"},
+            {"DefaultTime": "NONE", "MaxNodes": 1, "MaxTime": "UNLIMITED"},
+            {"Nodes": hostlist.compress(machine.name for machine in members)},
+            {
+                "State": "UP" if is_up.get(partition, True) else "DOWN",
+                "TotalCPUs": sum(machine.cpus for machine in members),
+                "TotalNodes": len(members),
+            },
+        ]
+
+
+_DESCRIBERS: dict[str, Callable[[Transport, str], Iterator[Description]]] = {
+    "job": _describe_jobs,
+    "jobid": _describe_jobs,
+    "node": _describe_nodes,
+    "partition": _describe_partitions,
+}
+
+
+def _named_jobs(transport: Transport, words: Sequence[str]) -> list[Job]:
+    """The jobs that arguments such as 123 or JobId=123 name. Raises InvalidRequest if a job does not exist."""
+    ids = jobs.ids_in(word.lower().removeprefix("jobid=").removeprefix("job=") for word in words)
+    found = jobs.find_jobs(transport, JobFilter(ids))
+    known = {number for job in found for number in (job.number, job.array_number)}
+    for job_id in ids:
+        if job_id.number not in known:
+            raise InvalidRequest(f"Invalid job id specified: there is no job {job_id.number}")
+    return found
+
+
+# -- requeue -----------------------------------------------------------------------------------------------------------
+
+
+def _requeue(words: Sequence[str]) -> None:
+    """Stop running jobs so that they start again. Raises InvalidRequest if that fails.
+
+    Returns only when their attempts have ended, or when this process gets the TERM for its own job. A script that
+    requeues itself and then exits must not end before its worker has the request, or the job would count as finished.
+    """
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    with connect() as transport:
+        found = _named_jobs(transport, words)
+        attempts = {job.id: job.attempt for job in found if job.slurm_state is RUNNING or job.state == "assigned"}
+        if not attempts:
+            advice = "A pending job starts by itself. To repeat a job that has ended: taskd retry NUMBER"
+            raise InvalidRequest(f"only a running job can be requeued. {advice}")
+        started_at = time.monotonic()
+        while True:
+            transport.request(endpoints.requeue_jobs(attempts))  # Repeated, because a change of leaders can lose it.
+            if signal.sigtimedwait({signal.SIGTERM}, REQUEUE_CHECK_S) is not None:
+                return
+            if time.monotonic() > started_at + DELIVERY_S and _has_own_job_got_term(attempts):
+                return
+            current = [job for job in _named_jobs(transport, words) if attempts.get(job.id) == job.attempt]
+            if ended := [job for job in current if job.finished]:
+                raise InvalidRequest(
+                    f"job {columns.job_id(ended[0])} ended before it could be requeued. "
+                    "To repeat it: taskd retry NUMBER"
+                )
+            if not any(job.worker_name for job in current):
+                return
+            if time.monotonic() > started_at + REQUEUE_S_MAX:
+                raise InvalidRequest("the job still runs: see taskd explain NUMBER")
+
+
+def _has_own_job_got_term(attempts: Mapping[str, int]) -> bool:
+    """Whether this process runs inside one of the jobs to requeue, and that job has already received TERM.
+
+    This happens if a script requeues itself at its time limit. No second TERM comes, so `_requeue` must not wait for
+    it.
+    """
+    if os.environ.get("TASKD_TASK_ID") not in attempts:
+        return False
+    return os.path.exists(job_processes.termination_marker(os.environ["TASKD_TASK_DIR"]))

@@ -1,0 +1,268 @@
+"""sinfo: lists partitions and machines. Each function that takes a MachineGroup gives the text of one column."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import hostlist, values
+from taskd.integrations.slurm.connection import connect
+from taskd.integrations.slurm.machines import (
+    ALLOCATED,
+    DEFAULT_PARTITION,
+    IDLE,
+    MIXED,
+    Machine,
+    Partition,
+    machines,
+    partitions,
+)
+from taskd.integrations.slurm.parser import Command, GivenOptions, Option, flag, text_option
+from taskd.integrations.slurm.table import Column, Layout, sorted_rows
+
+DEFAULT_FORMAT = "%12P %.5a %.10l %.6D %.6t %N"
+LONG_FORMAT = "%12P %.5a %.10l %.6D %.11T %.5c %.8m %12G %N"
+NODE_FORMAT = "%16N %.6D %12P %t"
+LONG_NODE_FORMAT = "%16N %.6D %12P %.11T %.5c %.8m %12G %E"
+SUMMARY_FORMAT = "%12P %.5a %.10l %.16F %N"
+REASONS_FORMAT = "%40E %N"
+
+
+class MachineGroup(NamedTuple):
+    """The machines of a partition that share one line, because they are equal in all columns other than SUMS."""
+
+    partition: Partition
+    machines: list[Machine]
+
+    @property
+    def first(self) -> Machine:
+        """The machine whose values stand for the whole group; a placeholder if the group is empty."""
+        return self.machines[0] if self.machines else NO_MACHINE
+
+
+NO_MACHINE = Machine("", IDLE._replace(code="n/a", word="n/a"), "", 0, 0, 0, 0, None, None, "(null)", "(null)", [])
+
+
+def partition_with_star(group: MachineGroup) -> str:
+    """The name of the partition, with a * if it is the default one."""
+    return f"{DEFAULT_PARTITION}*" if group.partition.name == DEFAULT_PARTITION else group.partition.name
+
+
+def partition_name(group: MachineGroup) -> str:
+    return group.partition.name
+
+
+def availability(group: MachineGroup) -> str:
+    return "up" if group.partition.is_up else "down"
+
+
+def time_limit(group: MachineGroup) -> str:
+    """Partitions have no time limit in taskd."""
+    return "infinite"
+
+
+def host_name(group: MachineGroup) -> str:
+    return group.first.name
+
+
+def state_code(group: MachineGroup) -> str:
+    return group.first.state.code
+
+
+def state_word(group: MachineGroup) -> str:
+    return group.first.state.word
+
+
+def reason(group: MachineGroup) -> str:
+    return group.first.reason or "none"
+
+
+def cpus(group: MachineGroup) -> str:
+    return str(group.first.cpus)
+
+
+def cpu_load(group: MachineGroup) -> str:
+    return "N/A" if group.first.cpu_load is None else f"{group.first.cpu_load:.2f}"
+
+
+def memory(group: MachineGroup) -> str:
+    return str(group.first.memory)
+
+
+def memory_used(group: MachineGroup) -> str:
+    return str(group.first.memory_used)
+
+
+def memory_free(group: MachineGroup) -> str:
+    return "N/A" if group.first.memory_free is None else str(group.first.memory_free)
+
+
+def gres(group: MachineGroup) -> str:
+    return group.first.gres
+
+
+def gres_used(group: MachineGroup) -> str:
+    return group.first.gres_used
+
+
+def features(group: MachineGroup) -> str:
+    return ",".join(group.first.features) or "(null)"
+
+
+def node_list(group: MachineGroup) -> str:
+    return hostlist.compress(machine.name for machine in group.machines)
+
+
+def node_count(group: MachineGroup) -> str:
+    return str(len(group.machines))
+
+
+def node_counts(group: MachineGroup) -> str:
+    """Allocated, idle, other and all machines."""
+    allocated = sum(machine.state in (MIXED, ALLOCATED) for machine in group.machines)
+    idle = sum(machine.state is IDLE for machine in group.machines)
+    return f"{allocated}/{idle}/{len(group.machines) - allocated - idle}/{len(group.machines)}"
+
+
+def allocated_and_idle(group: MachineGroup) -> str:
+    """The numbers of allocated and idle machines, such as 3/5."""
+    return node_counts(group).rsplit("/", 2)[0]
+
+
+def cpu_counts(group: MachineGroup) -> str:
+    """Allocated, idle, other and all CPUs."""
+    total = sum(machine.cpus for machine in group.machines)
+    allocated = sum(machine.cpus_used for machine in group.machines)
+    idle = sum(machine.cpus - machine.cpus_used for machine in group.machines if not machine.reason)
+    return f"{allocated}/{idle}/{total - allocated - idle}/{total}"
+
+
+SUMS = (node_list, node_count, node_counts, allocated_and_idle, cpu_counts)
+COLUMNS: list[Column[MachineGroup]] = [
+    Column("P", ["Partition"], "PARTITION", partition_with_star),
+    Column("R", ["PartitionName"], "PARTITION", partition_name),
+    Column("a", ["Available"], "AVAIL", availability),
+    Column("l", ["Time"], "TIMELIMIT", time_limit),
+    Column("N", ["NodeList"], "NODELIST", node_list),
+    Column("n", ["NodeHost"], "HOSTNAMES", host_name),
+    Column("D", ["Nodes"], "NODES", node_count),
+    Column("F", ["NodeAIOT"], "NODES(A/I/O/T)", node_counts),
+    Column("A", ["NodeAI"], "NODES(A/I)", allocated_and_idle),
+    Column("t", ["StateCompact"], "STATE", state_code),
+    Column("T", ["StateLong"], "STATE", state_word),
+    Column("E", ["Reason"], "REASON", reason),
+    Column("c", ["CPUs"], "CPUS", cpus),
+    Column("C", ["CPUsState"], "CPUS(A/I/O/T)", cpu_counts),
+    Column("O", ["CPUsLoad"], "CPU_LOAD", cpu_load),
+    Column("m", ["Memory"], "MEMORY", memory),
+    Column("e", ["FreeMem"], "FREE_MEM", memory_free),
+    Column("G", ["Gres"], "GRES", gres),
+    Column("f", ["Features"], "AVAIL_FEATURES", features),
+    Column("b", ["features_act"], "ACTIVE_FEATURES", features),
+    Column("", ["AllocMem"], "ALLOCMEM", memory_used),
+    Column("", ["GresUsed"], "GRES_USED", gres_used),
+]
+
+PARTITION = Option(
+    "partition", "p", read=values.words, value="LIST", variable="SINFO_PARTITION", help="Only these partitions."
+)
+NODES = Option("nodes", "n", read=hostlist.expand, value="HOSTS", help="Only these machines.")
+STATES = Option("states", "t", read=values.words, value="STATES", help="Only machines in these states: idle,mix.")
+NODE = flag("Node", "N", help="Print a line for each machine.")
+LONG = flag("long", "l", help="Show more columns.")
+SUMMARIZE = flag("summarize", "s", help="Print one line for each partition.")
+LIST_REASONS = flag("list-reasons", "R", help="List the machines that take no jobs, with the reasons.")
+FORMAT = text_option("format", "o", value="FORMAT", variable="SINFO_FORMAT", help="Columns by letters: '%N %c %m %G'.")
+FORMAT_BY_NAMES = text_option("Format", "O", value="NAMES", help="Columns by names: NodeList,Gres,GresUsed.")
+SORT = text_option("sort", "S", value="LETTERS", variable="SINFO_SORT", help="Sort by these columns: P,-c.")
+NOHEADER = flag("noheader", "h", help="Print no header.")
+
+COMMAND = Command(
+    "sinfo",
+    "",
+    "List partitions and machines. A partition is a queue, and has all machines.",
+    [
+        *(PARTITION, NODES, STATES, NODE, LONG, SUMMARIZE, LIST_REASONS, FORMAT, FORMAT_BY_NAMES, SORT, NOHEADER),
+        text_option("iterate", "i", refusal="write watch sinfo"),
+        flag("json", refusal="write taskd node list --json"),
+        text_option("clusters", "M"),
+        flag("all", "a"),
+        flag("exact", "e"),
+        flag("local"),
+        flag("noconvert"),
+    ],
+)
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Print a line for each group of equal machines in each partition. Returns the exit code."""
+    given, words = COMMAND.parse(arguments)
+    if words:
+        raise InvalidRequest(f"{words[0]} is not an option: see sinfo --help")
+    options = COMMAND.from_environment(os.environ, given)
+    options.update(given, [[FORMAT, FORMAT_BY_NAMES, LONG, SUMMARIZE, LIST_REASONS]])
+    layout = _layout(options)
+    with connect() as transport:
+        known = {partition.name: partition for partition in partitions(transport)}
+        chosen = [machine for machine in machines(transport) if _is_chosen(machine, options)]
+    # A queue exists as soon as a job names it.
+    shown = [known.get(name, Partition(name, is_up=True)) for name in options.get(PARTITION) or known]
+    groups = _groups(shown, chosen, layout, is_by_node=bool(options.get(NODE)))
+    if not options.get(NOHEADER):
+        if options.get(LONG):
+            print(time.ctime())
+        print(layout.header())
+    if not chosen and any(option in options for option in (NODE, NODES, STATES, LIST_REASONS)):
+        return 0
+    for group in sorted_rows(groups, options.text(SORT), COLUMNS):
+        print(layout.line(group))
+    return 0
+
+
+def _layout(options: GivenOptions) -> Layout[MachineGroup]:
+    if FORMAT_BY_NAMES in options:
+        return Layout.by_names(options.text(FORMAT_BY_NAMES), COLUMNS)
+    return Layout.by_letters(options.text(FORMAT) or _default_format(options), COLUMNS)
+
+
+def _default_format(options: GivenOptions) -> str:
+    if options.get(LIST_REASONS):
+        return REASONS_FORMAT
+    if options.get(SUMMARIZE):
+        return SUMMARY_FORMAT
+    if options.get(NODE):
+        return LONG_NODE_FORMAT if options.get(LONG) else NODE_FORMAT
+    return LONG_FORMAT if options.get(LONG) else DEFAULT_FORMAT
+
+
+def _is_chosen(machine: Machine, options: GivenOptions) -> bool:
+    """Whether a machine passes the filters --list-reasons, --nodes and --states."""
+    if options.get(LIST_REASONS) and not machine.reason:
+        return False
+    names = options.get(NODES)
+    if names and machine.name not in names:
+        return False
+    # A state is a pair of a code and a word, and either may be named. Without --states, every machine matches.
+    wanted_states = options.get(STATES) or machine.state
+    return any(state.lower() in machine.state for state in wanted_states)
+
+
+def _groups(
+    shown: Iterable[Partition], chosen: Sequence[Machine], layout: Layout[MachineGroup], *, is_by_node: bool
+) -> list[MachineGroup]:
+    """Group the chosen machines of each shown partition into the lines of the table.
+
+    Machines share a line if they are equal in all columns of the layout other than SUMS, unless `is_by_node`. Without
+    any machines, each partition still gets an empty group.
+    """
+    groups: dict[tuple[str, ...], MachineGroup] = {}
+    for partition in shown:
+        for members in [[machine] for machine in chosen] or [[]]:
+            single = MachineGroup(partition, members)
+            key = tuple(column.text(single) for column in layout.columns if column.text not in SUMS)
+            group = groups.setdefault((*key, single.first.name) if is_by_node else key, MachineGroup(partition, []))
+            group.machines.extend(machine for machine in members if machine not in group.machines)
+    return list(groups.values())

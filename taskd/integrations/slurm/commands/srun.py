@@ -1,0 +1,37 @@
+"""srun: runs a step inside a job. Outside of a job, it submits a job for that step and prints its output."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import options as opt
+
+COMMAND = opt.SRUN
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the command as a step of the surrounding job, or else as a new job. Returns its exit code."""
+    options, command = COMMAND.parse(arguments)
+    if not command:
+        raise InvalidRequest("no command is given. Example: srun -n 4 hostname")
+    if ":" in command:
+        raise InvalidRequest("heterogeneous steps are not supported: write one srun for each program, or use mpirun")
+    if options.get(opt.PTY):
+        from taskd.client.interactive.terminal import has_terminal
+
+        if not has_terminal():
+            raise InvalidRequest(
+                "--pty needs a terminal: remove the option, or type the command at one, in the foreground"
+            )
+    own_job = os.environ.get("SLURM_JOB_ID") if "TASKD_TASK_DIR" in os.environ else None
+    if options.get(opt.JOB_ID) not in (None, own_job):
+        raise InvalidRequest("--jobid: a step can only be started from inside its job, so put srun into the script")
+    if own_job is None:
+        from taskd.integrations.slurm.foreground_job import run_as_job
+
+        return run_as_job(options, arguments, command)
+    from taskd.integrations.slurm.step import run_step
+
+    return run_step(options, command)

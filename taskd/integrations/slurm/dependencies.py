@@ -1,0 +1,44 @@
+"""The option --dependency."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from taskd.integrations.slurm.job_ids import job_id
+
+# By Slurm's kind of dependency: the prefix in the field `after` of a task.
+PREFIXES = {"afterok": "", "afterany": "any:", "afternotok": "failed:"}
+_ADVICE = {
+    "after": "write afterany to wait for the end of that job, or --begin for a time",
+    "aftercorr": "write afterok to wait for the whole array, or afterok:JOB_INDEX for one entry",
+}
+_FORMS = "write afterok:JOB, afterany:JOB, afternotok:JOB or singleton"
+
+
+class JobDependencies(NamedTuple):
+    """`after` is the field of the task. `is_singleton`: the job waits for the earlier ones of this user and name."""
+
+    after: list[str]
+    is_singleton: bool
+
+
+def dependencies(text: str) -> JobDependencies:
+    """Parse a value of --dependency, such as `afterok:12:13,singleton`. Raises ValueError."""
+    if "?" in text:
+        raise ValueError("a job waits for all its dependencies: join them by commas instead of ?")
+    after: list[str] = []
+    is_singleton = False
+    prefix = PREFIXES["afterany"]  # A number without a kind has the kind before it, or this one.
+    for part in filter(None, text.split(",")):
+        kind, *jobs = part.split(":")
+        if kind.lower() == "singleton":
+            is_singleton = True
+            continue
+        if kind[:1].isdecimal():
+            jobs.insert(0, kind)
+        elif kind.lower() in PREFIXES and any(jobs):
+            prefix = PREFIXES[kind.lower()]
+        else:
+            raise ValueError(f"{kind} is not supported: {_ADVICE[kind]}" if kind in _ADVICE else _FORMS)
+        after += [prefix + reference for job in filter(None, jobs) for reference in job_id(job).references()]
+    return JobDependencies(after, is_singleton)

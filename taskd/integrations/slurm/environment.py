@@ -1,0 +1,111 @@
+"""The environment variables of jobs and steps."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import options as opt
+from taskd.integrations.slurm.allocation import GPU_VARIABLES
+from taskd.integrations.slurm.parser import GivenOptions, Option
+from taskd.integrations.slurm.resources import ResourceRequest
+
+# A job gets these variables from its worker, even if the submitter has them from another job or task.
+_OF_THE_WORKER = re.compile(r"TASKD_.*|PMI_(FD|RANK|SIZE)|GPU_DEVICE_ORDINAL|" + "|".join(GPU_VARIABLES))
+# These describe the submitting job, its resources and its step. A job from a job gets its own, and would be misled by
+# those that it does not replace. As in Slurm, it inherits SLURM_ARRAY_* and the user's own variables.
+_OF_ANOTHER_JOB = re.compile(
+    r"SRUN_.*|SLURM_(JOB|STEP|MEM|CPUS|GPUS?|NTASKS|THREADS)_.*|SLURM_(STEPID|GPUS|NPROCS)|"
+    + "|".join(opt.STEP_VARIABLES.values())
+)
+
+# Variables that repeat the text of an option.
+_REPEATED: dict[Option[Any], str] = {
+    opt.ACCOUNT: "SLURM_JOB_ACCOUNT",
+    opt.QOS: "SLURM_JOB_QOS",
+    opt.COMMENT: "SLURM_JOB_COMMENT",
+    opt.DEPENDENCY: "SLURM_JOB_DEPENDENCY",
+    opt.EXPORT: "SLURM_EXPORT_ENV",
+    opt.OPEN_MODE: "SLURM_OPEN_MODE",
+    opt.CPUS_PER_TASK: "SLURM_CPUS_PER_TASK",
+    opt.CPUS_PER_GPU: "SLURM_CPUS_PER_GPU",
+    opt.NTASKS_PER_NODE: "SLURM_NTASKS_PER_NODE",
+    opt.NTASKS_PER_GPU: "SLURM_NTASKS_PER_GPU",
+    opt.NTASKS_PER_CORE: "SLURM_NTASKS_PER_CORE",
+    opt.NTASKS_PER_SOCKET: "SLURM_NTASKS_PER_SOCKET",
+    opt.THREADS_PER_CORE: "SLURM_THREADS_PER_CORE",
+    opt.GPUS: "SLURM_GPUS",
+    opt.GPUS_PER_NODE: "SLURM_GPUS_PER_NODE",
+    opt.GPUS_PER_TASK: "SLURM_GPUS_PER_TASK",
+    opt.GPU_BIND: "SLURM_GPU_BIND",
+}
+_IN_MEBIBYTES = {
+    opt.MEM: "SLURM_MEM_PER_NODE",
+    opt.MEM_PER_CPU: "SLURM_MEM_PER_CPU",
+    opt.MEM_PER_GPU: "SLURM_MEM_PER_GPU",
+}
+
+
+class Export(NamedTuple):
+    """A value of --export: whether all variables are passed on, and those that it names or sets."""
+
+    is_all: bool
+    variables: dict[str, str]
+
+
+def export_of(text: str, environ: Mapping[str, str]) -> Export:
+    """Read a value of --export. Commas within quotation marks belong to a variable's value."""
+    items = re.findall(r"""(?:"[^"]*"|'[^']*'|[^,])+""", text)
+    variables = {}
+    for name, equals, value in (item.partition("=") for item in items):
+        if equals:
+            variables[name] = _unquoted(value)
+        elif name in environ:
+            variables[name] = environ[name]
+    return Export(not items or "ALL" in map(str.upper, items), variables)
+
+
+def _unquoted(value: str) -> str:
+    for mark in ('"', "'"):
+        if len(value) > 1 and value.startswith(mark) and value.endswith(mark):
+            return value[1:-1]
+    return value
+
+
+def of_submitter(environ: Mapping[str, str]) -> dict[str, str]:
+    """The submitter's variables that a job may inherit."""
+    inherited = {name: value for name, value in environ.items() if not _OF_THE_WORKER.fullmatch(name)}
+    if "TASKD_TASK_DIR" in environ:
+        inherited.pop("TMPDIR", None)  # That directory is removed when the submitting task ends.
+        for name in ("APPTAINER_MOUNT", "APPTAINER_HOME"):  # These name directories of the submitting task's worker.
+            inherited.pop(name, None)
+    if "SLURM_JOB_ID" in environ:
+        return {name: value for name, value in inherited.items() if not _OF_ANOTHER_JOB.fullmatch(name)}
+    return inherited
+
+
+def of_options(options: GivenOptions, resources: ResourceRequest) -> dict[str, str]:
+    """The variables SLURM_* that are known at submission, apart from the name and the partition."""
+    variables = {name: options.text(option) for option, name in _REPEATED.items() if options.text(option)}
+    for option, name in _IN_MEBIBYTES.items():
+        if size := options.get(option):
+            variables[name] = str(size >> 20)
+    if resources.tasks:
+        variables["SLURM_NTASKS"] = str(resources.tasks)
+        variables["SLURM_NPROCS"] = str(resources.tasks)
+    if options.get(opt.OVERCOMMIT):
+        variables["SLURM_OVERCOMMIT"] = "1"
+    if array := options.get(opt.ARRAY):
+        variables["SLURM_ARRAY_TASK_COUNT"] = str(len(array.indexes))
+        variables["SLURM_ARRAY_TASK_MIN"] = str(array.indexes[0])
+        variables["SLURM_ARRAY_TASK_MAX"] = str(array.indexes[-1])
+        variables["SLURM_ARRAY_TASK_STEP"] = str(array.step)
+    try:
+        variables["SLURM_SUBMIT_DIR"] = os.getcwd()
+    except FileNotFoundError:
+        raise InvalidRequest("the current directory has been removed: change to another one") from None
+    variables["SLURM_SUBMIT_HOST"] = os.uname().nodename
+    return variables

@@ -1,0 +1,141 @@
+"""srun outside of a job: submits a job that runs the same srun, and prints the job's output until it ends."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import shlex
+import signal
+import stat
+import sys
+from collections.abc import Sequence
+from types import FrameType
+
+from taskd.client import endpoints
+from taskd.client.output_stream import follow_output
+from taskd.client.request import Json
+from taskd.client.result_stream import wait_for_result
+from taskd.client.transport import Transport
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import environment, job_submission
+from taskd.integrations.slurm import options as opt
+from taskd.integrations.slurm.connection import connect
+from taskd.integrations.slurm.mail import notification_fields
+from taskd.integrations.slurm.parser import GivenOptions, read_variables
+
+SILENCE_S = 1.0  # After this time without output, srun checks whether the job still waits.
+INPUT_WAIT_S = 2.0  # A pipe that stays silent for so long is not meant as input. ssh and cron leave such pipes open.
+INPUT_BYTES_MAX = 16 << 20
+
+
+def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[str]) -> int:
+    """Submit a job that runs srun with the same `arguments`, relay its output or terminal, and return its exit code.
+
+    The job is cancelled if this process is interrupted, or if its output loses its reader.
+    """
+    variables = environment.of_submitter(os.environ)
+    options = read_variables(opt.SRUN_VARIABLES_OUTSIDE_JOB, variables, given)
+    options.update(given, opt.ALTERNATIVES)
+    has_terminal = bool(options.get(opt.PTY))
+    task = _task_of(options, command, has_terminal=has_terminal)
+    if has_terminal:
+        script = f"#!/bin/bash\nexec {shlex.join(['srun', *arguments])} </dev/tty\n"
+    else:
+        script = _script(arguments, b"" if opt.INPUT in options else _read_input())
+    job = job_submission.input_of(options, script, (), variables)
+
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, _interrupt)
+    with connect() as transport:
+        task = job_submission.after_earlier_jobs(transport, task, options)
+        job_submission.check_machines(transport, task, "srun")
+        if immediate_s := options.get(opt.IMMEDIATE):
+            task["deadline"] = immediate_s
+        task_id, job_number = job_submission.submit(transport, task | notification_fields(options, "srun"), job)
+        try:
+            is_complete = True
+            if has_terminal:
+                from taskd.client.interactive.task_terminal import use_task_terminal
+
+                use_task_terminal(transport, task_id, lambda text: print(f"srun: {text}", file=sys.stderr, flush=True))
+            else:
+                is_complete = _print_output(transport, task_id, job_number, is_quiet=bool(options.get(opt.QUIET)))
+            result = wait_for_result(transport, task_id)
+        except (KeyboardInterrupt, BrokenPipeError):
+            transport.request(endpoints.cancel_once(task_id))
+            print(f"srun: job {job_number} is cancelled", file=sys.stderr, flush=True)
+            raise
+
+    has_failed_by_itself = result["state"] == "failed" and result["exit_code"]
+    if result["state"] != "succeeded" and not has_failed_by_itself:
+        state = result["state"].replace("_", " ")
+        print(f"srun: error: job {job_number}: {state}. {result['reason']}".rstrip(". "), file=sys.stderr)
+    return job_submission.exit_code(result) or (0 if is_complete else 1)
+
+
+def _task_of(options: GivenOptions, command: Sequence[str], *, has_terminal: bool) -> Json:
+    """The task for a job in the foreground: as for sbatch, but never repeated after its worker is lost."""
+    name = options.text(opt.JOB_NAME) or os.path.basename(command[0])
+    task = job_submission.task_of(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
+    if opt.CPUS_PER_TASK in options:
+        task["env"]["SRUN_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
+    if has_terminal:
+        task["terminal"] = True
+        if not task["timeout"] and opt.TIME not in options:
+            del task["timeout"]  # The default for a terminal applies.
+    return task
+
+
+def _interrupt(number: int, frame: FrameType | None) -> None:
+    """A signal handler that treats TERM and HUP like Ctrl-C, so that the job is cancelled."""
+    raise KeyboardInterrupt
+
+
+def _read_input() -> bytes:
+    """The whole standard input if it is a file or a pipe with data, otherwise nothing."""
+    try:
+        mode = os.fstat(0).st_mode
+    except OSError:
+        return b""
+    if stat.S_ISCHR(mode):
+        return b""
+    if not select.select([0], [], [], INPUT_WAIT_S)[0]:
+        job_submission.warn("srun", "nothing arrived on standard input, so the job gets none. To send it, use a file")
+        return b""
+    data = sys.stdin.buffer.read(INPUT_BYTES_MAX + 1)
+    if len(data) > INPUT_BYTES_MAX:
+        raise InvalidRequest("the standard input is larger than 16 MiB: put it into a file, and write --input=FILE")
+    return data
+
+
+def _script(arguments: Sequence[str], standard_input: bytes) -> str:
+    """A job script that runs srun with these arguments and this input."""
+    from base64 import encodebytes
+
+    step = shlex.join(["srun", *arguments])
+    if not standard_input:
+        return f"#!/bin/bash\nexec {step}\n"
+    return f"#!/bin/bash\nexec {step} < <(base64 -d <<'END.'\n{encodebytes(standard_input).decode()}END.\n)\n"
+
+
+def _print_output(transport: Transport, task_id: str, job_number: int, *, is_quiet: bool) -> bool:
+    """Print the output until the job has ended, and once why the job waits. Returns whether no output is missing."""
+    files = {"stdout": sys.stdout.buffer, "stderr": sys.stderr.buffer}
+    should_explain = not is_quiet
+    is_complete = True
+    for part in follow_output(transport, task_id, list(files), silence_s=SILENCE_S):
+        if part is not None:
+            if part.missing:
+                job_submission.warn("srun", f"{part.missing:,} bytes of output are missing: write --output=FILE")
+                is_complete = False
+            files[part.stream].write(part.data)
+            files[part.stream].flush()
+        elif should_explain:
+            why = json.loads(transport.request(endpoints.explain(task_id)))
+            if why["state"] in ("queued", "waiting", "scheduled"):
+                print(f"srun: job {job_number} queued and waiting: {why['text']}", file=sys.stderr, flush=True)
+            elif why["state"] == "assigned":
+                continue  # Its worker may still return it.
+        should_explain = False
+    return is_complete

@@ -1,0 +1,91 @@
+"""Generic resources, above all GPUs: the values of --gres, --gpus and --gpu-bind."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from taskd.integrations.slurm import values
+from taskd.util.formats.limits import AMOUNT_MAX
+
+GPU = "gpu"
+_SUFFIXES = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
+
+
+class GenericResource(NamedTuple):
+    """An amount of a resource. `model` is a label that the machine must have, or empty."""
+
+    name: str
+    model: str
+    amount: int
+
+
+def generic_resources(text: str) -> list[GenericResource]:
+    """A value of --gres, such as `gpu:a100:2,fpga`. Raises ValueError."""
+    if text.lower() == "none":
+        return []
+    return [_generic_resource(re.sub("^gres[/:]", "", item)) for item in values.words(text)]
+
+
+def gpus(text: str) -> list[GenericResource]:
+    """A value of --gpus, such as `2` or `a100:2`. Raises ValueError."""
+    return [_generic_resource(f"{GPU}:{item}") for item in values.words(text)]
+
+
+def _generic_resource(text: str) -> GenericResource:
+    """Read NAME[:MODEL][:COUNT], such as `gpu:a100:2`. Raises ValueError."""
+    name, *parts = re.split("[:=]", text.strip())
+    amount = re.fullmatch(r"([0-9]{1,9})([KMG]?)", parts[-1].upper()) if parts else None
+    models = parts[:-1] if amount else parts
+    are_names_valid = all(re.fullmatch(r"\w(?:[\w.-]*\w)?", word, re.ASCII) for word in (name, *models))
+    if len(models) > 1 or not are_names_valid:
+        raise ValueError("write a count, with a type if needed, such as --gpus=2 or --gres=gpu:a100:2")
+    count = int(amount[1]) * _SUFFIXES[amount[2]] if amount else 1
+    if count > AMOUNT_MAX:
+        raise ValueError(f"write a count of at most {AMOUNT_MAX}. Disk space cannot be reserved, so remove that")
+    model = models[0] if models else ""
+    return GenericResource(name, model, count)
+
+
+class GpuBinding(NamedTuple):
+    """Which GPUs of a step each task sees. `numbers` are the numbers after the colon of --gpu-bind."""
+
+    kind: str = "none"
+    numbers: Sequence[int] = ()
+
+    def of_task(self, task: int, devices: Sequence[str]) -> list[str]:
+        """The GPUs of one task, out of the `devices` of its step. Raises IndexError.
+
+        With `per_task:N` each task gets N GPUs, and with `single:N` N tasks share each GPU. `map_gpu` has the index of
+        a GPU for each task, and `mask_gpu` a bit mask. Lists start over if there are more tasks.
+        """
+        if not devices or self.kind == "none":
+            return list(devices)
+        number = self.numbers[task % len(self.numbers)]
+        if self.kind == "per_task":
+            return [devices[(task * number + offset) % len(devices)] for offset in range(min(number, len(devices)))]
+        if self.kind == "single":
+            return [devices[task // number % len(devices)]]
+        if self.kind == "map_gpu":
+            return [devices[number]]
+        return [device for bit, device in enumerate(devices) if number >> bit & 1]
+
+
+def gpu_binding(text: str) -> GpuBinding:
+    """A value of --gpu-bind. Raises ValueError."""
+    kind, _, listed = text.lower().removeprefix("verbose").lstrip(",").removesuffix(",verbose").partition(":")
+    if kind in ("", "none", "closest"):  # Tasks are not bound to CPUs, so no GPU is closer than another.
+        return GpuBinding()
+    if kind in ("per_task", "single") and listed.isdecimal() and int(listed):
+        return GpuBinding(kind, [int(listed)])
+    items = [re.fullmatch(r"(0x[0-9a-f]+|[0-9a-f]+)(?:\*([0-9]{1,4}))?", item) for item in listed.split(",")]
+    numbers: list[int] = []
+    for item in items:
+        if item is None or kind not in ("map_gpu", "mask_gpu"):
+            raise ValueError("write none, closest, per_task:N, single:N, map_gpu:LIST or mask_gpu:LIST")
+        digits, repeats = item.groups(default="1")
+        is_hexadecimal = kind == "mask_gpu" or not digits.isdecimal()
+        number = int(digits, 16 if is_hexadecimal else 10)
+        numbers += [number] * max(1, int(repeats))
+    return GpuBinding(kind, numbers)

@@ -1,0 +1,71 @@
+"""Reads the #SBATCH lines of a job script."""
+
+from __future__ import annotations
+
+import string
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm.options import SBATCH
+from taskd.integrations.slurm.parser import GivenOptions
+
+DIRECTIVES = ("#SBATCH", "#SLURM")
+FOREIGN_DIRECTIVES = ("#PBS", "#BSUB")  # Slurm translates these lines, and taskd does not.
+
+
+class ScriptHeader(NamedTuple):
+    """The options of a script. `foreign` is the kind of its lines for other batch systems, or empty."""
+
+    options: GivenOptions
+    foreign: str
+
+
+def read_header(script: str) -> ScriptHeader:
+    """Read the lines before the first command. Raises InvalidRequest."""
+    if not script.startswith("#!"):
+        raise InvalidRequest("this is not a batch script: begin it with the line #!/bin/bash")
+    if "\r\n" in script:
+        raise InvalidRequest("the script has DOS line breaks: convert it with dos2unix")
+    words: list[str] = []
+    foreign = ""
+    for number, line in enumerate(script.split("\n"), 1):
+        if line.strip() and not line.lstrip().startswith("#"):
+            break
+        foreign = foreign or next((kind for kind in FOREIGN_DIRECTIVES if line.startswith(f"{kind} ")), "")
+        if directive := next((directive for directive in DIRECTIVES if line.startswith(directive)), ""):
+            words += _words(line.removeprefix(directive), number)
+    options, others = SBATCH.parse(words)
+    if others[:1] in (["hetjob"], ["packjob"]):
+        raise InvalidRequest("heterogeneous jobs are not supported: submit each part as a job of its own")
+    if others:
+        advice = "write each option as --name=value, and begin a comment with #"
+        raise InvalidRequest(f"{others[0]!r} in an #SBATCH line is not an option: {advice}")
+    return ScriptHeader(options, foreign)
+
+
+def _words(line: str, line_number: int) -> Iterator[str]:
+    """Split a line as Slurm does. Unlike in a shell, a # also begins a comment in the middle of a word."""
+    word: str | None = None
+    quote = ""
+    characters = iter(line)
+    for character in characters:
+        if character == "\\":
+            word = (word or "") + next(characters, "")
+        elif character == quote:
+            quote = ""
+        elif not quote and character in "\"'":
+            quote = character
+            word = word or ""
+        elif not quote and character == "#":
+            break
+        elif not quote and character in string.whitespace:  # A no-break space is part of a word.
+            if word is not None:
+                yield word
+            word = None
+        else:
+            word = (word or "") + character
+    if quote:
+        raise InvalidRequest(f"line {line_number} of the script has an unmatched {quote}: add the closing quote")
+    if word is not None:
+        yield word

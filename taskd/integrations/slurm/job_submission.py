@@ -1,0 +1,263 @@
+"""Turns a job script and its options into a task, and submits the task. sbatch and srun both use this."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import resource
+import sys
+import time
+import zlib
+from binascii import b2a_base64
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+from taskd.client import endpoints
+from taskd.client.directory import current_directory, current_umask
+from taskd.client.errors import ApiError
+from taskd.client.ids import new_id
+from taskd.client.request import HttpRequest, Json
+from taskd.client.transport import Transport
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import environment, values
+from taskd.integrations.slurm import options as opt
+from taskd.integrations.slurm.job_input import JobInput
+from taskd.integrations.slurm.parser import GivenOptions
+from taskd.integrations.slurm.resources import ResourceRequest, resources_of
+from taskd.integrations.slurm.table import printable
+from taskd.util.formats.limits import AT_ONCE_MAX, DEPENDENCIES_MAX, PRIORITY_MAX
+from taskd.util.system.running_task import parent_field
+
+GRACE_S = 30  # The time between TERM and KILL, as Slurm's KillWait.
+INLINE_BYTES_MAX = 32 << 10  # A larger input is sent as a file, because each entry of an array has a copy.
+# Hosts that fit into one constraint, which has at most 64 values and 255 characters.
+HOSTS_MAX = 64
+HOSTS_CHARS_MAX = 240
+NOT_AS_SUBMITTER = (
+    "the job will not see this directory, and its files will not appear here, because no worker runs it as you. "
+    "To share it, see docs/how-to/slurm-scripts.md"
+)
+# Usual names of partitions with GPUs: general words, and models and architectures of NVIDIA and AMD.
+_GPU_PARTITION = re.compile(
+    r"gpu|cuda|dgx|[rg]tx|tesla|titan|pascal|volta|turing|ampere|hopper|(?<![a-z])([ahpv][12]00|[al]40|mi[1-3]\d\d)",
+    re.IGNORECASE,
+)
+
+
+def task_of(options: GivenOptions, name: str, argv: Sequence[str]) -> Json:
+    """The task as the API takes it, without its input. `argv` is only shown to users. Raises InvalidRequest."""
+    resources = resources_of(options)
+    _check_one_machine(options)
+    queue = options.text(opt.PARTITION).partition(",")[0] or "default"
+    priority = (options.get(opt.PRIORITY) or 0) - (options.get(opt.NICE) or 0)
+    task = {
+        "name": name,
+        "argv": [os.fsencode(word).decode(errors="replace") for word in argv],
+        "software": "slurm-job",
+        "queue": queue,
+        "priority": max(-PRIORITY_MAX, min(priority, PRIORITY_MAX)),
+        "labels": {"slurm": "job"},
+        "env": environment.of_options(options, resources) | {"SLURM_JOB_NAME": name, "SLURM_JOB_PARTITION": queue},
+        "submit_dir": current_directory(is_required=True),
+        "umask": current_umask(),
+        "cpus": _cpus(options, resources),
+        "gpus": resources.gpus,
+        "memory": _memory_bytes(options, resources),
+        "resources": resources.others,
+        "exclusive": opt.EXCLUSIVE in options,
+        "constraints": [*(options.get(opt.CONSTRAINT) or ()), *resources.models, *_host_constraints(options)],
+        "timeout": options.get(opt.TIME) or 0,
+        "grace": GRACE_S,
+        "on_lost": "fail" if options.get(opt.NO_REQUEUE) else "retry",
+        **_start_fields(options, name),
+        **parent_field(),
+    }
+    if account := options.get(opt.ACCOUNT):
+        task["labels"] = {"slurm": "job", "account": account}
+    if array := options.get(opt.ARRAY):
+        numbers = values.ranges_text(values.ranges_of(array.indexes))
+        task["array"] = {"numbers": numbers, "at_once": min(array.at_once, AT_ONCE_MAX)}
+    return task
+
+
+def _check_one_machine(options: GivenOptions) -> None:
+    """Raise InvalidRequest if Slurm would spread a job with these options over several machines."""
+    tasks = options.get(opt.NTASKS) or 1
+    if tasks > (options.get(opt.NTASKS_PER_NODE) or tasks):
+        raise InvalidRequest("--ntasks is above --ntasks-per-node, but a job has one machine: give only one of them")
+    # Slurm takes all these machines, unless the options allow only one.
+    hosts = options.get(opt.NODELIST) or ()
+    allows_only_one = opt.NODES in options or options.get(opt.NTASKS) == 1
+    if len(hosts) > 1 and not allows_only_one:
+        raise InvalidRequest("--nodelist names several machines, but a job has one: add --nodes=1 to use any of them")
+
+
+def _cpus(options: GivenOptions, resources: ResourceRequest) -> int:
+    """The number of CPUs to reserve for the whole job."""
+    if options.get(opt.OVERCOMMIT):
+        return resources.cpus
+    # Slurm reserves for --ntasks-per-node even if --ntasks is lower, and mpirun starts that many ranks.
+    return max(resources.cpus, (options.get(opt.NTASKS_PER_NODE) or 1) * (options.get(opt.CPUS_PER_TASK) or 1))
+
+
+def _memory_bytes(options: GivenOptions, resources: ResourceRequest) -> int:
+    """The memory to reserve for the job, or 0 for no limit. An exclusive job is limited only by --mem."""
+    if opt.EXCLUSIVE in options and opt.MEM not in options:
+        return 0  # --mem-per-cpu and --mem-per-gpu depend on the size of a machine that is not chosen yet.
+    return resources.memory_bytes
+
+
+def _host_constraints(options: GivenOptions) -> list[str]:
+    """The constraints of the task for --nodelist and --exclude. Raises InvalidRequest.
+
+    A machine must meet all constraints. So a long --exclude can be split into several, but --nodelist cannot.
+    """
+    wanted = list(_in_parts(options.get(opt.NODELIST) or ()))
+    if len(wanted) > 1:
+        raise InvalidRequest("--nodelist names too many machines: give them a label, and write --constraint=LABEL")
+    excluded = _in_parts(options.get(opt.EXCLUDE) or ())
+    return [*(f"node in {hosts}" for hosts in wanted), *(f"node not in {hosts}" for hosts in excluded)]
+
+
+def _in_parts(hosts: Sequence[str]) -> Iterator[str]:
+    """The hosts, joined by commas, in parts that each fit into one constraint."""
+    part: list[str] = []
+    for host in hosts:
+        is_full = len(part) == HOSTS_MAX or len(",".join([*part, host])) > HOSTS_CHARS_MAX
+        if part and is_full:
+            yield ",".join(part)
+            part = []
+        part.append(host)
+    if part:
+        yield ",".join(part)
+
+
+def _start_fields(options: GivenOptions, name: str) -> Json:
+    """The fields that decide when the job may start."""
+    fields: Json = {"at": options.get(opt.BEGIN) or 0}
+    if deadline_utc := options.get(opt.DEADLINE):
+        # Slurm's deadline is for the end of the job. That of taskd is for its start, in seconds from now.
+        fields["deadline"] = deadline_utc - (options.get(opt.TIME) or 0) - time.time()
+        if fields["deadline"] <= 0:
+            raise InvalidRequest("the job cannot end before its --deadline: extend the deadline, or shorten --time")
+    if dependencies := options.get(opt.DEPENDENCY):
+        fields["after"] = dependencies.after
+        if dependencies.is_singleton:  # The name is hashed, because all users see the names of limits.
+            fields["limits"] = [f"own/singleton-{zlib.crc32(os.fsencode(name))}:1"]
+    return fields
+
+
+def after_earlier_jobs(transport: Transport, task: Json, options: GivenOptions) -> Json:
+    """For `--dependency=singleton`, make the task wait for the user's unfinished jobs of the same name.
+
+    Returns any other task unchanged. The limit from `_start_fields` is not enough: it only keeps the task apart from
+    other singletons, such as one that is submitted at the same moment. Raises InvalidRequest, ApiError.
+    """
+    dependencies = options.get(opt.DEPENDENCY)
+    if not (dependencies and dependencies.is_singleton):
+        return task
+    from taskd.integrations.slurm.jobs import JobFilter, find_jobs
+
+    jobs = find_jobs(transport, JobFilter(owners=["me"], names=[task["name"]]), ended_within_s=0)
+    after = [*task["after"], *dict.fromkeys(f"any:{job.array_number or job.number}" for job in jobs)]
+    if len(after) > DEPENDENCIES_MAX:
+        raise InvalidRequest(
+            f"--dependency=singleton would wait for more than {DEPENDENCIES_MAX:,} jobs: submit them as one --array"
+        )
+    return task | {"after": after}
+
+
+def input_of(options: GivenOptions, script: str, arguments: Sequence[str], variables: Mapping[str, str]) -> JobInput:
+    """What the job's first process needs to run the script with these `variables`, without a login environment."""
+    time_limit_s = options.get(opt.TIME) or 0
+    warning = options.get(opt.SIGNAL) if time_limit_s else None
+    propagated = options.get(opt.PROPAGATE)
+    return JobInput(
+        script=script,
+        arguments=list(arguments),
+        environment=dict(variables),
+        needs_login=False,
+        limits=_soft_limits(opt.LIMITS if propagated is None else propagated),
+        appends=bool(options.get(opt.OPEN_MODE)),
+        time_limit_s=time_limit_s,
+        signal=warning.number if warning else 0,
+        signal_before_s=warning.before_s if warning else 0,
+        signals_script=warning is not None and warning.is_for_script,
+    )
+
+
+def _soft_limits(names: Iterable[str]) -> dict[str, int]:
+    """The soft resource limits of this process, for names such as NOFILE."""
+    limits = {}
+    for name in names:
+        soft, _ = resource.getrlimit(vars(resource)[f"RLIMIT_{name}"])
+        limits[name] = soft
+    return limits
+
+
+def check_machines(transport: Transport, task: Json, command: str, other_way: Callable[[], str] | None = None) -> None:
+    """Refuse a job that no known machine could ever run, and warn if it has to wait for a machine that is away.
+
+    Also warns if only the name of its partition asks for a GPU, or if the job cannot get this directory. In that case
+    `other_way` gives the lines that follow the warning. Raises InvalidRequest, ApiError.
+    """
+    if _GPU_PARTITION.search(task["queue"]) and not (task["gpus"] or task["exclusive"]):
+        warn(
+            command,
+            f"the job will see no GPU, because the partition {task['queue']} does not provide one: add --gpus=1",
+        )
+    explanation = _explain_plan(transport, task)
+    possible_nodes = [node for node in explanation["nodes"] if node["ever"] is not False]
+    never_runs_as_owner = all(node.get("runs_as_owner") is False for node in possible_nodes)
+    if possible_nodes and never_runs_as_owner and "cwd" not in task:
+        warn(command, f"{NOT_AS_SUBMITTER}\n{other_way()}" if other_way else NOT_AS_SUBMITTER)
+    if explanation["reason"] != "NoMatchingNode":
+        return
+    if explanation["nodes"] and all(node["ever"] is False for node in explanation["nodes"]):
+        advice = "Ask for less, or see what the machines have: sinfo -N -o '%N %c %m %G %f'"
+        raise InvalidRequest(f"Requested node configuration is not available: {explanation['text']}. {advice}")
+    warn(command, f"the job has to wait: {explanation['text']}")
+
+
+def _explain_plan(transport: Transport, task: Json) -> Json:
+    """Ask the leader where this task could run, without submitting it. Raises InvalidRequest, ApiError."""
+    try:
+        explanation: Json = json.loads(transport.request(endpoints.plan(endpoints.encode(task))))["explanation"]
+    except ApiError as error:
+        if error.status == 404 and task.get("after"):
+            place = int(re.sub(r"\D", "", error.field or "") or 0)  # The field is, for example, "after[2]".
+            _, _, unknown = task["after"][place].rpartition(":")
+            raise InvalidRequest(f"Job dependency problem: there is no job {unknown}. sacct lists all") from None
+        raise
+    return explanation
+
+
+def submit(transport: Transport, task: Json, job: JobInput) -> tuple[str, int]:
+    """Submit the task with this input. Returns its id and its job number."""
+    send: Callable[[HttpRequest], bytes] = transport.request
+    data = job.encode()
+    if len(data) <= INLINE_BYTES_MAX:
+        task = task | {"input": b2a_base64(data, newline=False).decode()}
+    else:
+        import site
+
+        site.main()  # The commands start without installed packages, which only the transfer of files needs.
+        from taskd.client.files.task_files import TaskFiles
+
+        files = TaskFiles(transport)
+        task = task | files.named({"input": data}, is_array=True)
+        send = files.submit
+    task_id = json.loads(send(endpoints.submit(endpoints.encode(task | {"id": new_id()}))))["ids"][0]
+    return task_id, json.loads(transport.request(endpoints.task(task_id)))["job_number"]
+
+
+def exit_code(result: Json) -> int:
+    """The exit code of a command that has waited for a job with this result."""
+    if result["state"] == "succeeded":
+        return 0
+    return result["exit_code"] or 1
+
+
+def warn(command: str, text: str) -> None:
+    lines = "\n".join(map(printable, text.splitlines()))
+    print(f"{command}: warning: {lines}", file=sys.stderr, flush=True)

@@ -1,0 +1,292 @@
+"""Jobs as the daemon lists them, and the filters that squeue, sacct and scancel have in common."""
+
+from __future__ import annotations
+
+import json
+import pwd
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from taskd.client import endpoints
+from taskd.client.errors import ConnectionLost
+from taskd.client.request import Json
+from taskd.client.transport import Transport
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import hostlist, values
+from taskd.integrations.slurm.job_ids import JobId, job_ids
+from taskd.integrations.slurm.parser import GivenOptions, Option, flag, text_option
+
+LIST_TRIES = 3
+NUMBERS_MAX = 10_000  # The API takes no more numbers in one request.
+
+
+class JobState(NamedTuple):
+    code: str
+    word: str
+
+
+PENDING = JobState("PD", "PENDING")
+RUNNING = JobState("R", "RUNNING")
+COMPLETING = JobState("CG", "COMPLETING")
+ACTIVE = (PENDING, RUNNING, COMPLETING)
+# By the state of a task. The states that are missing here are PENDING.
+_STATES = {
+    "running": RUNNING,
+    "cancelling": COMPLETING,
+    "succeeded": JobState("CD", "COMPLETED"),
+    "failed": JobState("F", "FAILED"),
+    "timed_out": JobState("TO", "TIMEOUT"),
+    "cancelled": JobState("CA", "CANCELLED"),
+    "expired": JobState("DL", "DEADLINE"),
+}
+# By the outcome of a failed task's last attempt.
+_FAILURES = {
+    "oom": JobState("OOM", "OUT_OF_MEMORY"),
+    "lost": JobState("NF", "NODE_FAIL"),
+    "preempted": JobState("PR", "PREEMPTED"),
+}
+# Users may ask for these states, but no job of taskd has them.
+_NEVER = (
+    JobState("BF", "BOOT_FAIL"),
+    JobState("CF", "CONFIGURING"),
+    JobState("RD", "RESV_DEL_HOLD"),
+    JobState("RF", "REQUEUE_FED"),
+    JobState("RH", "REQUEUE_HOLD"),
+    JobState("RQ", "REQUEUED"),
+    JobState("RS", "RESIZING"),
+    JobState("RV", "REVOKED"),
+    JobState("S", "SUSPENDED"),
+    JobState("SE", "SPECIAL_EXIT"),
+    JobState("SI", "SIGNALING"),
+    JobState("SO", "STAGE_OUT"),
+    JobState("ST", "STOPPED"),
+)
+_ALL_STATES = (PENDING, *_STATES.values(), *_FAILURES.values(), *_NEVER)
+
+
+class Job(NamedTuple):
+    """A job, an entry of an array, or several entries that wait. See JobView in taskd/schema/jobs.py."""
+
+    id: str
+    number: int
+    array_number: int | None
+    indexes: list[tuple[int, int]]
+    at_once: int
+    name: str
+    queue: str
+    owner: str
+    priority: int
+    state: str
+    outcome: str | None
+    wait_reason: str
+    reason: str
+    worker_name: str | None
+    submitted: float
+    not_before: float | None
+    started: float | None
+    finished: float | None
+    timeout: float
+    exit_code: int | None
+    signal: int | None
+    attempt: int
+    restarts: int
+    may_requeue: bool
+    resources: dict[str, float]
+    exclusive: bool
+    constraints: list[str]
+    after: list[str]
+    command: str
+    directory: str
+    labels: dict[str, str]
+    env: dict[str, str]
+    cpu_s: float
+    memory_peak_bytes: int
+    cancelled_by: str | None
+
+    @property
+    def slurm_state(self) -> JobState:
+        """Slurm's state for the state of the task. Some causes of failure have a state of their own."""
+        if self.state == "failed" and self.outcome in _FAILURES:
+            return _FAILURES[self.outcome]
+        return _STATES.get(self.state, PENDING)
+
+    @property
+    def qos(self) -> str:
+        """The job's --qos, or Slurm's default."""
+        return self.env.get("SLURM_JOB_QOS", "normal")
+
+    @property
+    def is_unwritten(self) -> bool:
+        """Whether this stands for entries that the leader has not created yet. `id` is then that of their array."""
+        return self.number == self.array_number
+
+    def all_indexes(self) -> Iterator[int]:
+        return (index for first, last in self.indexes for index in range(first, last + 1))
+
+
+def _parse_states(text: str) -> set[JobState]:
+    """Parse a list of job states, given by their codes or words, or ALL. Raises ValueError."""
+    if text.upper() == "ALL":
+        return set(_ALL_STATES)
+    by_name = {name: state for state in _ALL_STATES for name in state}
+    for name in values.words(text):
+        if name.upper() not in by_name:
+            raise ValueError(f"{name} is not a job state: write states such as PENDING, RUNNING and FAILED, or all")
+    return {by_name[name] for name in values.words(text.upper())}
+
+
+def states_option(name: str, short: str, aliases: Sequence[str] = (), variable: str = "") -> Option[set[JobState]]:
+    return Option(
+        name,
+        short,
+        read=_parse_states,
+        value="STATES",
+        aliases=aliases,
+        variable=variable,
+        help="Only jobs in these states, or all.",
+    )
+
+
+def list_option(name: str, short: str, what: str, aliases: Sequence[str] = (), variable: str = "") -> Option[list[str]]:
+    """An option that filters jobs by a comma-separated list. `what` names the values in the help."""
+    help = f"Only jobs with one of these {what}."
+    return Option(name, short, read=values.words, value="LIST", aliases=aliases, variable=variable, help=help)
+
+
+def user_option(variable: str = "") -> Option[list[str]]:
+    return list_option("user", "u", "owners", aliases=["users", "uid"], variable=variable)
+
+
+def account_option(variable: str = "") -> Option[list[str]]:
+    return list_option("account", "A", "accounts", aliases=["accounts"], variable=variable)
+
+
+def qos_option(variable: str = "") -> Option[list[str]]:
+    return list_option("qos", "q", "values of --qos", variable=variable)
+
+
+def hosts_option(short: str) -> Option[list[str]]:
+    return Option("nodelist", short, read=hostlist.expand, value="HOSTS", help="Only jobs on these machines.")
+
+
+JOBS = Option("jobs", "j", read=job_ids, value="JOBS", adds_up=True, help="Only these jobs.")
+ME = flag("me", help="Only your own jobs.")
+CLUSTERS = text_option("clusters", "M", aliases=["cluster"])
+
+
+class JobFilter(NamedTuple):
+    """Which jobs a command is about. None stands for any value."""
+
+    ids: Sequence[JobId] | None = None
+    owners: Sequence[str] | None = None
+    names: Collection[str] | None = None
+    accounts: Collection[str] | None = None
+    qualities: Collection[str] | None = None
+    partitions: Collection[str] | None = None
+    hosts: Collection[str] | None = None
+    states: Collection[JobState] | None = None
+
+    def allows(self, job: Job) -> bool:
+        """Whether a job fits the fields that the daemon does not check."""
+        pairs: list[tuple[Collection[object] | None, object]] = [
+            (self.names, job.name),
+            (self.accounts, job.labels.get("account", "")),
+            (self.qualities, job.qos),
+            (self.partitions, job.queue),
+            (self.hosts, job.worker_name),
+            (self.states, job.slurm_state),
+        ]
+        return all(wanted is None or value in wanted for wanted, value in pairs)
+
+
+def owners_of(options: GivenOptions, option: Option[list[str]]) -> list[str] | None:
+    """The users that --me and --user name. `option` is the command's --user."""
+    if options.get(ME):
+        return ["me"]
+    users = options.get(option)
+    return None if users is None else [_user_name(user) for user in users]
+
+
+def _user_name(user: str) -> str:
+    """The name for a value of --user, which may be a numeric uid. An unknown uid stays as it is."""
+    try:
+        return pwd.getpwuid(int(user)).pw_name if user.isdecimal() else user
+    except (KeyError, OverflowError):
+        return user
+
+
+def ids_in(words: Iterable[str]) -> list[JobId]:
+    """The jobs that arguments name. Raises InvalidRequest."""
+    try:
+        return job_ids(",".join(words))
+    except ValueError as error:
+        raise InvalidRequest(str(error)) from None
+
+
+def find_jobs(transport: Transport, wanted: JobFilter, ended_within_s: float | None = None) -> list[Job]:
+    """The jobs that fit, oldest first, with one request.
+
+    Args:
+        ended_within_s: Leaves out jobs that ended longer ago. 0 leaves out all that have ended.
+    """
+    if wanted.ids == [] or wanted.owners == []:
+        return []  # An empty variable in a script must not select all jobs.
+    numbers = sorted({job_id.number for job_id in wanted.ids or ()})
+    if len(numbers) > NUMBERS_MAX:
+        numbers = []  # All jobs are listed, and the named ones are picked below.
+    lines = _read_list(transport, {"numbers": numbers, "owners": wanted.owners or [], "ended_within": ended_within_s})
+    jobs = [Job(*(fields[name] for name in Job._fields)) for fields in map(json.loads, lines)]
+    if wanted.ids is not None:
+        jobs = list(_named_entries(jobs, wanted.ids))
+    return sorted(
+        filter(wanted.allows, jobs), key=lambda job: (job.submitted, job.array_number or job.number, job.indexes)
+    )
+
+
+def _read_list(transport: Transport, selection: Json) -> list[bytes]:
+    """Request the selected jobs as lines of JSON. Starts over if the connection breaks, as when the leader changes."""
+    for _ in range(LIST_TRIES - 1):
+        try:
+            return list(transport.lines(endpoints.jobs(selection)))
+        except ConnectionLost:
+            continue
+    return list(transport.lines(endpoints.jobs(selection)))
+
+
+def _named_entries(jobs: Iterable[Job], ids: Sequence[JobId]) -> Iterator[Job]:
+    """The jobs that `ids` name. A Job that stands for several entries is narrowed to the named indexes."""
+    whole = {job_id.number for job_id in ids if job_id.indexes is None}
+    indexes: dict[int | None, set[int]] = {}
+    for job_id in ids:
+        indexes.setdefault(job_id.number, set()).update(job_id.indexes or ())
+    for job in jobs:
+        if job.number in whole or job.array_number in whole:
+            yield job
+        elif named := indexes.get(job.array_number, set()).intersection(job.all_indexes()):
+            yield job._replace(indexes=values.ranges_of(named), at_once=0)
+
+
+def each_entry(jobs: Iterable[Job]) -> Iterator[Job]:
+    """The same jobs, with one item for each entry of an array."""
+    for job in jobs:
+        if job.is_unwritten:
+            yield from (job._replace(indexes=[(index, index)], at_once=0) for index in job.all_indexes())
+        else:
+            yield job
+
+
+def with_pending_entries_joined(jobs: Iterable[Job]) -> list[Job]:
+    """The same jobs, with one item for all pending entries of an array, after its other entries."""
+    by_job: dict[tuple[float, int], list[Job]] = {}
+    for job in jobs:
+        by_job.setdefault((job.submitted, job.array_number or job.number), []).append(job)
+    joined = []
+    for entries in by_job.values():
+        pending = [entry for entry in entries if entry.slurm_state is PENDING]
+        joined += [entry for entry in entries if entry.slurm_state is not PENDING]
+        if len(pending) > 1:
+            indexes = values.joined_ranges(indexes for entry in pending for indexes in entry.indexes)
+            at_once = max(entry.at_once for entry in pending)
+            pending = [pending[0]._replace(number=pending[0].array_number or 0, indexes=indexes, at_once=at_once)]
+        joined += pending
+    return joined

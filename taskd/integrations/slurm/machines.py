@@ -1,0 +1,116 @@
+"""Workers and queues, as the nodes and partitions that sinfo and scontrol show."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import NamedTuple
+
+from taskd.client import endpoints
+from taskd.client.request import Json
+from taskd.client.transport import Transport
+from taskd.util.formats.natural_order import natural_key
+
+DEFAULT_PARTITION = "default"
+# Jobs use these labels through other options than --constraint, or not at all.
+_NOT_FEATURES = re.compile(r"(software|python|taskd)\..*|files|host|node")
+
+
+class NodeState(NamedTuple):
+    code: str
+    word: str
+
+
+IDLE = NodeState("idle", "idle")
+MIXED = NodeState("mix", "mixed")
+ALLOCATED = NodeState("alloc", "allocated")
+DRAINING = NodeState("drng", "draining")
+DRAINED = NodeState("drain", "drained")
+DOWN = NodeState("down", "down")
+
+
+class Machine(NamedTuple):
+    """A worker. Memory is in MiB. `reason` says why it takes no jobs, or is empty."""
+
+    name: str
+    state: NodeState
+    reason: str
+    cpus: int
+    cpus_used: int
+    memory: int
+    memory_used: int
+    memory_free: int | None
+    cpu_load: float | None
+    gres: str
+    gres_used: str
+    features: list[str]
+
+
+class Partition(NamedTuple):
+    """A queue. Each queue may use all machines."""
+
+    name: str
+    is_up: bool
+
+
+def machines(transport: Transport) -> list[Machine]:
+    nodes = json.loads(transport.request(endpoints.nodes()))["nodes"]
+    workers = [_machine(node) for node in nodes if "worker" in node["roles"]]
+    return sorted(workers, key=lambda machine: natural_key(machine.name))
+
+
+def partitions(transport: Transport) -> list[Partition]:
+    """The default queue first, then all that have settings or jobs."""
+    queues = json.loads(transport.request(endpoints.queues()))["queues"]
+    is_paused = {DEFAULT_PARTITION: False} | {queue["name"]: queue["paused"] for queue in queues}
+    return [Partition(name, not paused) for name, paused in is_paused.items() if name != "notify"]
+
+
+def _machine(node: Json) -> Machine:
+    """Convert a worker node of the API to Slurm's terms and units."""
+    capacity = node["capacity"]
+    reserved = {name: min(amount, capacity.get(name, 0)) for name, amount in node["reserved"].items()}
+    usage = node["usage"]
+    is_down = node["state"] in ("lost", "stopped")
+    return Machine(
+        name=node["name"],
+        state=DOWN if is_down else _state(node),
+        reason=node["state"] if is_down else _reason(node),
+        cpus=int(capacity.get("cpus", 0)),
+        cpus_used=round(reserved.get("cpus", 0)),
+        memory=int(capacity.get("memory", 0)) >> 20,
+        memory_used=int(reserved.get("memory", 0)) >> 20,
+        memory_free=usage["memory_available"] >> 20 if usage else None,
+        cpu_load=usage["cpu_load"] * usage["cpus"] if usage else None,
+        gres=_gres(capacity),
+        gres_used=_gres(reserved),
+        features=sorted(label for label in node["labels"] if not _NOT_FEATURES.fullmatch(label)),
+    )
+
+
+def _state(node: Json) -> NodeState:
+    """Slurm's state for a connected worker, by whether it takes new jobs and how full it is."""
+    if node["state"] != "up" or node["closed"]:
+        return DRAINING if node["running"] else DRAINED
+    if not node["running"]:
+        return IDLE
+    is_full = node["running"] >= node["slots"] or node["reserved"].get("cpus", 0) >= node["capacity"].get("cpus", 0)
+    return ALLOCATED if is_full else MIXED
+
+
+def _reason(node: Json) -> str:
+    """Why a connected worker takes no jobs; empty if it does. For a drain without a message, this is its state."""
+    message: str = node["drain_reason"] or node["closed"]
+    if message or node["state"] == "up":
+        return message
+    return str(node["state"])
+
+
+def _gres(amounts: dict[str, float]) -> str:
+    """The generic resources among these amounts as Slurm writes them, such as `gpu:2`."""
+    texts = []
+    for name, amount in amounts.items():
+        if amount and name not in ("cpus", "memory", "pids"):
+            slurm_name = "gpu" if name == "gpus" else name
+            texts.append(f"{slurm_name}:{amount:g}")
+    return ",".join(texts) or "(null)"

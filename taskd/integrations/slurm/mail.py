@@ -1,0 +1,59 @@
+"""The options --mail-type and --mail-user, as a notification of taskd (docs/how-to/notifications.md)."""
+
+from __future__ import annotations
+
+from taskd.client.request import Json
+from taskd.errors import ConfigError
+from taskd.integrations.slurm import options as opt
+from taskd.integrations.slurm.job_submission import warn
+from taskd.integrations.slurm.parser import GivenOptions
+
+_AT_EVERY_END = frozenset({"END", "ALL"})
+_AT_FAILURE = frozenset({"FAIL", "TIME_LIMIT", "INVALID_DEPEND"})
+
+
+def notification_fields(options: GivenOptions, command: str) -> Json:
+    """The task's fields `notify` and `notify_on` for --mail-type; empty if no message is wanted or possible.
+
+    A message that cannot be sent causes only a warning, because the job can still run.
+    """
+    types = options.get(opt.MAIL_TYPE) or set()
+    if not types - {"NONE"}:
+        return {}
+    if not types & (_AT_EVERY_END | _AT_FAILURE):
+        warn(command, "--mail-type: messages are sent only when a job ends. Write END or FAIL")
+        return {}
+    from taskd.client.user_settings import configured_address
+
+    try:
+        address = configured_address(_problem_of)
+    except ConfigError as error:
+        warn(command, f"--mail-type: no message will be sent, because {error.message}")
+        return {}
+    recipient = options.text(opt.MAIL_USER)
+    if "@" in recipient and address.startswith(("mailto://", "mailtos://")):
+        address = _with_recipient(address, recipient)
+    return {"notify": address, "notify_on": "end" if types & _AT_EVERY_END else "failure"}
+
+
+def _problem_of(address: str) -> str:
+    """What is wrong with a notification address; empty if nothing is.
+
+    Only its form is checked, because loading Apprise, the library that sends messages, would take a second.
+    """
+    from taskd.util.formats.notify_address import check_form
+
+    try:
+        check_form(address)
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
+def _with_recipient(address: str, recipient: str) -> str:
+    """A mailto:// address with this recipient in place of its field `to`."""
+    from urllib.parse import quote
+
+    server, _, query = address.partition("?")
+    others = [field for field in query.split("&") if field and not field.startswith("to=")]
+    return f"{server}?{'&'.join([*others, 'to=' + quote(recipient, safe='@,')])}"

@@ -1,0 +1,47 @@
+"""The entry point of Slurm's commands. Each command has a module of its own, which is loaded only when needed."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from typing import NoReturn, Protocol, cast
+
+from taskd.errors import TaskdError
+from taskd.integrations.slurm.installation import COMMANDS
+from taskd.integrations.slurm.parser import HelpRequested
+from taskd.util.system.standard_streams import prepare_standard_streams
+
+INTERRUPTED_STATUS = 130
+
+
+class CommandModule(Protocol):
+    def run(self, arguments: Sequence[str]) -> int:
+        """Run the command and return its exit code."""
+
+
+def main(arguments: list[str]) -> NoReturn:
+    """Run one command and end the process. The first argument is the name of the command."""
+    name, *rest = arguments
+    assert name in COMMANDS, name
+    prepare_standard_streams()
+    try:
+        code = _run(cast(CommandModule, import_module(f"taskd.integrations.slurm.commands.{name}")), rest)
+        sys.stdout.flush()
+    except (BrokenPipeError, KeyboardInterrupt):
+        code = INTERRUPTED_STATUS
+    except (TaskdError, OSError) as error:
+        text = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else error
+        print(f"{name}: error: {text}", file=sys.stderr, flush=True)
+        code = 1
+    os._exit(code)  # An orderly exit takes a tenth of the whole time.
+
+
+def _run(command: CommandModule, arguments: Sequence[str]) -> int:
+    """Run a command and return its exit code. If the arguments ask for help or the version, print that instead."""
+    try:
+        return command.run(arguments)
+    except HelpRequested as answer:
+        print(answer)
+        return 0

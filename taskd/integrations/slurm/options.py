@@ -1,0 +1,460 @@
+"""The options of sbatch and srun. docs/reference/slurm-commands.md is generated from these tables.
+
+An option without `help` and without `refusal` has no effect. That is allowed only if it cannot change what a job
+computes on one machine.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from taskd.integrations.slurm import features, gres, hostlist, values
+from taskd.integrations.slurm.dependencies import dependencies
+from taskd.integrations.slurm.parser import Command, Option, flag, text_option
+from taskd.util.formats.limits import PRIORITY_MAX
+
+MAIL_TYPES = frozenset({"NONE", "BEGIN", "END", "FAIL", "REQUEUE", "ALL", "INVALID_DEPEND", "STAGE_OUT", "ARRAY_TASKS"})
+LIMITS = ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "RSS", "STACK")
+
+
+def _one_node(text: str) -> int:
+    """Parse --nodes: a number or a range that allows a single machine. Raises ValueError."""
+    found = re.fullmatch(r"([0-9]+)(?:-[0-9]+)?", text.strip())
+    if found is None or int(found[1]) > 1:
+        raise ValueError("a job runs on one machine: write --nodes=1, or use --array for independent parts")
+    return 1
+
+
+def _name(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("write a name of printable characters")
+    return text
+
+
+def _whole_machine(text: str) -> str:
+    """Check the value of --exclusive, and refuse the forms that share the machine with some jobs."""
+    if text.lower() in ("user", "mcs"):
+        raise ValueError(
+            "a job cannot exclude only some other jobs: write --exclusive for the whole machine, or remove it"
+        )
+    return text
+
+
+def _priority(text: str) -> int:
+    return PRIORITY_MAX if text.upper() == "TOP" else values.count(text)
+
+
+def _mail_types(text: str) -> set[str]:
+    """Parse --mail-type: the events that should cause a message. Raises ValueError."""
+    types = set(values.words(text.upper()))
+    if not all(kind in MAIL_TYPES or kind.startswith("TIME_LIMIT") for kind in types):
+        raise ValueError("write END, FAIL, ALL or NONE")
+    return types
+
+
+def _appends(text: str) -> bool:
+    """Parse --open-mode by its first letter: True for append, False for truncate. Raises ValueError."""
+    if not text.lower().startswith(("a", "t")):
+        raise ValueError("write append or truncate")
+    return text.lower().startswith("a")
+
+
+def _limit_names(text: str) -> list[str]:
+    """Parse --propagate: the names of the resource limits that the job inherits. Raises ValueError."""
+    names = values.words(text.upper())
+    if not set(names) <= {*LIMITS, "ALL", "NONE"}:
+        raise ValueError(f"write ALL, NONE, or some of {','.join(LIMITS)}")
+    return [name for name in LIMITS if name in names or "ALL" in names]
+
+
+# -- Resources ---------------------------------------------------------------------------------------------------------
+
+NODES = Option("nodes", "N", read=_one_node, value="N", help="Only 1, or a range that begins with 1.")
+NTASKS = Option(
+    "ntasks",
+    "n",
+    read=values.positive,
+    value="N",
+    help="How many tasks srun starts. CPUs are reserved for all of them.",
+)
+NTASKS_PER_NODE = Option(
+    "ntasks-per-node",
+    read=values.count,
+    value="N",
+    aliases=["tasks-per-node"],
+    help="The same as --ntasks, because a job has one machine.",
+)
+NTASKS_PER_GPU = Option("ntasks-per-gpu", read=values.count, value="N", help="This many tasks share each GPU.")
+CPUS_PER_TASK = Option("cpus-per-task", "c", read=values.positive, value="N", help="CPUs to reserve for each task.")
+CPUS_PER_GPU = Option(
+    "cpus-per-gpu", read=values.count, value="N", variable="SBATCH_CPUS_PER_GPU", help="CPUs to reserve for each GPU."
+)
+MINCPUS = Option("mincpus", read=values.count, value="N", help="Reserve at least this many CPUs.")
+OVERCOMMIT = flag("overcommit", "O", variable="SBATCH_OVERCOMMIT", help="Allow more tasks than CPUs.")
+EXCLUSIVE = Option(
+    "exclusive",
+    read=_whole_machine,
+    value="yes",
+    implied="yes",
+    variable="SBATCH_EXCLUSIVE",
+    help="The job runs alone on its machine, with all CPUs and GPUs. Inside a job, the same as --exact.",
+)
+MEM = Option(
+    "mem",
+    read=values.size_bytes,
+    value="SIZE",
+    variable="SBATCH_MEM_PER_NODE",
+    help="Memory to reserve, in MiB if there is no unit. 0: no limit.",
+)
+MEM_PER_CPU = Option(
+    "mem-per-cpu", read=values.size_bytes, value="SIZE", variable="SBATCH_MEM_PER_CPU", help="Memory for each CPU."
+)
+MEM_PER_GPU = Option(
+    "mem-per-gpu", read=values.size_bytes, value="SIZE", variable="SBATCH_MEM_PER_GPU", help="Memory for each GPU."
+)
+GRES = Option(
+    "gres",
+    read=gres.generic_resources,
+    value="LIST",
+    variable="SBATCH_GRES",
+    help="GPUs and other resources of workers. gpu:a100:2 needs a machine with the label a100.",
+)
+GPUS = Option("gpus", "G", read=gres.gpus, value="[TYPE:]N", variable="SBATCH_GPUS", help="GPUs to reserve.")
+GPUS_PER_NODE = Option(
+    "gpus-per-node", read=gres.gpus, value="[TYPE:]N", variable="SBATCH_GPUS_PER_NODE", help="The same as --gpus."
+)
+GPUS_PER_TASK = Option(
+    "gpus-per-task",
+    read=gres.gpus,
+    value="[TYPE:]N",
+    variable="SBATCH_GPUS_PER_TASK",
+    help="GPUs for each task. A task of srun sees only its own.",
+)
+GPU_BIND = Option(
+    "gpu-bind",
+    read=gres.gpu_binding,
+    value="KIND",
+    variable="SBATCH_GPU_BIND",
+    help="Which GPUs each task of srun sees: none, closest, per_task:N, single:N, map_gpu:LIST, mask_gpu:LIST.",
+)
+
+# -- Where and when ----------------------------------------------------------------------------------------------------
+
+PARTITION = text_option(
+    "partition",
+    "p",
+    value="NAME",
+    variable="SBATCH_PARTITION",
+    help="The queue. If several are given, the first is used.",
+)
+CONSTRAINT = Option(
+    "constraint",
+    "C",
+    read=features.constraints,
+    value="LABELS",
+    variable="SBATCH_CONSTRAINT",
+    help="Labels that the machine must have: ssd, ssd&intel, a100|h100.",
+)
+NODELIST = Option(
+    "nodelist", "w", read=hostlist.expand, value="HOSTS", help="One of these machines runs the job: lab[1-4],big."
+)
+EXCLUDE = Option("exclude", "x", read=hostlist.expand, value="HOSTS", help="These machines must not run the job.")
+BEGIN = Option(
+    "begin", "b", read=values.instant_utc, value="TIME", help="The earliest start: now+1hour, 16:00, 2027-01-20T12:34."
+)
+DEADLINE = Option(
+    "deadline", read=values.instant_utc, value="TIME", help="Give up if the job could no longer end by this time."
+)
+DEPENDENCY = Option(
+    "dependency",
+    "d",
+    read=dependencies,
+    value="LIST",
+    help="afterok:JOB, afterany:JOB, afternotok:JOB, singleton. A job that can no longer start is cancelled.",
+)
+PRIORITY = Option("priority", read=_priority, value="N", help="Higher starts first, among your own jobs. Also TOP.")
+NICE = Option("nice", read=values.integer, value="N", implied="100", help="Lower the priority by this number.")
+TIME = Option(
+    "time",
+    "t",
+    read=values.time_limit_s,
+    value="LIMIT",
+    variable="SBATCH_TIMELIMIT",
+    help="The time limit: 90 (minutes), 1:30:00, 2-12 (days and hours).",
+)
+SIGNAL = Option(
+    "signal",
+    read=values.warning_signal,
+    value="[B:]NAME[@SECONDS]",
+    variable="SBATCH_SIGNAL",
+    help="A signal before the time limit, for the tasks of srun. With B: it is for the script.",
+)
+
+# -- The surroundings of the job ---------------------------------------------------------------------------------------
+
+JOB_NAME = Option("job-name", "J", read=_name, value="NAME", variable="SBATCH_JOB_NAME", help="The name of the job.")
+ACCOUNT = text_option("account", "A", value="NAME", variable="SBATCH_ACCOUNT", help="Sets the label account.")
+COMMENT = text_option("comment", value="TEXT", help="A comment that squeue and sacct can show.")
+QOS = text_option("qos", "q", value="NAME", variable="SBATCH_QOS", help="Only sets SLURM_JOB_QOS.")
+CHDIR = text_option("chdir", "D", value="DIRECTORY", aliases=["workdir"], help="The working directory.")
+OUTPUT = text_option(
+    "output", "o", value="FILE", variable="SBATCH_OUTPUT", help="The file for output, with %j, %A_%a, %x and others."
+)
+ERROR = text_option("error", "e", value="FILE", variable="SBATCH_ERROR", help="The file for standard error.")
+INPUT = text_option("input", "i", value="FILE", variable="SBATCH_INPUT", help="The file for standard input.")
+OPEN_MODE = Option(
+    "open-mode", read=_appends, value="MODE", variable="SBATCH_OPEN_MODE", help="append, or truncate (the default)."
+)
+EXPORT = text_option(
+    "export",
+    value="LIST",
+    variable="SBATCH_EXPORT",
+    help="Your variables: ALL, NONE, names, NAME=value. Without ALL, a job starts from the environment of a login.",
+)
+PROPAGATE = Option(
+    "propagate",
+    read=_limit_names,
+    value="LIMITS",
+    implied="ALL",
+    help="Which of your limits (ulimit) the job gets: ALL (the default), NONE, or names such as STACK.",
+)
+MAIL_TYPE = Option(
+    "mail-type",
+    read=_mail_types,
+    value="TYPES",
+    adds_up=True,
+    help="END, FAIL or ALL send a message to your address for notifications. None is sent at the start.",
+)
+MAIL_USER = text_option("mail-user", value="ADDRESS", help="The recipient, if your notifications go out by mail.")
+QUIET = flag("quiet", "Q", help="Print only errors and warnings.")
+# The job only finds these in variables, because tasks are not bound to sockets or cores.
+NTASKS_PER_CORE = text_option("ntasks-per-core", value="N", help="Only sets SLURM_NTASKS_PER_CORE.")
+NTASKS_PER_SOCKET = text_option("ntasks-per-socket", value="N", help="Only sets SLURM_NTASKS_PER_SOCKET.")
+THREADS_PER_CORE = text_option(
+    "threads-per-core", value="N", variable="SBATCH_THREADS_PER_CORE", help="Only sets SLURM_THREADS_PER_CORE."
+)
+CONTAINER = text_option(
+    "container",
+    aliases=["container-image"],
+    variable="SBATCH_CONTAINER",
+    refusal="write apptainer exec IMAGE before the command",
+)
+RESERVATION = text_option(
+    "reservation",
+    variable="SBATCH_RESERVATION",
+    refusal="remove the option, or choose machines with --nodelist or --constraint",
+)
+BURST_BUFFER = text_option("bb", refusal="there are no burst buffers, so copy the files in the script")
+
+_OF_BOTH: list[Option[Any]] = [
+    *(NODES, NTASKS, NTASKS_PER_NODE, NTASKS_PER_GPU, CPUS_PER_TASK, CPUS_PER_GPU, MINCPUS, OVERCOMMIT, EXCLUSIVE),
+    *(MEM, MEM_PER_CPU, MEM_PER_GPU, GRES, GPUS, GPUS_PER_NODE, GPUS_PER_TASK, GPU_BIND),
+    *(PARTITION, CONSTRAINT, NODELIST, EXCLUDE, BEGIN, DEADLINE, DEPENDENCY, PRIORITY, NICE, TIME, SIGNAL),
+    *(JOB_NAME, ACCOUNT, COMMENT, QOS, CHDIR, OUTPUT, ERROR, INPUT, OPEN_MODE, EXPORT, PROPAGATE),
+    *(MAIL_TYPE, MAIL_USER, QUIET, NTASKS_PER_CORE, NTASKS_PER_SOCKET, THREADS_PER_CORE),
+    text_option("clusters", "M", aliases=["cluster"]),  # There is only one cluster.
+    # Refused.
+    text_option("cluster-constraint", refusal="there is only one cluster, so remove the option"),
+    CONTAINER,
+    text_option("gpus-per-socket", refusal="write --gpus=N"),
+    flag("hold", "H", refusal="write --begin=TIME, or pause a queue with: taskd queue pause NAME"),
+    text_option("licenses", "L", refusal="write --partition=NAME, after: taskd queue set NAME --at-once N"),
+    text_option("nodefile", "F", refusal="write the machines as --nodes=1 --nodelist=lab[1-4]"),
+    flag("reboot", refusal="jobs do not reboot machines, so remove the option"),
+    RESERVATION,
+    text_option("uid", refusal="a job runs as its submitter, so remove the option and submit as that user"),
+    text_option("gid", refusal="remove the option, and write the command as sg GROUP 'COMMAND'"),
+    BURST_BUFFER,
+    text_option("bbf", refusal="there are no burst buffers, so copy the files in the script"),
+    # Without effect: binding, topology, several machines, accounting and power.
+    text_option("acctg-freq"),
+    flag("contiguous"),
+    text_option("core-spec", "S"),
+    text_option("cores-per-socket"),
+    text_option("cpu-freq"),
+    text_option("delay-boot"),
+    text_option("distribution", "m"),
+    text_option("extra-node-info", "B"),
+    text_option("gpu-freq"),
+    text_option("gres-flags"),
+    text_option("hint"),
+    text_option("mcs-label"),
+    text_option("mem-bind", aliases=["mem_bind"]),
+    text_option("network"),
+    text_option("no-kill", "k", implied=""),
+    flag("oversubscribe", "s"),
+    flag("share"),
+    text_option("power"),
+    text_option("prefer"),
+    text_option("profile"),
+    text_option("sockets-per-node"),
+    flag("spread-job"),
+    text_option("switches"),
+    text_option("thread-spec"),
+    text_option("time-min"),
+    text_option("tmp"),
+    flag("use-min-nodes"),
+    flag("verbose", "v"),
+    text_option("wckey"),
+]
+
+# -- Only sbatch -------------------------------------------------------------------------------------------------------
+
+ARRAY = Option(
+    "array",
+    "a",
+    read=values.array_indexes,
+    value="INDEXES",
+    variable="SBATCH_ARRAY_INX",
+    help="Submit an array: 1-300, 1,5,8, 0-99:10, or 1-300%20 for at most 20 at a time.",
+)
+WRAP = text_option("wrap", value="LINE", help="Use this shell command as the script.")
+WAIT = flag("wait", "W", variable="SBATCH_WAIT", help="Wait for the job to end, and exit with its exit code.")
+PARSABLE = flag("parsable", help="Print only the number of the job.")
+TEST_ONLY = flag("test-only", help="Check the job, and submit nothing.")
+REQUEUE = flag("requeue", variable="SBATCH_REQUEUE", help="The job runs again if its machine is lost (the default).")
+NO_REQUEUE = flag("no-requeue", variable="SBATCH_NO_REQUEUE", help="The job fails if its machine is lost.")
+GET_USER_ENV = text_option(
+    "get-user-env",
+    value="MODE",
+    implied="yes",
+    variable="SBATCH_GET_USER_ENV",
+    help="Start from the environment of a login, and add your variables.",
+)
+IGNORE_PBS = flag("ignore-pbs", variable="SBATCH_IGNORE_PBS", help="Treat #PBS and #BSUB lines as comments.")
+
+SBATCH = Command(
+    "sbatch",
+    "[SCRIPT [ARGUMENT...]]",
+    "Submit a job script. Options come from its #SBATCH lines, then SBATCH_* variables, then the command line.",
+    [
+        *(ARRAY, WRAP, WAIT, PARSABLE, TEST_ONLY, REQUEUE, NO_REQUEUE, GET_USER_ENV, IGNORE_PBS),
+        *_OF_BOTH,
+        text_option("export-file", refusal="write --export=NAME=value,NAME=value"),
+        text_option("batch", variable="SBATCH_BATCH", refusal="a job has one machine, so write --constraint"),
+        text_option("kill-on-invalid-dep"),
+        text_option("wait-all-nodes"),
+    ],
+    runs_program=True,
+)
+# Of each group only one option applies, from the source with the highest priority.
+ALTERNATIVES: list[list[Option[Any]]] = [
+    [MEM, MEM_PER_CPU, MEM_PER_GPU],
+    [CPUS_PER_TASK, CPUS_PER_GPU],
+    [REQUEUE, NO_REQUEUE],
+]
+
+# -- Only srun ---------------------------------------------------------------------------------------------------------
+
+EXACT = flag("exact", help="Each task takes one CPU, or those of -c. SLURM_CPUS_ON_NODE has those of the step.")
+OVERLAP = flag("overlap", help="Start at once, and share CPUs, GPUs and memory with other steps.")
+IMMEDIATE = Option(
+    "immediate", "I", read=values.count, value="SECONDS", implied="1", help="Fail if the start takes longer than this."
+)
+LABEL = flag("label", "l", help="Write the number of the task before each line of output.")
+UNBUFFERED = flag("unbuffered", "u", help="Tasks write their output directly, so their lines may get mixed.")
+KILL_ON_BAD_EXIT = Option(
+    "kill-on-bad-exit", "K", read=values.count, value="0|1", implied="1", help="End all tasks when one has failed."
+)
+WAIT_FOR_OTHERS = Option(
+    "wait", "W", read=values.count, value="SECONDS", help="End the other tasks this long after the first has ended."
+)
+MPI = text_option("mpi", value="TYPE", help="pmi2 (the default) joins the tasks into one MPICH world; none does not.")
+PTY = flag("pty", help="Give task 0 your terminal. The other tasks get no input, and their output is dropped.")
+PRESERVE_ENV = flag("preserve-env", "E", help="Keep SLURM_NTASKS as it is in the job.")
+JOB_ID = text_option("jobid", value="JOB", help="Only the job in which srun runs.")
+PROLOG = text_option("prolog", refusal="run that program in the script, before srun")
+EPILOG = text_option("epilog", refusal="run that program in the script, after srun")
+TASK_PROLOG = text_option("task-prolog", refusal="write a script that runs that program and then the command")
+TASK_EPILOG = text_option("task-epilog", refusal="write a script that runs the command and then that program")
+
+SRUN = Command(
+    "srun",
+    "COMMAND [ARGUMENT...]",
+    "Inside a job, run the command as a step with one or more tasks. Outside, submit it as a job and wait.",
+    [
+        *(EXACT, OVERLAP, IMMEDIATE, LABEL, UNBUFFERED, KILL_ON_BAD_EXIT, WAIT_FOR_OTHERS, MPI, PRESERVE_ENV, JOB_ID),
+        *_OF_BOTH,
+        PTY,
+        flag("multi-prog", refusal="write a script that chooses the program by $SLURM_PROCID"),
+        text_option("het-group", refusal="a job has one machine, so remove the option"),
+        PROLOG,
+        EPILOG,
+        TASK_PROLOG,
+        TASK_EPILOG,
+        flag("test-only", refusal="write sbatch --test-only --wrap 'COMMAND'"),
+        text_option("accel-bind"),
+        text_option("bcast", implied=""),
+        text_option("compress", implied=""),
+        text_option("cpu-bind", aliases=["cpu_bind"]),
+        flag("disable-status", "X"),
+        flag("quit-on-interrupt"),
+        text_option("relative", "r"),
+        text_option("resv-ports", implied=""),
+        text_option("slurmd-debug"),
+        text_option("threads", "T"),
+        flag("whole"),
+    ],
+    runs_program=True,
+)
+# The defaults for the steps of one job. A job from that job does not inherit these variables.
+STEP_VARIABLES: dict[Option[Any], str] = {
+    NTASKS: "SLURM_NTASKS",
+    NTASKS_PER_NODE: "SLURM_NTASKS_PER_NODE",
+    NTASKS_PER_GPU: "SLURM_NTASKS_PER_GPU",
+    CPUS_PER_TASK: "SRUN_CPUS_PER_TASK",
+    GPUS_PER_TASK: "SLURM_GPUS_PER_TASK",
+    GPU_BIND: "SLURM_GPU_BIND",
+    OVERCOMMIT: "SLURM_OVERCOMMIT",
+    OVERLAP: "SLURM_OVERLAP",
+    EXACT: "SLURM_EXACT",
+    EXPORT: "SLURM_EXPORT_ENV",
+    OPEN_MODE: "SLURM_OPEN_MODE",
+    LABEL: "SLURM_LABELIO",
+    KILL_ON_BAD_EXIT: "SLURM_KILL_BAD_EXIT",
+    WAIT_FOR_OTHERS: "SLURM_WAIT",
+    MPI: "SLURM_MPI_TYPE",
+    IMMEDIATE: "SLURM_IMMEDIATE",
+    UNBUFFERED: "SLURM_UNBUFFEREDIO",
+}
+_SRUN_VARIABLES: dict[str, Option[Any]] = {
+    **{variable: option for option, variable in STEP_VARIABLES.items()},
+    "SRUN_EXPORT_ENV": EXPORT,
+    "SLURM_EXCLUSIVE": EXCLUSIVE,
+    "SLURM_GRES": GRES,
+    "SLURM_TIMELIMIT": TIME,
+    "SLURM_REMOTE_CWD": CHDIR,
+    "SLURM_WORKING_DIR": CHDIR,
+    "SLURM_STDINMODE": INPUT,
+    "SLURM_STDOUTMODE": OUTPUT,
+    "SLURM_STDERRMODE": ERROR,
+    "SRUN_CONTAINER": CONTAINER,
+    "SLURM_RESERVATION": RESERVATION,
+    "SLURM_BURST_BUFFER": BURST_BUFFER,
+    "SLURM_PROLOG": PROLOG,
+    "SLURM_EPILOG": EPILOG,
+    "SLURM_TASK_PROLOG": TASK_PROLOG,
+    "SLURM_TASK_EPILOG": TASK_EPILOG,
+}
+SRUN_VARIABLES_INSIDE_JOB: dict[str, Option[Any]] = {**_SRUN_VARIABLES, "SLURM_STEP_GRES": GRES}
+# The additional variables describe a whole job. If each step took all memory or GPUs, steps would run one at a time.
+SRUN_VARIABLES_OUTSIDE_JOB: dict[str, Option[Any]] = {
+    "SLURM_NNODES": NODES,
+    "SLURM_JOB_NUM_NODES": NODES,
+    "SLURM_NPROCS": NTASKS,
+    "SLURM_CPUS_PER_GPU": CPUS_PER_GPU,
+    "SLURM_MEM_PER_NODE": MEM,
+    "SLURM_MEM_PER_CPU": MEM_PER_CPU,
+    "SLURM_MEM_PER_GPU": MEM_PER_GPU,
+    "SLURM_GPUS": GPUS,
+    "SLURM_GPUS_PER_NODE": GPUS_PER_NODE,
+    "SLURM_PARTITION": PARTITION,
+    "SLURM_CONSTRAINT": CONSTRAINT,
+    "SLURM_DEPENDENCY": DEPENDENCY,
+    "SLURM_SIGNAL": SIGNAL,
+    "SLURM_JOB_NAME": JOB_NAME,
+    "SLURM_ACCOUNT": ACCOUNT,
+    "SLURM_QOS": QOS,
+    **_SRUN_VARIABLES,
+}

@@ -1,0 +1,98 @@
+"""Turns the options about tasks, CPUs, GPUs and memory into amounts, for a job or for a step."""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import NamedTuple
+
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import options as opt
+from taskd.integrations.slurm.gres import GPU, GenericResource
+from taskd.integrations.slurm.parser import GivenOptions, Option
+
+GPU_OPTIONS = (opt.GRES, opt.GPUS, opt.GPUS_PER_NODE, opt.GPUS_PER_TASK)
+
+
+class ResourceRequest(NamedTuple):
+    """What a job or a step asks for.
+
+    Attributes:
+        tasks: None if no option implies a number of tasks.
+        memory_bytes: 0 for no limit.
+        others: The amounts of generic resources other than GPUs, by name.
+        models: The labels for the types of GPUs and other resources.
+    """
+
+    tasks: int | None
+    cpus: int
+    gpus: int
+    memory_bytes: int
+    others: dict[str, int]
+    models: list[str]
+
+
+def resources_of(options: GivenOptions) -> ResourceRequest:
+    """The tasks, CPUs, GPUs and memory that the options ask for.
+
+    With --gpus-per-task or --ntasks-per-gpu, a missing number of tasks or GPUs is derived from the other one. Raises
+    InvalidRequest if the options contradict each other, or need several machines.
+    """
+    tasks = options.get(opt.NTASKS) or options.get(opt.NTASKS_PER_NODE)
+    gpus = _gpus_for_job(options)
+    if gpus_per_task := gpu_count(options, opt.GPUS_PER_TASK):
+        tasks = tasks or gpus // gpus_per_task or 1
+        gpus = max(gpus, gpus_per_task * tasks)
+    if tasks_per_gpu := options.get(opt.NTASKS_PER_GPU):
+        if not (gpus or tasks):
+            raise InvalidRequest("--ntasks-per-gpu needs a number of GPUs or tasks: add --gpus=N")
+        tasks = tasks or gpus * tasks_per_gpu
+        gpus = gpus or ceil(tasks / tasks_per_gpu)
+    cpus = _cpus(options, tasks or 1, gpus)
+    generic_resources = []
+    for option in GPU_OPTIONS:
+        listed = options.get(option) or ()
+        generic_resources += [resource for resource in listed if resource.amount]
+    return ResourceRequest(
+        tasks=tasks,
+        cpus=cpus,
+        gpus=gpus,
+        memory_bytes=_memory_bytes(options, cpus, gpus),
+        others={resource.name: resource.amount for resource in generic_resources if resource.name != GPU},
+        models=list(dict.fromkeys(resource.model for resource in generic_resources if resource.model)),
+    )
+
+
+def _gpus_for_job(options: GivenOptions) -> int:
+    """The number of GPUs from --gpus-per-node or --gres, or else from --gpus. Raises InvalidRequest."""
+    per_node = max(gpu_count(options, opt.GPUS_PER_NODE), gpu_count(options, opt.GRES))
+    total = gpu_count(options, opt.GPUS)
+    if per_node and total > per_node:
+        raise InvalidRequest("--gpus exceeds the GPUs per node, but a job has one machine: give only --gpus")
+    return per_node or total
+
+
+def gpu_count(options: GivenOptions, option: Option[list[GenericResource]]) -> int:
+    """The GPUs that one option asks for."""
+    return sum(resource.amount for resource in options.get(option) or () if resource.name == GPU)
+
+
+def _cpus(options: GivenOptions, tasks: int, gpus: int) -> int:
+    """The fewest CPUs that satisfy --cpus-per-task, --cpus-per-gpu and --mincpus. With --overcommit, tasks share."""
+    tasks_with_cpus = 1 if options.get(opt.OVERCOMMIT) else tasks
+    return max(
+        tasks_with_cpus * (options.get(opt.CPUS_PER_TASK) or 1),
+        gpus * (options.get(opt.CPUS_PER_GPU) or 0),
+        options.get(opt.MINCPUS) or 0,
+    )
+
+
+def _memory_bytes(options: GivenOptions, cpus: int, gpus: int) -> int:
+    """The total memory for --mem, --mem-per-cpu or --mem-per-gpu; 0, which means no limit, without any of them."""
+    factors = {opt.MEM: 1, opt.MEM_PER_CPU: cpus, opt.MEM_PER_GPU: gpus}
+    given = [option for option in factors if option in options]
+    if len(given) > 1:
+        raise InvalidRequest("--mem, --mem-per-cpu and --mem-per-gpu are mutually exclusive: keep only one of them")
+    if not given:
+        return 0
+    size_bytes = options.get(given[0]) or 0
+    return factors[given[0]] * size_bytes

@@ -1,0 +1,253 @@
+"""srun inside a job: finds out what a step needs, waits until that is free, and prepares the tasks.
+
+As in Slurm, a *step* is one call of srun, and its *tasks* are the copies of the program that it starts.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import sys
+from collections.abc import Mapping, Sequence
+from types import FrameType
+from typing import NamedTuple
+
+from taskd.errors import InvalidRequest
+from taskd.integrations.slurm import mpi
+from taskd.integrations.slurm import options as opt
+from taskd.integrations.slurm.allocation import GPU_VARIABLES, JobAllocation, StepDemand, StepShare, acquire
+from taskd.integrations.slurm.environment import export_of
+from taskd.integrations.slurm.gres import GpuBinding
+from taskd.integrations.slurm.parser import GivenOptions, read_variables
+from taskd.integrations.slurm.resources import GPU_OPTIONS, gpu_count, resources_of
+from taskd.integrations.slurm.step_tasks import StepTasks
+from taskd.util.system import job_processes
+from taskd.util.system.programs import exit_code_of_status, find_program
+
+NO_GPU = "-1"  # A number that no GPU has.
+_EXACT_CPU_OPTIONS = (opt.CPUS_PER_TASK, opt.EXACT, opt.EXCLUSIVE)  # Without -c, a task of such a step has one CPU.
+# Tasks get these variables whatever --export says.
+_ALWAYS_EXPORTED = ("SLURM", "TASKD_", "TMPDIR", "CUDA_DEVICE_ORDER", *GPU_VARIABLES)
+
+
+class StepPlan(NamedTuple):
+    """What a step needs. `gpus` is None if it names none: then it shares all GPUs of the job."""
+
+    tasks: int
+    cpus: int
+    gpus: int | None
+    memory_bytes: int
+    binding: GpuBinding
+
+
+def run_step(given: GivenOptions, command: Sequence[str]) -> int:
+    """Run the tasks of a step, and return the highest exit code. Raises InvalidRequest."""
+    directory = job_processes.state_directory(os.environ["TASKD_TASK_DIR"])
+    allocation = JobAllocation.load(directory)
+    options = with_defaults(given, os.environ)
+    plan = plan_step(options, allocation, os.environ)
+    if working_directory := options.get(opt.CHDIR):
+        os.chdir(working_directory)
+        os.environ["PWD"] = os.getcwd()
+    # Unlike a shell, srun also finds a program in the working directory.
+    program = find_program(command[0], os.environ.get("PATH", os.defpath) + ":.")
+    if program is None or not os.path.exists(program):
+        print(f"srun: error: {command[0]}: No such file or directory: check PATH, or write a path", file=sys.stderr)
+        return errno.ENOENT
+    if plan.tasks > 1:
+        mpi.check_program(options.text(opt.MPI), [program, *command[1:]], plan.tasks)
+
+    # A step inside a task of another step would wait for ever for the CPUs of its own parent.
+    overlaps = bool(options.get(opt.OVERLAP)) or "SLURM_STEP_ID" in os.environ
+    demand = StepDemand() if overlaps else StepDemand(plan.cpus, plan.gpus or 0, plan.memory_bytes)
+    share = _wait_for_share(directory, allocation, demand, options)
+    environments = _task_environments(options, plan, share, allocation)
+
+    if options.get(opt.PTY):
+        return _run_at_terminal(program, command, environments)
+    code = StepTasks(options, program, command, environments, allocation).run()
+    # A single task is tried, because it may not use MPI at all. Its output does not pass through srun.
+    if code and plan.tasks == 1 and mpi.needs_pmix(program):
+        print("srun: this is an Open MPI program. If MPI has failed, start it with mpirun instead", file=sys.stderr)
+    return code
+
+
+def _task_environments(
+    options: GivenOptions, plan: StepPlan, share: StepShare, allocation: JobAllocation
+) -> list[dict[str, str]]:
+    """The environment variables of each task of a step, with its rank and its GPUs."""
+    # A step without GPUs of its own shares the visible ones: as many as it asks for, or all.
+    gpus = share.gpus or _visible_gpus(allocation)[: plan.gpus]
+    common = _step_variables(options, plan, share, allocation)
+    environments = [common | {"SLURM_PROCID": str(task), "SLURM_LOCALID": str(task)} for task in range(plan.tasks)]
+    if allocation.gpus:
+        for task, environment in enumerate(environments):
+            environment.update(_gpu_variables(allocation, gpus, plan.binding.of_task(task, gpus)))
+    return environments
+
+
+def _run_at_terminal(program: str, command: Sequence[str], environments: list[dict[str, str]]) -> int:
+    """Run the tasks for --pty: task 0 gets this terminal, and the others get no input or output.
+
+    As in Slurm, the step ends with task 0. Returns the exit code of that task.
+    """
+    from subprocess import DEVNULL, Popen
+
+    for number in (signal.SIGINT, signal.SIGQUIT):  # These keys are meant for the task.
+        signal.signal(number, lambda number, frame: None)
+    first = Popen(command, executable=program, env=environments[0])
+    others = [
+        Popen(
+            command, executable=program, env=variables, stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL, process_group=0
+        )
+        for variables in environments[1:]
+    ]
+    status = first.wait()
+    for other in others:
+        other.kill()
+        other.wait()
+    return exit_code_of_status(status)
+
+
+def with_defaults(given: GivenOptions, environ: Mapping[str, str]) -> GivenOptions:
+    """The options of the command line, and for the rest what the job has asked for."""
+    options = read_variables(opt.SRUN_VARIABLES_INSIDE_JOB, environ, given)
+    options.update(given, [[*GPU_OPTIONS, opt.NTASKS_PER_GPU], [opt.CPUS_PER_TASK, opt.CPUS_PER_GPU]])
+    tasks = options.get(opt.NTASKS) or 0
+    if 0 < (given.get(opt.NTASKS_PER_NODE) or 0) < tasks:
+        advice = f"For fewer tasks, write --ntasks={given.text(opt.NTASKS_PER_NODE)}"
+        print(
+            f"srun: warning: --ntasks-per-node is ignored, because the step has {tasks} tasks. {advice}",
+            file=sys.stderr,
+        )
+    return options
+
+
+def plan_step(options: GivenOptions, allocation: JobAllocation, environ: Mapping[str, str]) -> StepPlan:
+    """Work out the tasks, CPUs, GPUs and memory of a step. Raises InvalidRequest if its job cannot provide them."""
+    resources = resources_of(options)
+    tasks = resources.tasks or 1
+    cpus = resources.cpus
+    if not any(option in options for option in _EXACT_CPU_OPTIONS):
+        # Each task then has the CPUs that the job has asked for, if they suffice.
+        of_job = environ.get("SLURM_CPUS_PER_TASK", "")
+        cpus = max(cpus, min(allocation.cpus, tasks * (int(of_job) if of_job.isdecimal() else 1)))
+    if options.get(opt.OVERCOMMIT):
+        cpus = min(cpus, allocation.cpus)
+    names_gpus = any(option in options for option in (*GPU_OPTIONS, opt.NTASKS_PER_GPU))
+    memory_bytes = resources.memory_bytes if allocation.memory_bytes else 0
+    plan = StepPlan(tasks, cpus, resources.gpus if names_gpus else None, memory_bytes, _binding(options))
+    if problem := _what_is_missing(plan, allocation) or _wrong_machine(options, allocation.host, environ):
+        raise InvalidRequest(f"Unable to create step for job {environ['SLURM_JOB_ID']}: {problem}")
+    return plan
+
+
+def _binding(options: GivenOptions) -> GpuBinding:
+    """How the step's GPUs are divided among its tasks: by --gpu-bind, or as other options imply, or not at all."""
+    if (binding := options.get(opt.GPU_BIND)) is not None:
+        return binding
+    if per_task := gpu_count(options, opt.GPUS_PER_TASK):
+        return GpuBinding("per_task", [per_task])
+    if per_gpu := options.get(opt.NTASKS_PER_GPU):
+        return GpuBinding("single", [per_gpu])
+    return GpuBinding()
+
+
+def _what_is_missing(plan: StepPlan, allocation: JobAllocation) -> str:
+    """An error message if the step needs more CPUs, GPUs or memory than its job has; otherwise empty."""
+    if plan.cpus > allocation.cpus:
+        return (
+            f"More processors requested than permitted. The step needs {plan.cpus} CPUs, and the job has "
+            f"{allocation.cpus}: raise --ntasks or --cpus-per-task of the job, or add --overcommit"
+        )
+    if (plan.gpus or 0) > len(allocation.gpus):
+        return f"the step needs {plan.gpus} GPUs, and the job has {len(allocation.gpus)}: raise --gpus of the job"
+    if plan.memory_bytes > allocation.memory_bytes:
+        return f"the step needs more memory than the job's {allocation.memory_bytes >> 20} MiB: raise --mem of the job"
+    gpus = len(allocation.gpus) if plan.gpus is None else plan.gpus
+    if plan.binding.kind == "map_gpu" and 0 < gpus <= max(plan.binding.numbers[: plan.tasks]):
+        return f"--gpu-bind names a GPU that the step does not have: write numbers from 0 to {gpus - 1}"
+    return ""
+
+
+def _wrong_machine(options: GivenOptions, host: str, environ: Mapping[str, str]) -> str:
+    """An error message if the options of a step rule out the job's machine; otherwise empty."""
+    names = {host, environ.get("SLURMD_NODENAME", host)}
+    wanted = options.get(opt.NODELIST) or names
+    excluded = options.get(opt.EXCLUDE) or ()
+    if names.isdisjoint(wanted) or names.intersection(excluded):
+        return f"the job has only the machine {host}: remove --nodelist and --exclude from srun"
+    return ""
+
+
+def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDemand, options: GivenOptions) -> StepShare:
+    """Wait until other steps leave enough of the job's resources, and take them.
+
+    Raises InvalidRequest if that takes longer than --immediate allows.
+    """
+
+    def on_wait() -> None:
+        if not options.get(opt.QUIET):
+            print("srun: the step waits until other steps of this job have ended", file=sys.stderr, flush=True)
+
+    def give_up(number: int, frame: FrameType | None) -> None:
+        """The handler of the alarm that ends the wait when the time of --immediate is up."""
+        raise InvalidRequest("other steps use the job's resources: remove --immediate, or add --overlap")
+
+    for number in (signal.SIGUSR1, signal.SIGUSR2):  # A warning for the running tasks must not end a waiting step.
+        signal.signal(number, lambda number, frame: None)
+    signal.signal(signal.SIGALRM, give_up)
+    signal.alarm(options.get(opt.IMMEDIATE) or 0)  # 0: no alarm
+    share = acquire(directory, allocation, demand, on_wait)
+    signal.alarm(0)
+    return share
+
+
+def _visible_gpus(allocation: JobAllocation) -> list[str]:
+    """The GPUs of the job, or those of the surrounding task if srun runs inside a step."""
+    of_task = os.environ.get("SLURM_STEP_GPUS")
+    return of_task.split(",") if of_task else allocation.gpus
+
+
+def _step_variables(
+    options: GivenOptions, plan: StepPlan, share: StepShare, allocation: JobAllocation
+) -> dict[str, str]:
+    """The environment that all tasks of a step share: what --export passes on, and SLURM_* about the step."""
+    environ = os.environ
+    export = export_of(options.text(opt.EXPORT), environ)
+    variables = {name: value for name, value in environ.items() if export.is_all or name.startswith(_ALWAYS_EXPORTED)}
+    variables |= export.variables
+    variables |= {
+        "SLURM_STEP_ID": str(share.number),
+        "SLURM_STEPID": str(share.number),
+        "SLURM_STEP_NODELIST": allocation.host,
+        "SLURM_STEP_NUM_NODES": "1",
+        "SLURM_STEP_NUM_TASKS": str(plan.tasks),
+        "SLURM_STEP_TASKS_PER_NODE": str(plan.tasks),
+        "SLURM_GTIDS": ",".join(map(str, range(plan.tasks))),
+        "SLURM_LAUNCH_NODE_IPADDR": "127.0.0.1",
+        "SLURM_SRUN_COMM_HOST": "127.0.0.1",
+    }
+    if not options.get(opt.PRESERVE_ENV):
+        variables |= dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_TASKS_PER_NODE"), str(plan.tasks))
+    if opt.CPUS_PER_TASK in options:
+        variables["SLURM_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
+    if any(option in options for option in _EXACT_CPU_OPTIONS):
+        variables["SLURM_CPUS_ON_NODE"] = str(plan.cpus)
+    if plan.tasks <= (options.get(opt.NTASKS_PER_NODE) or 0):
+        variables["SLURM_NTASKS_PER_NODE"] = options.text(opt.NTASKS_PER_NODE)
+    if opt.JOB_NAME in options:
+        variables["SLURM_JOB_NAME"] = options.text(opt.JOB_NAME)
+    return variables
+
+
+def _gpu_variables(allocation: JobAllocation, of_step: Sequence[str], of_task: Sequence[str]) -> dict[str, str]:
+    """The variables that restrict a task to its own GPUs, `of_task`, out of those of its step.
+
+    A variable such as CUDA_VISIBLE_DEVICES is set only if the job started with it, or the script has it now.
+    """
+    visible = ",".join(of_task)
+    of_script = (name for name in (*GPU_VARIABLES, "GPU_DEVICE_ORDINAL") if name in os.environ)
+    variables = dict.fromkeys((*allocation.gpu_variables, *of_script), visible or NO_GPU)
+    return variables | {"SLURM_STEP_GPUS": visible, "SLURM_GPUS_ON_NODE": str(len(of_step))}

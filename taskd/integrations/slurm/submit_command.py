@@ -1,0 +1,154 @@
+"""The `taskd submit` command that does what a job would do, for clusters on which the job cannot see its directory."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Any
+
+from taskd.client.request import Json
+from taskd.integrations.slurm import environment
+from taskd.integrations.slurm import options as opt
+from taskd.integrations.slurm.parser import GivenOptions, Option
+
+# The command has an equal for these options, or they change only what sbatch itself prints. Any other is named.
+_TRANSLATED: set[Option[Any]] = {
+    *(opt.NODES, opt.NTASKS, opt.NTASKS_PER_NODE, opt.NTASKS_PER_GPU, opt.CPUS_PER_TASK, opt.CPUS_PER_GPU, opt.MINCPUS),
+    *(opt.OVERCOMMIT, opt.EXCLUSIVE, opt.MEM, opt.MEM_PER_CPU, opt.MEM_PER_GPU),
+    *(opt.GRES, opt.GPUS, opt.GPUS_PER_NODE, opt.GPUS_PER_TASK),
+    *(opt.PARTITION, opt.CONSTRAINT, opt.NODELIST, opt.EXCLUDE, opt.BEGIN, opt.DEADLINE, opt.DEPENDENCY),
+    *(opt.PRIORITY, opt.NICE, opt.TIME, opt.JOB_NAME, opt.ACCOUNT, opt.EXPORT, opt.ARRAY, opt.WRAP),
+    *(opt.REQUEUE, opt.NO_REQUEUE, opt.WAIT, opt.PARSABLE, opt.QUIET, opt.TEST_ONLY, opt.IGNORE_PBS),
+}
+_NEAREST: dict[Option[Any], str] = {
+    opt.OUTPUT: "see `taskd logs`",
+    opt.ERROR: "see `taskd logs`",
+    opt.MAIL_TYPE: "see --notify",
+    opt.SIGNAL: "the task gets TERM at its time limit",
+}
+# Programs often read these variables, so the task gets them even if the script does not name them.
+_ALWAYS_SET = re.compile(r"SLURM_ARRAY_TASK_.*|SLURM_CPUS_PER_TASK")
+_OF_EACH_MACHINE = re.compile(
+    r"HOME|USER|LOGNAME|SHELL|PWD|OLDPWD|TMPDIR|HOSTNAME|PATH|LD_LIBRARY_PATH|VIRTUAL_ENV|CONDA_.*|SLURM.*|_"
+)
+_SLURM_COMMAND = re.compile(r"\b(?:srun|sbatch|scontrol|scancel|squeue|sacct)\b")
+
+
+class SubmitCommand:
+    """The translation of one job.
+
+    Args:
+        task: The job as the API takes it.
+        script: The text of the job script.
+        words: The path of the script and its arguments. Empty for --wrap, and for a script from standard input.
+        environ: The submitter's variables.
+    """
+
+    def __init__(
+        self, task: Json, options: GivenOptions, script: str, words: Sequence[str], environ: Mapping[str, str]
+    ) -> None:
+        self._task = task
+        self._options = options
+        self._words = words
+        self._environ = environ
+        first_line, _, self._body = script.partition("\n")
+        self._interpreter = first_line.removeprefix("#!").strip().split(maxsplit=1)
+        self._code = re.sub(r"(?m)^[ \t]*#.*", "", script)
+        self._named_variables = {*re.findall(r"\$\{?(\w+)", self._code), *re.findall(r"\bSLURMD?_\w+", self._code)}
+
+    def advice(self) -> str:
+        """The text for the user: the equivalent `taskd submit` command, and the features of the job that it lacks."""
+        if not self._words and opt.WRAP not in self._options:
+            return "For a command that sends this directory along, give sbatch the script as a file"
+        words = ["taskd", "submit", "--project", "--fetch", "*", "--wait", *self._option_words()]
+        words += [f"--env={variable}" for variable in self._variables()]
+        lines = [
+            "This command sends the directory along, and brings new files back:",
+            f"  {shlex.join([*words, '--shell', self._shell_line()])}",
+        ]
+        if lacking := list(self._untranslated()):
+            lines.append(f"It has no equivalent for {', '.join(lacking)}")
+        return "\n".join(lines)
+
+    def _option_words(self) -> Iterator[str]:
+        """The options of `taskd submit` that set the same fields as the job's task has."""
+        task = self._task
+        array = task.get("array", {})
+        single = {
+            "name": task["name"],
+            "array": array.get("numbers"),
+            "at-once": array.get("at_once"),
+            "cpus": task["cpus"],
+            "gpus": task["gpus"],
+            "memory": f"{task['memory'] >> 20}MiB" if task["memory"] else None,
+            "timeout": f"{task['timeout']:.0f}s" if task["timeout"] else None,
+            "grace": f"{task['grace']}s",
+            "queue": task["queue"] if opt.PARTITION in self._options else None,
+            "priority": task["priority"],
+            "at": datetime.fromtimestamp(task["at"]).astimezone().isoformat("T", "seconds") if task["at"] else None,
+            "deadline": f"{task['deadline']:.0f}s" if "deadline" in task else None,
+            "on-lost": "fail" if task["on_lost"] == "fail" else None,
+            "label": f"account={task['labels']['account']}" if "account" in task["labels"] else None,
+        }
+        repeated = {
+            "resource": [f"{name}={amount}" for name, amount in task["resources"].items()],
+            "constraint": task["constraints"],
+            "after": task.get("after", ()),
+            "limit": task.get("limits", ()),
+        }
+        yield from (f"--{option}={value}" for option, value in single.items() if value)
+        yield from (f"--{option}={value}" for option, values in repeated.items() for value in values)
+        if task["exclusive"]:
+            yield "--exclusive"
+
+    def _variables(self) -> Iterator[str]:
+        """The values of --env. The submitter's own variables are only named, because they may be passwords."""
+        for name, value in self._task["env"].items():
+            is_used = name in self._named_variables or _ALWAYS_SET.fullmatch(name)
+            if is_used and name not in self._known_on_worker():
+                yield f"{name}={value}"
+        export = environment.export_of(self._options.text(opt.EXPORT), self._environ)
+        for name, value in export.variables.items():
+            yield name if self._environ.get(name) == value else f"{name}={value}"
+        inherited = environment.of_submitter(self._environ) if export.is_all else {}
+        for name in sorted(self._named_variables.intersection(inherited).difference(export.variables)):
+            if not _OF_EACH_MACHINE.fullmatch(name):
+                yield name
+
+    def _known_on_worker(self) -> dict[str, str]:
+        """Slurm's variables whose values are known only on the worker, each with the shell expression for its value."""
+        variables = {"SLURM_ARRAY_TASK_ID": "$TASKD_INDEX"} if "array" in self._task else {}
+        if "SLURM_SUBMIT_DIR" in self._named_variables:
+            variables["SLURM_SUBMIT_DIR"] = "$PWD"
+        return variables
+
+    def _shell_line(self) -> str:
+        """The value of --shell: it sets the variables of `_known_on_worker`, and runs the script.
+
+        The interpreter of the script's first line is called explicitly, because a job script need not be executable.
+        """
+        if self._words:
+            arguments = [os.path.relpath(self._words[0]), *self._words[1:]]
+        else:
+            arguments = ["-c", self._body.rstrip("\n")]
+        command = shlex.join([*self._interpreter, *arguments])
+        if "array" in self._task:
+            command = re.sub(r"\{#?\}", r"{\g<0>}", command)  # These braces are not placeholders.
+        assignments = [f"{name}={value}" for name, value in self._known_on_worker().items()]
+        return " ".join([*assignments, "exec", command])
+
+    def _untranslated(self) -> Iterator[str]:
+        """What the job uses and the command cannot offer: options, Slurm's variables and commands, and local paths."""
+        for option in self._options:
+            has_effect = bool(option.help)
+            if has_effect and option not in _TRANSLATED:
+                yield f"--{option.name} ({_NEAREST[option]})" if option in _NEAREST else f"--{option.name}"
+        unset = self._named_variables - self._task["env"].keys() - self._known_on_worker().keys()
+        yield from (f"${name}" for name in sorted(unset) if name.startswith("SLURM"))
+        yield from dict.fromkeys(_SLURM_COMMAND.findall(self._code))
+        here = os.getcwd()
+        if any(here in text for text in (self._code, *self._words[1:])):
+            yield f"the path {here} (write it as a relative path)"

@@ -1,1 +1,0 @@
-"""Other nodes: TLS connections, the mesh of peers, discovery by mDNS."""

@@ -1,0 +1,140 @@
+"""One daemon's roles together: handle(event, now), then take_effects(now) once a turn, and next_deadline(now).
+
+The tables ON_EVENT and ON_MESSAGE list how a role handles each event and message. They are at the end of scheduler.py,
+election/leadership.py and worker/state/worker.py. A node that is both scheduler and worker sends the same messages to itself,
+without a network.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from random import Random
+from typing import Any
+
+from taskd.core import events as ev
+from taskd.core.deadlines import earliest
+from taskd.core.effects import Effect, Exit, Send
+from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.schedule import NextAfter
+from taskd.protocol import messages as msg
+from taskd.scheduler import scheduler
+from taskd.scheduler.context import SchedulerContext
+from taskd.scheduler.disk.outbox import Continue
+from taskd.scheduler.election import leadership
+from taskd.scheduler.scheduler import Scheduler
+from taskd.worker.state import worker
+from taskd.worker.state.worker import Worker
+
+ROUNDS_MAX = 1000  # Rounds of a node's messages to itself in one turn. More rounds mean a bug: an endless loop.
+
+Table = Mapping[Any, Callable[..., None]]  # the handler for each type of event or message
+
+
+class Node:
+    """The daemon without I/O. `now` is monotonic seconds, including the time that the machine was suspended."""
+
+    def __init__(
+        self,
+        info: msg.NodeInfo,
+        random: Random,
+        scheduler_settings: SchedulerSettings | None = None,
+        offer: msg.Offer | None = None,
+        *,
+        is_founder: bool = False,
+        next_after: NextAfter = lambda pattern, zone, moment_utc: None,
+        files_port: int = 0,
+    ) -> None:
+        """Create the scheduler role if `scheduler_settings` is given, and the worker role if `offer` is given.
+
+        Args:
+            is_founder: This process has just created the cluster key, so no other node can have the cluster's tasks.
+            next_after: Computes the next time of a cron pattern in a time zone.
+            files_port: The TCP port of this scheduler's file server; 0 if it has none.
+        """
+        self.info = info
+        self.scheduler: Scheduler | None = None
+        self.worker: Worker | None = None
+        self._parts: list[tuple[Any, Table, Table]] = []  # each part with its ON_EVENT and ON_MESSAGE
+        if scheduler_settings is not None:
+            common = SchedulerContext(info, scheduler_settings, random, self.utc, next_after)
+            self.scheduler = Scheduler(common, is_founder=is_founder, files_port=files_port)
+            self._parts = [
+                (self.scheduler.leadership, leadership.ON_EVENT, leadership.ON_MESSAGE),
+                (self.scheduler, scheduler.ON_EVENT, scheduler.ON_MESSAGE),
+            ]
+        if offer is not None:
+            self.worker = Worker(info, offer, self.utc)
+            self._parts.append((self.worker, worker.ON_EVENT, worker.ON_MESSAGE))
+        self._is_stopping = False
+        self._utc_offset_s = 0.0
+
+    def utc(self, now: float) -> float:
+        """UTC seconds at the monotonic `now`."""
+        return now + self._utc_offset_s
+
+    @property
+    def leads_or_claims(self) -> bool:
+        """Whether to report to a node of another version that this node leads."""
+        return self.scheduler is not None and self.scheduler.leadership.leads_or_claims
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether to report to a node of another version that this node would lead, if only after its start-up."""
+        return self.scheduler is not None and not self.scheduler.leadership.is_stopping
+
+    def handle(self, event: ev.Event, now: float) -> None:
+        """Process an event. The resulting effects are returned by take_effects."""
+        if isinstance(event, ev.Received):
+            for message in event.messages:
+                self._dispatch(event.node_id, message, now)
+            return
+        if isinstance(event, ev.ClockRead):
+            self._utc_offset_s = event.utc_offset_s
+        elif isinstance(event, ev.StopRequested):
+            self._is_stopping = True
+        for part, on_event, _ in self._parts:
+            if (handler := on_event.get(type(event))) is not None:
+                handler(part, event, now)
+
+    def _dispatch(self, sender: int, message: msg.Message, now: float) -> None:
+        for part, _, on_message in self._parts:
+            if (handler := on_message.get(type(message))) is not None:
+                handler(part, sender, message, now)
+
+    def take_effects(self, now: float) -> list[Effect]:
+        """Return the effects to carry out now, in order. Call this at the end of each turn that had events."""
+        for_shell: list[Effect] = []
+        for _ in range(ROUNDS_MAX):
+            effects = self.worker.end_turn(now) if self.worker is not None else []
+            if self.scheduler is not None:
+                effects += self.scheduler.end_turn(now)
+            is_settled = True
+            for effect in effects:
+                if type(effect) is Send and effect.node_id == self.info.node_id:
+                    self._dispatch(effect.node_id, effect.message, now)
+                    is_settled = False
+                elif type(effect) is Continue:
+                    effect.go_on(now)
+                    is_settled = False
+                else:
+                    for_shell.append(effect)
+            # Another round would find nothing, and cost as much as the first round. The simulator checks this.
+            if is_settled:
+                break
+        else:
+            raise AssertionError("a node keeps sending messages to itself")
+        if self._is_stopping and self._has_stopped():
+            self._is_stopping = False
+            for_shell.append(Exit(0, "stopped"))
+        return for_shell
+
+    def _has_stopped(self) -> bool:
+        is_worker_done = self.worker is None or self.worker.has_stopped
+        return is_worker_done and (self.scheduler is None or self.scheduler.has_stopped)
+
+    def next_deadline(self, now: float) -> float | None:
+        """When to send Ticked, monotonic, or None."""
+        return earliest(
+            self.scheduler.next_deadline(now, self._utc_offset_s) if self.scheduler is not None else None,
+            self.worker.next_deadline() if self.worker is not None else None,
+        )

@@ -1,0 +1,124 @@
+"""The state that a scheduler keeps across all terms, and the state of one term in which this scheduler leads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable
+from random import Random
+from typing import Any
+
+from taskd.core.effects import ReadRows
+from taskd.core.events import RowsRead
+from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.schedule import NextAfter
+from taskd.protocol.messages import NodeInfo, TaskRow, Term
+from taskd.scheduler.disk.ages import Ages
+from taskd.scheduler.disk.metadata import MetadataTable
+from taskd.scheduler.disk.nodes import KnownNodes
+from taskd.scheduler.disk.outbox import Continue, Outbox
+from taskd.scheduler.disk.reads import ReadEffect, Reads
+from taskd.scheduler.replication.flaps import Flaps
+from taskd.scheduler.replication.page_sender import PageSender
+from taskd.scheduler.signing import Signer
+from taskd.scheduler.stats import Stats
+
+
+class SchedulerContext:
+    """The objects that all parts of a scheduler share, whether this scheduler leads or not."""
+
+    def __init__(
+        self,
+        node: NodeInfo,
+        settings: SchedulerSettings,
+        random: Random,
+        utc: Callable[[float], float],
+        next_after: NextAfter,
+    ) -> None:
+        self.node = node
+        self.settings = settings  # replaced when the configuration is reloaded
+        self.is_shared = settings.is_shared
+        self.random = random
+        self.utc = utc  # turns the monotonic `now` into UTC
+        self.next_after = next_after
+        self.connected: dict[int, NodeInfo] = {}  # the current information about each connected node
+        self.outbox = Outbox(is_shared=settings.is_shared)
+        self.reads = Reads(self.outbox)
+        self.metadata = MetadataTable(self.outbox)
+        self.ages = Ages(self.metadata)
+        self.nodes = KnownNodes(self.outbox, self.metadata, self.ages)
+        self.sender = PageSender(self.outbox, self.reads)
+        self.flaps = Flaps()
+        self.signer = Signer(b"")  # The daemon sets the real secrets at start-up, if the cluster has a key.
+        self.stats = Stats()
+
+
+# See Leader.ensure_loaded.
+EnsureLoaded = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], None], float], None]
+
+
+class LeaderContext:
+    """One term of this scheduler. It starts with a claim, and is over when the claim fails or another scheduler leads.
+
+    Callbacks go through `after_commit` and `read`, which drop them once the term is over.
+    """
+
+    def __init__(self, term: Term, common: SchedulerContext) -> None:
+        self.term = term
+        self.common = common
+        self.outbox = common.outbox
+        self.utc = common.utc
+        self.is_over = False
+
+    @property
+    def settings(self) -> SchedulerSettings:
+        return self.common.settings
+
+    def after_commit(self, go_on: Callable[[float], None]) -> None:
+        """Call `go_on` when everything written so far is durable."""
+
+        def durable(now: float) -> None:
+            if not self.is_over:
+                go_on(now)
+
+        self.outbox.after_durable(Continue(durable))
+
+    def read(self, make: ReadEffect, then: Callable[[Any, float], None]) -> None:
+        """Request a read, and call `then` with the answer. The answer includes everything that is durable now."""
+
+        def answered(event: Any, now: float) -> None:
+            if not self.is_over:
+                then(event, now)
+
+        self.common.reads.request(make, answered)
+
+    def read_rows(
+        self,
+        ids: Iterable[bytes],
+        then: Callable[[dict[bytes, TaskRow], float], None],
+        now: float,
+        but: Container[bytes] = (),
+    ) -> None:
+        """Read the tasks with these ids, except the tasks in `but`, and call `then` with the existing rows, by id.
+
+        The rows are current when `then` is called: the read is repeated if a task changes or leaves `but` meanwhile.
+        """
+        rows_read: dict[bytes, TaskRow | None] = {}  # None: the task does not exist
+
+        def deliver_or_read(now: float) -> None:
+            """Call `then` if all wanted rows have been read and are still current. Otherwise read them (again)."""
+            is_outdated = self.outbox.is_outdated
+            # If any row is stale, read all rows again: changes are tracked only during a read, so older rows cannot be
+            # trusted.
+            wanted = [id for id in ids if id not in but]
+            if all(id in rows_read and not is_outdated(id, rows_read[id]) for id in wanted):
+                then({id: row for id, row in rows_read.items() if row is not None and id not in but}, now)
+                return
+
+            def on_rows(event: RowsRead, now: float) -> None:
+                rows_read.clear()
+                rows_read.update(dict.fromkeys(wanted))
+                rows_read.update((row.id, row) for row in event.rows)
+                deliver_or_read(now)
+
+            self.after_commit(lambda now: self.read(lambda call: ReadRows(call, wanted), on_rows))
+
+        deliver_or_read(now)

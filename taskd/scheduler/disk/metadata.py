@@ -1,0 +1,230 @@
+"""The metadata: queues, schedules, nodes and watermarks. All of it is stored and replicated by the same rules.
+
+A watermark (kind "mark") is a number that only grows, such as the progress of a schedule, the counter of Slurm jobs,
+or the seconds that leaders have run (ages.py).
+
+A scheduler's metadata always is what the commits in its version vector have made of it: the rows arrive together with
+the version vector, never before it. So a removed row needs no tombstone. A scheduler that has the commit which created
+a row, and lacks the row, has removed it.
+
+All metadata is in memory, because it is small: at most METADATA_BYTES_MAX for each row, and TOTAL_BYTES_MAX for all
+queues and schedules. Each owner has a share of the total.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+from taskd.core.tasks.schedule import watermark_name
+from taskd.errors import DiskFull
+from taskd.protocol.messages import CommitId, MetadataKey, MetadataKind, MetadataRow, NodeRow, decode_node
+from taskd.scheduler.disk.outbox import Outbox
+from taskd.scheduler.disk.version_vector import VersionVector
+from taskd.scheduler.shares import share
+
+TOTAL_BYTES_MAX = 8 << 20
+ROW_BYTES = 256  # The size charged for a row in addition to its owner, name and value.
+SCHEDULE_BYTES = 4 << 10  # The extra size charged for a schedule: for its watermarks, and for starting its runs.
+
+
+class MetadataTable:
+    """The metadata rows that are on disk or are being written."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox = outbox
+        self._rows: dict[MetadataKey, MetadataRow] = {}
+        self._bytes: Counter[str] = Counter()  # the size charged to each owner
+        self.version = 0  # incremented whenever a queue or a schedule changes
+        self.nodes: dict[int, NodeRow] = {}  # the values of the kind "node", by node id
+        self.schedulers: dict[int, VersionVector] = {}  # for those that are schedulers: the commits that they have
+
+    def load(self, rows: Iterable[MetadataRow]) -> None:
+        """Replace all rows with the rows that were read from disk."""
+        self._outbox.durable_metadata = {row.key: row for row in rows}
+        self._reset(self._outbox.durable_metadata.values())
+
+    def roll_back(self) -> None:
+        """Undo the changes that the outbox has dropped, because we have stopped leading."""
+        self._reset(self._outbox.written_metadata())
+
+    def row(self, key: MetadataKey) -> MetadataRow | None:
+        """The row with this key, even a watermark that has only a number."""
+        return self._rows.get(key)
+
+    def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
+        """The rows of one kind that have a value."""
+        return (row for row in self._rows.values() if row.kind == kind and row.value)
+
+    def get(self, kind: MetadataKind, owner: str, name: str) -> MetadataRow | None:
+        """The row with this key; None if it is missing or has no value."""
+        row = self._rows.get((kind, owner, name))
+        return row if row is not None and row.value else None
+
+    def watermark(self, owner: str, name: str) -> float:
+        """The number of a watermark; 0 if the watermark does not exist."""
+        row = self._rows.get(("mark", owner, name))
+        return row.number if row is not None else 0.0
+
+    # -- Our own decisions ---------------------------------------------------------------------------------------------
+
+    def change(
+        self, kind: MetadataKind, owner: str, name: str, value: bytes, now_utc: float, *, may_use_reserve: bool = False
+    ) -> None:
+        """Write a row with our next commit. An empty value removes the row, which always succeeds.
+
+        Raises:
+            DiskFull: The row does not fit into its owner's share.
+        """
+        before = self._rows.get((kind, owner, name))
+        if value:
+            row = self._new_row((kind, owner, name), value, number=0.0, now_utc=now_utc)
+            self._check_share(row, before, may_use_reserve=may_use_reserve)
+            self._write(row)
+        elif before is not None:
+            self._write(before.removal())
+        if kind == "schedule" and before is not None:
+            self._remove_unused_watermarks()
+
+    def raise_watermark(self, owner: str, name: str, number: float, now_utc: float, value: bytes = b"") -> None:
+        """Raise a watermark with our next commit. A lower number is ignored."""
+        if number > self.watermark(owner, name):
+            self._write(self._new_row(("mark", owner, name), value, number, now_utc))
+
+    def _new_row(self, key: MetadataKey, value: bytes, number: float, now_utc: float) -> MetadataRow:
+        """Build a row for the open commit.
+
+        If it replaces a row, it keeps the id of the commit that created that row.
+        """
+        commit_id = self._outbox.commit_id
+        before = self._rows.get(key)
+        return MetadataRow(*key, value, number, now_utc, commit_id, before.created if before is not None else commit_id)
+
+    def _check_share(self, row: MetadataRow, before: MetadataRow | None, *, may_use_reserve: bool) -> None:
+        """Raise DiskFull if replacing `before` with `row` would exceed the owner's share."""
+        more = _counted_bytes(row) - _counted_bytes(before)
+        own = self._bytes[row.owner]
+        most = share(TOTAL_BYTES_MAX, self._bytes.total() - own, may_use_reserve=may_use_reserve)
+        if more > 0 and own + more > most:
+            what = f"the schedules of {row.owner}" if row.kind == "schedule" else "the settings of queues"
+            raise DiskFull(
+                f"{what} are currently limited to {most >> 10:,} KiB, and take {own >> 10:,} KiB: remove some",
+                details={"owner": row.owner},
+            )
+
+    def _remove_unused_watermarks(self) -> None:
+        """Remove the watermarks of schedules that have changed or are gone.
+
+        Only watermarks of schedules have an owner.
+        """
+        used = {(row.owner, watermark_name(kind, row)) for row in self.of("schedule") for kind in ("dealt", "ran")}
+        for row in [row for row in self._rows.values() if row.kind == "mark" and row.owner]:
+            if (row.owner, row.name) not in used:
+                self._write(row.removal())
+
+    # -- Rows of other schedulers --------------------------------------------------------------------------------------
+
+    def apply(self, changes: Iterable[MetadataRow]) -> None:
+        """Write the rows and removals of our leader's commit."""
+        for row in changes:
+            self._write(row)
+
+    def replace_all(self, rows: Mapping[MetadataKey, MetadataRow]) -> None:
+        """Write the changes and removals that make the table equal to `rows`."""
+        for row in [row for key, row in self._rows.items() if key not in rows]:
+            self._write(row.removal())
+        for key, row in rows.items():
+            if self._rows.get(key) != row:
+                self._write(row)
+
+    def merge(self, rows: Mapping[MetadataKey, MetadataRow], theirs: VersionVector) -> list[MetadataRow]:
+        """Merge all rows of another scheduler, which has the commits `theirs`. The caller adds these commits to our
+        version vector in the same commit.
+
+        Returns the rows of queues and schedules that a concurrent change has overwritten or removed.
+        """
+        we_know = self._outbox.covers
+        joined = {}
+        overwritten = []
+        for key in self._rows | dict(rows):
+            mine = self._rows.get(key)
+            other = rows.get(key)
+            winner = _join(mine, other, we_know, theirs.covers)
+            if winner is not None:
+                joined[key] = winner
+            for row, other_side_knows in ((mine, theirs.covers), (other, we_know)):
+                if row is None or row == winner:
+                    continue
+                if row.kind in _SETTINGS and not other_side_knows(row.commit_id):
+                    overwritten.append(row)
+        self.replace_all(joined)
+        self._remove_unused_watermarks()
+        return overwritten
+
+    # -- Memory --------------------------------------------------------------------------------------------------------
+
+    def _reset(self, rows: Iterable[MetadataRow]) -> None:
+        """Replace all rows in memory, without writing to the disk."""
+        for row in list(self._rows.values()):
+            self._apply_in_memory(row.removal())
+        for row in rows:
+            self._apply_in_memory(row)
+
+    def _write(self, row: MetadataRow) -> None:
+        self._apply_in_memory(row)
+        self._outbox.write_metadata(row)
+
+    def _apply_in_memory(self, row: MetadataRow) -> None:
+        """Apply a row or a removal to the table, and to the sizes and indexes that are derived from it."""
+        before = self._rows.get(row.key)
+        self._bytes[row.owner] += _counted_bytes(row) - _counted_bytes(before)
+        if not self._bytes[row.owner]:
+            del self._bytes[row.owner]
+        row.apply_to(self._rows)
+        if row.kind in _SETTINGS:
+            self.version += 1
+        elif row.kind == "node":
+            self._index_node(row)
+
+    def _index_node(self, row: MetadataRow) -> None:
+        """Update `nodes` and `schedulers` from the row of a node, or from its removal."""
+        node_id = int(row.name)
+        self.schedulers.pop(node_id, None)
+        if row.is_removal:
+            self.nodes.pop(node_id, None)
+            return
+        node = self.nodes[node_id] = decode_node(row.value)
+        if "scheduler" in node.roles:
+            self.schedulers[node_id] = VersionVector(node.version_vector)
+
+
+_SETTINGS = ("queue", "schedule")  # the kinds that users write
+_Covers = Callable[[CommitId], bool]
+
+
+def _join(mine: MetadataRow | None, other: MetadataRow | None, ours: _Covers, theirs: _Covers) -> MetadataRow | None:
+    """Of two schedulers' rows with one key, the row that stays. A removal wins against any change of the same row.
+
+    `ours` and `theirs` tell whether each side has a commit. A side that lacks a row, but has the commit that created
+    it, has removed that row.
+    """
+    if mine is None:
+        return None if other is None or ours(other.created) else other
+    if other is None:
+        return None if theirs(mine.created) else mine
+    if mine.kind != "mark" and ours(other.created) != theirs(mine.created):
+        return mine if ours(other.created) else other  # One side has replaced the other's row with a new row.
+    return other if _wins(other, mine) else mine
+
+
+def _wins(row: MetadataRow, other: MetadataRow) -> bool:
+    """Whether `row` beats another version of itself: the higher number wins, and then the later commit."""
+    return (row.number, row.commit_id.rank()) > (other.number, other.commit_id.rank())  # Only watermarks have a number.
+
+
+def _counted_bytes(row: MetadataRow | None) -> int:
+    """The size charged to a row's owner. Watermarks cannot be refused, so their schedule is charged in advance."""
+    if row is None or row.is_removal or row.kind not in _SETTINGS:
+        return 0
+    size = ROW_BYTES + len(row.owner) + len(row.name) + len(row.value)
+    return size + SCHEDULE_BYTES if row.kind == "schedule" else size

@@ -1,0 +1,108 @@
+"""The nodes that the cluster knows, including disconnected nodes. Their rows are metadata, which only leaders write."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.core.tasks.history import HISTORY_S
+from taskd.protocol.messages import CommitId, NodeInfo, NodeRow
+from taskd.scheduler.disk.ages import Ages
+from taskd.scheduler.disk.metadata import MetadataTable
+from taskd.scheduler.disk.outbox import Outbox
+from taskd.scheduler.disk.version_vector import VersionVector
+
+AWAY_MAX_S = 7 * 86_400.0  # A scheduler that has been out of sync for this long is no longer waited for.
+# The name of a forgotten node is kept for this long, and for this many nodes.
+FORGOTTEN_S = HISTORY_S
+FORGOTTEN_MAX = 1000
+TERMS_MAX = 1000  # The newest terms in the row of a scheduler. This keeps the row below METADATA_BYTES_MAX.
+
+
+class KnownNodes(Mapping[int, NodeRow]):
+    """The node rows that are on disk or are being written, by node id."""
+
+    def __init__(self, outbox: Outbox, metadata: MetadataTable, ages: Ages) -> None:
+        self._outbox = outbox
+        self._metadata = metadata
+        self._ages = ages
+        self._rows = metadata.nodes
+
+    def __getitem__(self, node_id: int) -> NodeRow:
+        return self._rows[node_id]
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._rows)
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def write(self, row: NodeRow) -> None:
+        """Store a row, unless it is unchanged."""
+        if self._rows.get(row.node_id) != row:
+            self._metadata.change("node", "", str(row.node_id), msgspec.json.encode(row), row.seen_utc)
+
+    def forget(self, node_ids: Iterable[int], now_utc: float) -> None:
+        """Reduce the rows of these nodes to their names, which are still shown with the attempts of old tasks.
+
+        A row without roles marks a forgotten node. Such rows are removed when they are too old or too many.
+        """
+        for node_id in node_ids:
+            old = self._rows.get(node_id)
+            self.write(NodeRow(node_id, old.name if old is not None else str(node_id), (), None, now_utc))
+        newest_first = sorted((row for row in self._rows.values() if not row.roles), key=lambda row: -row.seen_utc)
+        for index, row in enumerate(newest_first):
+            if index >= FORGOTTEN_MAX or row.seen_utc < now_utc - FORGOTTEN_S:
+                self._metadata.change("node", "", str(row.node_id), b"", now_utc)
+
+    def write_worker(self, row: NodeRow, *, is_connected: bool) -> None:
+        """Store a worker's row.
+
+        A disconnected worker keeps its stored roles. A worker that is also a scheduler keeps its version vector, and
+        its `seen_utc`, which is the time when it was last in sync.
+        """
+        old = self._rows.get(row.node_id)
+        if old is not None and old.roles:
+            if not is_connected:
+                row = replace(row, roles=old.roles)
+            if "scheduler" in row.roles and "scheduler" in old.roles:
+                row = replace(row, seen_utc=old.seen_utc, version_vector=old.version_vector)
+        self.write(row)
+
+    def write_scheduler(self, node: NodeInfo, seen_utc: float, commit_ids: Iterable[CommitId] = ()) -> None:
+        """Store a scheduler's row. It was last in sync at `seen_utc`; `commit_ids` are added to its known commits."""
+        old = self._rows.get(node.node_id) or NodeRow(node.node_id, node.name, node.roles, None, seen_utc)
+        version_vector = VersionVector((*old.version_vector, *commit_ids)).commit_ids()[-TERMS_MAX:]
+        self.write(
+            NodeRow(node.node_id, node.name, node.roles, old.drain_reason, seen_utc, version_vector=version_vector)
+        )
+
+    def workers(self) -> Iterator[NodeRow]:
+        return (row for row in self._rows.values() if "worker" in row.roles)
+
+    def is_scheduler(self, node_id: int) -> bool:
+        """Whether this node is a scheduler of the cluster. A disconnected one counts until an operator forgets it."""
+        return node_id in self._metadata.schedulers
+
+    def schedulers_without(self, commit_id: CommitId) -> Iterator[int]:
+        """The node ids of the schedulers whose rows do not say that they have this commit."""
+        return (node_id for node_id, theirs in self._metadata.schedulers.items() if not theirs.covers(commit_id))
+
+    def away(self, now_utc: float, present: Container[int]) -> list[NodeRow]:
+        """The schedulers not in `present`, which may have commits that we lack. Empty with a shared database."""
+        return [] if self._outbox.is_shared else self.recently_seen(now_utc, but=present)
+
+    def recently_seen(self, now_utc: float, but: Container[int]) -> list[NodeRow]:
+        """The schedulers that were in sync within the last AWAY_MAX_S, except those in `but`."""
+        rows = [self._rows[node_id] for node_id in self._metadata.schedulers if node_id not in but]
+        return [row for row in rows if self._is_recent(row, now_utc)]
+
+    def _is_recent(self, row: NodeRow, now_utc: float) -> bool:
+        """Whether a scheduler was in sync within AWAY_MAX_S.
+
+        The clock may be wrong, so it is enough if either the clock or the running time of leaders (ages.py) says so.
+        """
+        is_recent_by_clock = row.seen_utc > now_utc - AWAY_MAX_S
+        return is_recent_by_clock or self._ages.out_of_sync_s(row) < AWAY_MAX_S

@@ -1,0 +1,482 @@
+"""Group commit: an effect waits until the rows that it depends on are durable, and on a leader also replicated.
+
+While one commit is in flight, the next commit collects changes. So a commit holds one step when the scheduler is idle,
+and many steps when it is busy.
+
+This file enforces the one ordering rule of taskd: no effect leaves before the rows of its own step and of all earlier
+steps are durable on this node and, while any standby is in sync, on a standby too. New commits continue while earlier
+commits wait for a standby.
+
+The *open* commit is the one that collects changes. An *lsn* is the number of a commit within its term.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from taskd.core.effects import Announce, Change, Commit, Effect, Purge, Reply, Send
+from taskd.core.tasks.spec import NO_ATTEMPT, deciding_attempt
+from taskd.core.tasks.task import Task
+from taskd.errors import Unavailable
+from taskd.protocol.messages import AT_ONCE, CommitId, Message, MetadataKey, MetadataRow, TaskRow, Term
+from taskd.scheduler.disk.recent_changes import RecentChanges
+from taskd.scheduler.disk.version_vector import VersionVector
+
+NO_TERM = Term(0, 0, 0)
+NO_COPY = "no standby keeps a copy, and min_replicas requires one: submit again when `taskd cluster status` shows one"
+
+
+class Continue(Effect, frozen=True):
+    """Call `go_on` with the current time. The Node handles this effect itself, so the shell never sees it."""
+
+    go_on: Callable[[float], None]
+
+
+class Outbox:
+    """The rows that are not yet durable, and the effects that wait for them.
+
+    `version_vector` has the commits that are durable, and `recent_changes` the tasks that recent commits have changed.
+    """
+
+    def __init__(self, *, is_shared: bool = False) -> None:
+        self.is_shared = is_shared  # Other schedulers write to the same database while we do not lead.
+        self.is_store_copied = False  # The shared database writes to two disks.
+        self.term = NO_TERM  # the term under which our own rows are written
+        self.lsn = 0  # the number of the open commit, from 1; 0 while we do not lead
+        self.version_vector = VersionVector()
+        self.recent_changes = RecentChanges(self.version_vector)
+        self.durable_metadata: dict[MetadataKey, MetadataRow] = {}  # as of `version_vector`
+        self.last_purge: CommitId | None = None
+        # Unreplicated rows are those on disk, or being written, that `version_vector` does not cover.
+        self.has_unreplicated = False
+        self._has_old_unreplicated = False  # unreplicated rows from before this process, which `recent_changes` lacks
+        self.needs_copy = False  # a standby is in sync, or was a moment ago: effects wait for its acknowledgement
+        self.is_disk_low = False  # there is not enough free space for new tasks
+        self.refuses_local = False  # a reply that would promise local durability becomes an error
+        self._seq = 0
+        self._copied_lsn = 0  # the last commit of our term that a standby has acknowledged
+        self._open_batch = _Batch()
+        self._in_flight: _Batch | None = None
+        # Batches that are durable on this node, and that no standby has acknowledged yet.
+        self._awaiting_copy: deque[_Batch] = deque()
+        self._is_broken = False  # a commit failed: this process decides nothing any more
+        self._immediate_effects: list[Effect] = []
+
+    # -- Terms ---------------------------------------------------------------------------------------------------------
+
+    def load(
+        self, version_vector: Iterable[CommitId], last_purge: CommitId | None, *, has_unreplicated: bool = False
+    ) -> None:
+        """Set the state that was read from disk at start-up."""
+        self.version_vector = VersionVector(version_vector)
+        self.recent_changes = RecentChanges(self.version_vector)
+        self.last_purge = last_purge
+        self.has_unreplicated = self._has_old_unreplicated = has_unreplicated
+
+    def begin_term(self, term: Term) -> None:
+        """Write under a new term from now on, and make it durable with the next commit."""
+        self.term = term
+        self.lsn = 1
+        self._copied_lsn = 0
+        self.needs_copy = False
+        self._open_batch.greatest_term = term
+
+    def write_greatest_term(self, term: Term) -> None:
+        """Make the greatest term seen durable with the next commit."""
+        self._open_batch.greatest_term = term
+
+    def resign(self) -> list[Effect]:
+        """Stop leading: drop the rows of the open commit, and all effects that wait for our commits.
+
+        A commit in flight continues. Returns the dropped effects, so that their clients can be notified.
+        """
+        dropped: list[Effect] = []
+        for batch in self._batches():
+            if batch.lsn or batch is self._open_batch:
+                dropped += batch.effects
+                batch.effects = []
+        self._awaiting_copy.clear()
+        before = self._open_batch
+        self._open_batch = _Batch()
+        self._open_batch.greatest_term = before.greatest_term
+        if before.has_unreplicated is not None:
+            # The changes that would have covered the unreplicated rows are dropped.
+            self.has_unreplicated = self._open_batch.has_unreplicated = True
+        self.term = NO_TERM
+        self.lsn = 0
+        self.needs_copy = False
+        if self.is_shared:
+            self.recent_changes.forget_all()
+        return dropped
+
+    def on_fenced(self, seq: int) -> None:
+        """Discard the commit in flight, which a shared database has refused because another scheduler leads.
+
+        If we still lead under the term of that commit, the caller must call `resign` first.
+        """
+        assert seq == self._seq, (seq, self._seq)
+        self._in_flight = None
+
+    def reload(self, version_vector: Iterable[CommitId]) -> None:
+        """Set the version vector that was read from a shared database when we took the lead."""
+        self.version_vector = VersionVector(version_vector)
+
+    # -- Writing -------------------------------------------------------------------------------------------------------
+
+    def insert(self, task: Task) -> None:
+        self._open_batch.inserted[task.id] = task
+
+    def update(self, task: Task) -> None:
+        """Write a task that has changed. The row gets the state that the task has when the commit is sent to the
+        disk."""
+        if task.id not in self._open_batch.inserted:
+            self._open_batch.updated[task.id] = task
+            if self._open_batch.amended:
+                self._open_batch.amended.discard(task.id)
+
+    def amend(self, task: Task) -> None:
+        """Write new information about a task whose state stays the same. That alone is not announced."""
+        if task.id not in self._open_batch.inserted:
+            if task.id not in self._open_batch.updated:
+                self._open_batch.amended.add(task.id)
+            self._open_batch.updated[task.id] = task
+
+    def write_metadata(self, row: MetadataRow) -> None:
+        """Write a metadata row, or its removal."""
+        self._open_batch.metadata[row.key] = row
+
+    def purge(self, ids: list[bytes]) -> None:
+        self._open_batch.purged += ids
+
+    def repeat_purge(self, task_id: bytes) -> None:
+        """Tell the standbys again that a task is purged, unless this commit writes it anew."""
+        self._open_batch.purged_again.append(task_id)
+
+    def write_received_rows(self, rows: Iterable[TaskRow]) -> None:
+        """Write rows from another scheduler. The store skips a row unless it is newer than the stored row."""
+        self._open_batch.received_rows += rows
+
+    def follow_purge(self, purge: Purge) -> None:
+        """Remove what another scheduler has purged."""
+        self._open_batch.purges.append(purge)
+
+    def advance_version_vector(self, commit_ids: Iterable[CommitId]) -> None:
+        """Advance the version vector to these commit ids with the next commit."""
+        version_vector = self._open_batch.version_vector
+        for commit_id in commit_ids:
+            if commit_id.lsn > max(self.version_vector.lsn_of(commit_id.term), version_vector.get(commit_id.term, 0)):
+                version_vector[commit_id.term] = commit_id.lsn
+
+    def expect_unreplicated(self, *, has_unreplicated: bool) -> None:
+        """Record with the next commit whether we have unreplicated rows, which `version_vector` does not cover.
+
+        Such rows exist when only a part of another scheduler's rows has arrived.
+        """
+        if has_unreplicated != self.has_unreplicated:
+            self.has_unreplicated = self._open_batch.has_unreplicated = has_unreplicated
+
+    def remember_purge(self, commit_id: CommitId) -> None:
+        """Record the last purge that we have applied."""
+        self._open_batch.last_purge = commit_id
+
+    # -- Effects -------------------------------------------------------------------------------------------------------
+
+    def send(self, node_id: int, message: Message) -> None:
+        """Send a message: at once if AT_ONCE lists it, otherwise when everything written so far is durable."""
+        do = self.at_once if type(message) in AT_ONCE else self.after_durable
+        do(Send(node_id, message))
+
+    def after_durable(self, effect: Effect) -> None:
+        """Release `effect` when everything written so far is durable."""
+        self._open_batch.effects.append(effect)
+
+    def at_once(self, *effects: Effect) -> None:
+        """Release these effects without waiting. They must not depend on anything that is not yet durable."""
+        self._immediate_effects += effects
+
+    def take_at_once(self) -> list[Effect]:
+        """Return the effects that do not wait. They must be carried out before the effects of release()."""
+        effects = self._immediate_effects
+        self._immediate_effects = []
+        return effects
+
+    # -- Queries -------------------------------------------------------------------------------------------------------
+
+    @property
+    def commit_id(self) -> CommitId:
+        """The id of the open commit, which is collecting changes."""
+        return CommitId(self.term, self.lsn)
+
+    def covers(self, commit_id: CommitId) -> bool:
+        """Whether the version vector will cover this commit when everything written so far is durable."""
+        if self.version_vector.covers(commit_id) or (commit_id.term == self.term and commit_id.lsn <= self.lsn):
+            return True
+        return any(commit_id.lsn <= batch.version_vector.get(commit_id.term, 0) for batch in self._batches())
+
+    def written_metadata(self) -> list[MetadataRow]:
+        """The metadata that is durable, followed by the rows and removals of the commit in flight."""
+        in_flight = self._in_flight.metadata.values() if self._in_flight is not None else ()
+        return [*self.durable_metadata.values(), *in_flight]
+
+    def __contains__(self, task_id: bytes) -> bool:
+        """Whether a task's row is on its way to the disk."""
+        in_flight = self._in_flight
+        return task_id in self._open_batch or (in_flight is not None and task_id in in_flight)
+
+    def is_outdated(self, task_id: bytes, row: TaskRow | None) -> bool:
+        """Whether a task is changing, or has changed since this row, or its absence, was read."""
+        return task_id in self or self.recent_changes.is_outdated(task_id, row)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing waits to become durable, on this node or on a standby."""
+        return self.is_durable and not self._awaiting_copy
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether nothing waits to become durable on this node."""
+        return self._in_flight is None and not self._open_batch.has_rows
+
+    @property
+    def lag(self) -> int:
+        """The number of commits that are durable on this node, but not yet on a standby."""
+        return len(self._awaiting_copy)
+
+    # -- The disk ------------------------------------------------------------------------------------------------------
+
+    def release(self) -> list[Effect]:
+        """Return the next commit, or else the effects that have nothing to wait for."""
+        if self._in_flight is not None or self._is_broken:
+            return []
+        if self._open_batch.has_rows:
+            return [self._next_commit()]
+        effects = self._open_batch.effects
+        self._open_batch.effects = []
+        if not effects:
+            return []
+        if self._awaiting_copy:
+            self._awaiting_copy[-1].effects += effects  # Keep the order: earlier effects are still waiting.
+            return []
+        # These effects depend only on earlier commits, so they have the durability of our last commit.
+        last_lsn = self.lsn - 1
+        is_last_commit_copied = 0 < last_lsn <= self._copied_lsn
+        return self._with_durability(effects, is_copied=is_last_commit_copied)
+
+    def on_committed(self, seq: int) -> list[Effect]:
+        """The commit in flight is durable. Return the effects that waited for it, unless they also wait for a copy."""
+        batch = self._in_flight
+        assert batch is not None
+        assert seq == self._seq, (seq, self._seq)
+        self._in_flight = None
+        for commit_id in batch.commit_ids():
+            self.version_vector.advance(commit_id)
+        for row in batch.metadata.values():
+            row.apply_to(self.durable_metadata)
+        # Free the rows: a batch that waits for a copy needs only its effects.
+        batch.inserted = {}
+        batch.updated = {}
+        batch.received_rows = []
+        # The batch has no decisions of ours, so it needs no copy. Its effects only have to stay in order.
+        if not batch.lsn:
+            if self._awaiting_copy:
+                self._awaiting_copy[-1].effects += batch.effects
+                return []
+            return batch.effects
+        self._awaiting_copy.append(batch)
+        return self._take_released()
+
+    def on_copied(self, lsn: int) -> list[Effect]:
+        """A standby has acknowledged our term up to `lsn`. Return the effects that waited for these commits."""
+        self._copied_lsn = max(self._copied_lsn, lsn)
+        return self._take_released()
+
+    def do_without_copies(self) -> list[Effect]:
+        """Stop waiting for standbys, because none is in sync. Return the effects that waited for a copy."""
+        self.needs_copy = False
+        return self._take_released()
+
+    def _take_released(self) -> list[Effect]:
+        """Remove the durable batches that no longer wait for a standby, oldest first, and return their effects."""
+        released: list[Effect] = []
+        waiting = self._awaiting_copy
+        while waiting:
+            is_copied = waiting[0].lsn <= self._copied_lsn
+            if self.needs_copy and not is_copied:
+                break
+            batch = waiting.popleft()
+            released += self._with_durability(batch.effects, is_copied=is_copied)
+        return released
+
+    def _with_durability(self, effects: list[Effect], is_copied: bool) -> list[Effect]:
+        """Return the effects, with the durability filled in for each reply that promises something."""
+        is_copied |= self.is_store_copied
+        durability = "replicated" if is_copied else "local"
+        is_refused = self.refuses_local and not is_copied
+        answered: list[Effect] = []
+        for effect in effects:
+            if type(effect) is not Reply or not effect.promises:
+                answered.append(effect)
+            elif is_refused:
+                answered.append(Reply(effect.call, Unavailable(NO_COPY), "", promises=True))
+            else:
+                answered.append(Reply(effect.call, effect.answer, durability, promises=True))
+        return answered
+
+    def on_commit_failed(self) -> list[Effect]:
+        """Drop all waiting effects and release none in future, because a commit has failed.
+
+        Returns the dropped effects, so that their clients can be notified.
+        """
+        self._is_broken = True
+        dropped = [effect for batch in self._batches() for effect in batch.effects]
+        self._awaiting_copy.clear()
+        self._open_batch = _Batch()
+        self._in_flight = None
+        return dropped
+
+    def _batches(self) -> list[_Batch]:
+        """All batches that can have waiting effects, oldest first."""
+        if self._in_flight is None:
+            return [*self._awaiting_copy, self._open_batch]
+        return [*self._awaiting_copy, self._in_flight, self._open_batch]
+
+    def _next_commit(self) -> Commit:
+        """Close the open batch, and return it as the Commit effect that is now in flight.
+
+        This encodes the changed tasks, notes them in `recent_changes`, and queues the announcement of their new states.
+        """
+        self._seq += 1
+        batch = self._open_batch
+        self._open_batch = _Batch()
+        self._in_flight = batch
+        commit_id = self.commit_id
+        if self.lsn:  # We lead, so the commit gets the next number of our term.
+            self.lsn += 1
+            batch.lsn = batch.version_vector[commit_id.term] = commit_id.lsn
+            if batch.purged_again:
+                received_ids = {row.id for row in batch.received_rows}
+                batch.purged += [id for id in batch.purged_again if id not in batch and id not in received_ids]
+            if batch.purged:
+                batch.last_purge = commit_id
+
+        changed = (*batch.inserted.values(), *batch.updated.values())
+        assert self.lsn or not changed, "tasks are written by leaders alone"
+        inserted = [task.row(commit_id) for task in batch.inserted.values()]
+        updated = [task.row(commit_id) for task in batch.updated.values()]
+        changes = [change_of(task, commit_id) for task in changed if task.id not in batch.amended]
+
+        self.recent_changes.record(commit_id, [*batch.inserted, *batch.updated])
+        # A page's version vector may be older than the commits that have arrived since the page was read.
+        batch.version_vector = {
+            term: lsn for term, lsn in batch.version_vector.items() if lsn > self.version_vector.lsn_of(term)
+        }
+        if batch.has_unreplicated is False and self._has_old_unreplicated:
+            self._has_old_unreplicated = False
+            self.recent_changes.forget_before([*self.version_vector.commit_ids(), *batch.commit_ids()])
+        for row in batch.received_rows:
+            if not self.recent_changes.is_outdated(row.id, row):
+                self.recent_changes.record(row.commit_id, [row.id])
+        self.recent_changes.forget(batch.purged)
+        if batch.purges:
+            self.recent_changes.forget_all()
+
+        if batch.last_purge is not None:
+            self.last_purge = batch.last_purge
+        if changes:
+            batch.effects.append(Announce(changes))
+        return Commit(
+            seq=self._seq,
+            term=batch.greatest_term,
+            inserted=inserted,
+            updated=updated,
+            taken=batch.received_rows,
+            purged=batch.purged,
+            purges=batch.purges,
+            version_vector=batch.commit_ids(),
+            last_purge=batch.last_purge,
+            has_unreplicated=batch.has_unreplicated,
+            metadata=list(batch.metadata.values()),
+            commit_id=commit_id if batch.lsn else None,
+        )
+
+
+class _Batch:
+    """One commit's changes, and the effects that wait for them.
+
+    Not a Struct, because the fields are read several times for every task.
+    """
+
+    __slots__ = (
+        "amended",
+        "effects",
+        "greatest_term",
+        "has_unreplicated",
+        "inserted",
+        "last_purge",
+        "lsn",
+        "metadata",
+        "purged",
+        "purged_again",
+        "purges",
+        "received_rows",
+        "updated",
+        "version_vector",
+    )
+
+    def __init__(self) -> None:
+        self.lsn = 0  # the commit's number in our term; 0 if the batch has no decisions of ours
+        self.effects: list[Effect] = []
+        self.greatest_term: Term | None = None
+        self.inserted: dict[bytes, Task] = {}
+        self.updated: dict[bytes, Task] = {}
+        self.amended: set[bytes] = set()  # the tasks in `updated` whose state has not changed
+        self.metadata: dict[MetadataKey, MetadataRow] = {}
+        self.received_rows: list[TaskRow] = []
+        self.purged: list[bytes] = []
+        self.purged_again: list[bytes] = []
+        self.purges: list[Purge] = []
+        self.version_vector: dict[Term, int] = {}
+        self.last_purge: CommitId | None = None
+        self.has_unreplicated: bool | None = None
+
+    def __contains__(self, task_id: bytes) -> bool:
+        return task_id in self.inserted or task_id in self.updated
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether the batch has anything to write: tasks, purges, or facts about the cluster and the database."""
+        if self.inserted or self.updated or self.received_rows:
+            return True
+        if self.purged or self.purged_again or self.purges:
+            return True
+        if self.metadata or self.version_vector:
+            return True
+        return self.greatest_term is not None or self.has_unreplicated is not None
+
+    def commit_ids(self) -> list[CommitId]:
+        return [CommitId(term, lsn) for term, lsn in self.version_vector.items()]
+
+
+def change_of(task: Task, commit_id: CommitId) -> Change:
+    """Build the state-change event for waiting clients and event streams."""
+    record = task.record
+    spec = task.spec
+    attempt = deciding_attempt(record) or NO_ATTEMPT
+    report = attempt.report if task.finished_s else b""
+    reason = record.reason or attempt.reason
+    # Positional arguments are faster, and this runs for every change of every task.
+    return Change(
+        task.id,
+        task.state,
+        task.changed_s,
+        attempt.number,
+        attempt.worker,
+        report,
+        reason,
+        commit_id,
+        spec.name,
+        spec.owner,
+        0,
+        record.reason_code,
+    )

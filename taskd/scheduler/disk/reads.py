@@ -1,0 +1,49 @@
+"""The database reads that the core has requested. Each answer goes to the part that requested the read."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from taskd.core.effects import Read
+from taskd.core.events import ReadDone
+from taskd.scheduler.disk.outbox import Outbox
+
+ReadEffect = Callable[[int], Read]  # A function that makes the Read effect, given a call number.
+Then = Callable[[Any, float], None]  # A callback that gets the answer to a read, and the current time.
+
+AT_ONCE_MAX = 64  # Reads in progress. The shell runs only a few at a time, so it does not need to queue more.
+
+
+class Reads:
+    """The reads in progress, by call number. Reads beyond AT_ONCE_MAX wait in a FIFO queue.
+
+    The queue needs no bound: a client, a worker or a scheduler waits for each read, and their numbers are bounded.
+    """
+
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox = outbox
+        self._in_progress: dict[int, tuple[Then, int]] = {}
+        self._waiting: deque[tuple[ReadEffect, Then]] = deque()
+        self._last_call = 0
+
+    def request(self, make: ReadEffect, then: Then) -> None:
+        """Request a read, and call `then` with the answer. The answer includes everything that is durable now."""
+        self._waiting.append((make, then))
+        self._start_waiting()
+
+    def on_answer(self, event: ReadDone, now: float) -> None:
+        """Pass the answer of a read to its callback, and start the next waiting read."""
+        then, read = self._in_progress.pop(event.call)
+        self._outbox.recent_changes.end_read(read)
+        self._start_waiting()
+        then(event, now)
+
+    def _start_waiting(self) -> None:
+        """Start waiting reads, up to AT_ONCE_MAX. Changes are tracked during each read, to detect outdated answers."""
+        while self._waiting and len(self._in_progress) < AT_ONCE_MAX:
+            make, then = self._waiting.popleft()
+            self._last_call += 1
+            self._in_progress[self._last_call] = then, self._outbox.recent_changes.begin_read()
+            self._outbox.at_once(make(self._last_call))

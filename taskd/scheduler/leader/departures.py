@@ -1,0 +1,44 @@
+"""Finds the workers that have only just stopped taking tasks of a type, and may be back soon."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+
+RETURN_S = 300.0  # A reboot takes less.
+
+
+class _Availability(NamedTuple):
+    types: frozenset[str]  # the types that a worker takes
+    since: float  # monotonic
+
+
+class Departures:
+    """Notes once a second what each worker takes. A new leader counts from its own start."""
+
+    def __init__(self, registry: WorkerRegistry) -> None:
+        self._registry = registry
+        self._availabilities: dict[int, _Availability] = {}  # by node id
+        self._now = 0.0  # the time of the last tick, monotonic
+
+    def tick(self, now: float) -> None:
+        self._now = now
+        self._availabilities = {worker.node_id: self._availability_of(worker) for worker in self._registry}
+
+    def recent(self, type: str) -> Iterator[KnownWorker]:
+        """The workers that take no tasks of this type, and that have left, were drained or have changed their types
+        within RETURN_S."""
+        for worker in self._registry:
+            availability = self._availability_of(worker)
+            if type not in availability.types and self._now < availability.since + RETURN_S:
+                yield worker
+
+    def _availability_of(self, worker: KnownWorker) -> _Availability:
+        """The types that a worker takes now, and since when it has taken exactly these."""
+        types = worker.types if worker.may_take else frozenset()
+        known = self._availabilities.get(worker.node_id)
+        if known is not None and known.types == types:
+            return known
+        return _Availability(types, self._now)

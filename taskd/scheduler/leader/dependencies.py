@@ -1,0 +1,271 @@
+"""Tasks that wait for others (`--after`): when they may go on, and when they never can.
+
+Two sorted sets hold the conditions, at 65 bytes each, whether or not their tasks are in memory. A new leader builds the
+sets from the rows of unfinished tasks, and reads which upstream tasks have ended.
+
+The id of an array stands for its sweep, also with the retries that are made while a task waits.
+
+The task that waits is the *dependent*, and a task that it waits for is *upstream*.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from functools import partial
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.core.effects import ReadStates
+from taskd.core.events import StatesRead
+from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of
+from taskd.core.tasks.backlog import ID_BYTES
+from taskd.core.tasks.packed_set import PackedSet
+from taskd.core.tasks.spec import CANCELLED, EXPIRED, FAILED, SUCCEEDED, TIMED_OUT, WAITING, Condition, TaskSpec
+from taskd.core.tasks.sweeps import Sweep
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import TaskRow
+from taskd.scheduler.context import EnsureLoaded, LeaderContext
+from taskd.scheduler.leader.lifecycle import TaskLifecycle
+from taskd.scheduler.leader.sweep_reads import read_arrays, read_end
+from taskd.scheduler.replication.standby_tracker import StandbyTracker
+from taskd.util.formats.limits import ENTRIES_MAX
+
+NAMED_MAX = 3  # The most tasks that one message lists by name.
+AT_ONCE = 1000  # Dependent tasks that are released or cancelled in one turn.
+PURGED = 0  # In place of the state of an upstream task that has no row any more.
+_ENDINGS: dict[int, str] = {
+    PURGED: "does not exist any more",
+    SUCCEEDED: "succeeded, and this task waited for a failure",
+    FAILED: "failed",
+    TIMED_OUT: "timed out",
+    CANCELLED: "was cancelled",
+    EXPIRED: "did not start before its deadline",
+}
+
+
+class _EndedUpstream(Struct, frozen=True):
+    """An upstream task that has ended, and whose dependents are still to be notified."""
+
+    id: bytes
+    state: int  # a final state, or PURGED
+    spec: TaskSpec | None  # if it is known
+    cursor: bytes = b""  # the last condition that was processed, if the dependents take several turns
+
+
+class Dependencies:
+    """The dependencies of one term. For `ensure_loaded`, see Leader."""
+
+    def __init__(
+        self, context: LeaderContext, lifecycle: TaskLifecycle, standbys: StandbyTracker, ensure_loaded: EnsureLoaded
+    ) -> None:
+        self._context = context
+        self._lifecycle = lifecycle
+        self._ensure_loaded = ensure_loaded
+        self._standbys = standbys
+        # Each element is (upstream id, allowed ends, dependent id), and stays until the dependent task has ended.
+        self._conditions = PackedSet(2 * ID_BYTES + 1)
+        # Each element is (dependent id, upstream id), and stays until the upstream task has ended.
+        self._unmet = PackedSet(2 * ID_BYTES)
+        self._ended_upstreams: deque[_EndedUpstream] = deque()
+        # Upstream tasks whose state must be read, because they may have ended already.
+        self._upstreams_to_read: dict[bytes, None] = {}
+        # Upstream tasks without a row here; another scheduler may still have the row.
+        self._missing_upstreams: dict[bytes, None] = {}
+        # By the id of an unfinished array: the ended upstream arrays of its sweep.
+        self._awaiting_retry: dict[bytes, dict[bytes, None]] = {}
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether there is more to do in the next turn."""
+        return bool(self._ended_upstreams)
+
+    def wait_text(self, task_id: bytes) -> str:
+        """What a task still waits for, in words."""
+        upstreams = [pair[ID_BYTES:] for pair in self._unmet.starting_with(task_id, NAMED_MAX + 1)]
+        more = " and others" if len(upstreams) > NAMED_MAX else ""
+        unknown = [upstream for upstream in upstreams if upstream in self._missing_upstreams]
+        if unknown:
+            return f"another scheduler, which is offline, may know how {short(unknown[0])} ended"
+        return f"it waits for the end of {', '.join(map(short, upstreams[:NAMED_MAX]))}{more}"
+
+    def is_needed(self, task_id: bytes) -> bool:
+        """Whether an unfinished task depends on the task `task_id`. An array and its entries are needed together."""
+        if not (is_array(task_id) or is_entry(task_id)):
+            return bool(self._conditions.starting_with(task_id, 1))
+        return any(
+            self._conditions.starting_with(prefix, 1) for prefix in (array_prefix_of(task_id), array_prefix(task_id))
+        )
+
+    def register(self, task_id: bytes, state: int, after: Iterable[Condition]) -> None:
+        """Register the conditions of an unfinished task."""
+        for condition in after:
+            self._conditions.add(_pack(condition, task_id))
+            if state == WAITING:
+                self._unmet.add(task_id + condition.id)
+                self._upstreams_to_read[condition.id] = None
+            else:
+                self._unmet.discard(task_id + condition.id)
+        self._lifecycle.has_dependents = True
+
+    def on_retried(self, array: bytes, now: float) -> None:
+        """Let the dependents of a retried sweep wait for it again, if they still wait for something else."""
+
+        def reopen(arrays: dict[bytes, TaskRow], now: float) -> None:
+            for upstream in arrays:
+                for _, dependent in map(_unpack, self._conditions.starting_with(upstream, ENTRIES_MAX)):
+                    if self._unmet.starting_with(dependent, 1):
+                        self._unmet.add(dependent + upstream)
+                        self._upstreams_to_read[upstream] = None
+
+        if self._unmet:
+            read_arrays(self._context, [array], reopen, now)
+
+    def end_turn(self, now: float) -> None:
+        """At the end of a turn: process new and ended tasks, and release or cancel their dependents."""
+        if self._missing_upstreams and self._standbys.has_all_commits(now):
+            self._upstreams_to_read |= self._missing_upstreams
+            self._missing_upstreams.clear()
+        notifications_left = AT_ONCE
+        while self._lifecycle.dependency_changes or (self._ended_upstreams and notifications_left > 0):
+            changed = self._lifecycle.dependency_changes
+            self._lifecycle.dependency_changes = []
+            for task in changed:
+                self._on_task_changed(task, now)
+            if self._ended_upstreams and notifications_left > 0:
+                notifications_left -= self._notify_dependents(self._ended_upstreams.popleft(), notifications_left, now)
+        unread = [task_id for task_id in self._upstreams_to_read if task_id not in self._lifecycle.tasks]
+        self._upstreams_to_read.clear()
+        if unread:
+            self._context.after_commit(partial(self._read_states, unread))
+        self._lifecycle.has_dependents = bool(self._conditions or self._awaiting_retry) or self.is_behind
+
+    def _read_states(self, ids: list[bytes], now: float) -> None:
+        self._context.read(lambda call: ReadStates(call, ids), partial(self._on_states_read, ids))
+
+    def _on_task_changed(self, task: Task, now: float) -> None:
+        """Register the conditions of an unfinished task.
+
+        For an ended task, drop them and have its dependents notified.
+        """
+        after = () if is_entry(task.id) else task.spec.after
+        if task.id in self._lifecycle.tasks:
+            self.register(task.id, task.state, after)
+            return
+        for condition in after:
+            self._conditions.discard(_pack(condition, task.id))
+            self._unmet.discard(task.id + condition.id)
+        if task.state < SUCCEEDED:
+            self._upstreams_to_read[task.id] = None  # Another scheduler has purged the task.
+        elif self._conditions.starting_with(task.id, 1):
+            self._on_upstream_ended(task.id, task.state, task.spec, now)
+        self._upstreams_to_read |= self._awaiting_retry.pop(task.id, {})
+        if task.spec.array is not None:  # Some entries of the array may never have been written.
+            conditions = self._conditions.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
+            self._upstreams_to_read.update((key[:ID_BYTES], None) for key in conditions)
+
+    def _on_states_read(self, ids: list[bytes], event: StatesRead, now: float) -> None:
+        """Process the states that were read for upstream tasks. The lifecycle reports later when the unfinished tasks
+        end."""
+        for task_id in ids:
+            state = event.states.get(task_id)
+            if state is not None:
+                if state >= SUCCEEDED:
+                    self._on_upstream_ended(task_id, state, None, now)
+            elif self._context.outbox.is_outdated(task_id, None):
+                self._upstreams_to_read[task_id] = None
+            elif (
+                is_entry(task_id)
+                and array_prefix_of(task_id) in self._lifecycle.task_cache.array_counts.unfinished_prefixes
+            ):
+                pass  # The entry is not written yet.
+            else:
+                self._on_missing(task_id, now)
+
+    def _on_upstream_ended(self, upstream: bytes, state: int, spec: TaskSpec | None, now: float) -> None:
+        """Queue an ended task for the notification of its dependents. For an array, first read its whole sweep."""
+        if is_array(upstream):
+            read_arrays(self._context, [upstream], partial(self._on_sweep_read, upstream), now)
+        else:
+            self._ended_upstreams.append(_EndedUpstream(upstream, state, spec))
+
+    def _on_sweep_read(self, upstream: bytes, rows: dict[bytes, TaskRow], now: float) -> None:
+        """Wait for an unfinished retry in the sweep of an ended upstream array, or read how the sweep has ended."""
+        sweep = Sweep(upstream, rows) if upstream in rows else None
+        if sweep is not None and sweep.unfinished:
+            self._awaiting_retry.setdefault(sweep.unfinished[0].id, {})[upstream] = None
+            self._lifecycle.has_dependents = True
+        elif sweep is not None and sweep.has_all_arrays:
+            read_end(self._context, sweep, partial(self._on_sweep_ended, upstream, sweep.first.spec))
+        else:
+            self._on_missing(upstream, now)
+
+    def _on_sweep_ended(self, upstream: bytes, spec: TaskSpec, state: int | None, now: float) -> None:
+        """Queue an ended sweep for the notification of its dependents.
+
+        `state` is None if some of its rows are missing.
+        """
+        if state is None:
+            self._on_missing(upstream, now)
+        else:
+            self._ended_upstreams.append(_EndedUpstream(upstream, state, spec))
+
+    def _on_missing(self, upstream: bytes, now: float) -> None:
+        """Treat an upstream task without a row as purged, unless an absent scheduler may still have the row."""
+        if self._standbys.has_all_commits(now):
+            self._ended_upstreams.append(_EndedUpstream(upstream, PURGED, None))
+        else:
+            self._missing_upstreams[upstream] = None
+
+    def _notify_dependents(self, ended: _EndedUpstream, count: int, now: float) -> int:
+        """Notify the next `count` dependents of an upstream task that has ended. Returns how many were found."""
+        upstream = ended.id
+        keys = self._conditions.starting_with(upstream, count, ended.cursor)
+        if len(keys) == count:
+            self._ended_upstreams.appendleft(replace(ended, cursor=keys[-1]))
+        dependents = [
+            (condition, task_id) for condition, task_id in map(_unpack, keys) if task_id + upstream in self._unmet
+        ]
+        has_succeeded = None if ended.state == PURGED else ended.state == SUCCEEDED
+
+        def notify(rows: dict[bytes, TaskRow], now: float) -> None:
+            """Cancel each dependent whose condition has failed, and release each one that waits for nothing else."""
+            now_utc = self._context.utc(now)
+            for condition, dependent in dependents:
+                task = self._lifecycle.tasks.get(dependent)
+                if task is None or task.state is not WAITING or not self._unmet.discard(dependent + upstream):
+                    continue  # The dependent task has ended meanwhile, or another leader has released it.
+                if not condition.holds(has_succeeded):
+                    reason = f"{_name_for(task.spec.owner, upstream, ended.spec)} {_ENDINGS[ended.state]}"
+                    self._lifecycle.finish(task, CANCELLED, now_utc, reason, "dependency")
+                elif not self._unmet.starting_with(dependent, 1):
+                    self._lifecycle.on_dependencies_met(task, now_utc)
+
+        self._ensure_loaded([dependent for _, dependent in dependents], notify, now)
+        return len(keys)
+
+
+def _pack(condition: Condition, dependent: bytes) -> bytes:
+    """Encode a condition as an element of `_conditions`: the upstream id, a byte of flags, and the dependent's id."""
+    allowed_ends = condition.allows_failure | condition.allows_success << 1
+    return condition.id + bytes((allowed_ends,)) + dependent
+
+
+def _unpack(key: bytes) -> tuple[Condition, bytes]:
+    """Decode an element of `_conditions` into the condition and the id of its dependent."""
+    allowed_ends = key[ID_BYTES]
+    condition = Condition(key[:ID_BYTES], allows_failure=bool(allowed_ends & 1), allows_success=bool(allowed_ends & 2))
+    return condition, key[ID_BYTES + 1 :]
+
+
+def short(task_id: bytes) -> str:
+    """The short name of a task for users; see `short_id` in client/arrays.py."""
+    return f"task {number_of(task_id)} of a sweep" if is_entry(task_id) else task_id.hex()[-8:]
+
+
+def _name_for(user: str, task_id: bytes, spec: TaskSpec | None) -> str:
+    """A task's short id, with its name if this user owns it. The names of other users' tasks may be hidden."""
+    if spec is not None and spec.owner == user and spec.name:
+        return f"{short(task_id)} ({spec.name})"
+    return short(task_id)

@@ -1,0 +1,130 @@
+"""Sends the tasks that placement chooses to their workers, and recalls tasks that have not started."""
+
+from __future__ import annotations
+
+from math import inf
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import ASSIGNED, encode
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import Assignment, Recall, Run
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.leader.lifecycle import TaskLifecycle
+from taskd.scheduler.leader.placement import place
+from taskd.scheduler.leader.placement_rules import PlacementRules
+from taskd.scheduler.leader.prefetch import misplaced, patience_s, prefetched
+from taskd.scheduler.leader.reservation import Reservation
+from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+
+RECALL_GAP_S = 0.1  # The shortest time between two searches for overdue tasks.
+# Bytes of specs in one Run message. This is far below a frame, so that a worker gets its first task soon.
+RUN_BYTES_MAX = 1 << 20
+
+
+class Dispatch:
+    """Turns the choices of placement into Run and Recall messages."""
+
+    def __init__(
+        self, context: LeaderContext, lifecycle: TaskLifecycle, registry: WorkerRegistry, rules: PlacementRules
+    ) -> None:
+        self._context = context
+        self._lifecycle = lifecycle
+        self._registry = registry
+        self._rules = rules
+
+    def hand_out(self, now_utc: float) -> None:
+        """Run one round of placement, and recall the unstarted tasks that should no longer wait at their workers."""
+        rules = self._rules
+        rules.review(now_utc)
+        for worker, tasks in rules.breakers.take_tasks_to_recall():
+            self.recall(worker, tasks)
+        self._place(now_utc)
+        rules.review(now_utc)
+        for reservation in rules.reservations.by_worker.values():
+            self._recall_from_reserved(reservation)
+        if not self._lifecycle.queue.stuck:
+            # No task is ready, so recall prefetched tasks that another worker could start.
+            for worker, tasks in misplaced(self._registry, self._rules):
+                self.recall(worker, tasks)
+
+    def recall_overdue(self, now_utc: float) -> float | None:
+        """Recall the tasks that have waited at a worker for too long. Their class is not prefetched until it has run
+        again, so they wait at the leader, in the right order.
+
+        Returns the seconds until the next task is overdue, or None if no task waits at a worker.
+        """
+        next_s = inf
+        for worker in self._registry:
+            if not worker.is_connected:
+                continue
+            overdue = []
+            for task in prefetched(worker):
+                assert task.scheduling_class is not None
+                if (left_s := patience_s(task, now_utc)) > 0:
+                    next_s = min(next_s, left_s)
+                else:
+                    task.scheduling_class.mean_s = None
+                    overdue.append(task)
+            self.recall(worker, overdue)
+        return None if next_s == inf else max(next_s, RECALL_GAP_S)
+
+    def _recall_from_reserved(self, reservation: Reservation) -> None:
+        """Recall the prefetched tasks that would delay the task for which this worker is reserved.
+
+        Nothing is recalled if that task is short, and so may itself wait at the worker (a load limit above 1).
+        """
+        worker = reservation.worker
+        if reservation.limit > 1 or worker.slots_taken <= worker.offer.slots:
+            return
+        beyond_slots = worker.in_slots[worker.offer.slots :]
+        waiting = [task for task in beyond_slots if task.state is ASSIGNED and not task.is_recalled]
+        self.recall(worker, [task for task in waiting if self._rules.reservations.blocks(task, worker)])
+
+    def _place(self, now_utc: float) -> None:
+        """Begin an attempt for each task that placement chooses, and send the attempts to their workers in batches."""
+        runs: dict[int, list[Assignment]] = {}
+        sizes: dict[int, int] = {}
+        begin = self._lifecycle.begin_attempt
+        settings = self._context.settings
+        placed = place(self._lifecycle.queue, self._registry, self._rules, settings.prefetch_s, settings.prefetch_max)
+        for task, worker in placed:
+            node_id = worker.node_id
+            key = begin(task, node_id, now_utc)
+            batch = runs.get(node_id)
+            if batch is None:
+                batch = []
+                runs[node_id] = batch
+                sizes[node_id] = 0
+            task.run_number = worker.runs_sent + 1
+            batch.append(Assignment(key, _spec_of_attempt(task)))
+            sizes[node_id] += len(task.spec_bytes)
+            if sizes[node_id] > RUN_BYTES_MAX:
+                self._send_run(worker, runs.pop(node_id))
+        for node_id, batch in runs.items():
+            self._send_run(self._registry.get_or_add(node_id), batch)
+        rates = self._registry.policy.rates
+        if queues := rates.take_placed():
+            self._context.after_commit(lambda now: rates.on_sent(queues, now))
+
+    def _send_run(self, worker: KnownWorker, batch: list[Assignment]) -> None:
+        worker.runs_sent += 1
+        self._context.outbox.send(worker.node_id, Run(self._context.term, tuple(batch)))
+
+    def recall(self, worker: KnownWorker, tasks: list[Task]) -> None:
+        """Ask the worker to give these attempts back, unless they have started."""
+        if not tasks or not worker.is_connected:
+            return
+        for task in tasks:
+            task.is_recalled = True
+        keys = tuple(task.key for task in tasks if task.key is not None)
+        self._context.outbox.send(worker.node_id, Recall(self._context.term, keys))
+
+
+def _spec_of_attempt(task: Task) -> bytes:
+    """The encoded spec for the newest attempt: the stored spec, with what earlier attempts have changed."""
+    spec = task.spec
+    # The worker cannot count restarts, because the number of an attempt also counts attempts that never started.
+    if spec.job_number and (restarts := task.record.restarts):
+        return encode(replace(spec, env={**spec.env, "SLURM_RESTART_COUNT": str(restarts)}))
+    return encode(spec) if spec.runs_alone else task.spec_bytes

@@ -1,0 +1,667 @@
+"""Why a task is waiting: one word from a fixed set, a sentence, and what every worker lacks for it.
+
+In this module, `able` are the workers that could run the task when idle, `position` is the number of ready tasks ahead
+of it, and `no_files` is the text for a worker that cannot reach the leader's file server.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from collections.abc import Iterable
+from difflib import get_close_matches
+from itertools import takewhile
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.core.tasks.arrays import number_of
+from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, Constraint, matches, mixes_size_and_number
+from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, Outcome, TaskState, decode_report
+from taskd.core.tasks.task import Task
+from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, WHY
+from taskd.errors import short_list
+from taskd.protocol.messages import NOTHING_OFFERED, AttemptProgress
+from taskd.scheduler.leader.arrays import Arrays
+from taskd.scheduler.leader.avoidance import avoids_for_s, avoids_since_utc
+from taskd.scheduler.leader.leader import Leader
+from taskd.scheduler.leader.memory_needs import MemoryNeeds
+from taskd.scheduler.leader.placement_rules import PlacementRule, PlacementRules
+from taskd.scheduler.leader.returns import NAMED_MAX
+from taskd.scheduler.leader.stalls import deadlock_of
+from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+from taskd.scheduler.scheduler import Scheduler
+
+_HAS_FILES = Constraint(FILES_LABEL, "has")
+_ENDINGS = {
+    Outcome.SIGNAL: "was ended by a signal",
+    Outcome.OOM: "ran out of memory",
+    Outcome.TIMEOUT: "took too long",
+    Outcome.LOST: "was lost with its worker",
+    Outcome.SPAWN_FAILED: "could not start",
+    Outcome.UNAVAILABLE: "was answered with 503, which uses no retry",
+}
+_KEPT_AWAY = {
+    PlacementRule.STATE: "has room, but lacks the newest state of the task",
+    PlacementRule.RETURN: "has just connected, so taskd briefly waits for the worker that may still run the task",
+    PlacementRule.AVOIDANCE: "has room, but the task has failed there",
+    PlacementRule.OBSTACLE: "has room, but could not start or serve such a task",
+    PlacementRule.MISS: "has room, but lacks its program",
+    PlacementRule.FAILURES: "has room, but receives only trial tasks: several such tasks in a row have failed there",
+    PlacementRule.MEMORY: "has a free slot, but too little memory",
+    PlacementRule.DELIVERIES: "has room, but earlier results of this user are not stored yet",
+    PlacementRule.RESERVATION: "is being emptied for a larger task",
+}
+
+
+class WorkerFit(Struct, frozen=True):
+    """Whether a task fits one worker, and why not. `ever`: the worker could run the task when idle and connected; None
+    if the worker is away and its offer is unknown."""
+
+    node_id: int
+    name: str
+    fits: bool
+    ever: bool | None
+    why: str
+    is_connected: bool = True
+    runs_as_owner: bool | None = None
+
+
+class WaitReason(Struct, frozen=True):
+    """Why a task waits. `until_utc` (UTC): when the reason ends by itself; `position`: how many ready tasks come first,
+    of those that a connected worker could run."""
+
+    reason: str
+    text: str
+    position: int | None = None
+    until_utc: float | None = None
+    fits: tuple[WorkerFit, ...] = ()
+
+
+def explain(scheduler: Scheduler, task: Task) -> WaitReason:
+    """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
+    NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
+    Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock, Assigned,
+    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay, StateElsewhere,
+    MayStillRun. An open array has the reason of its first entry that waits, or else Entries."""
+    if task.state is TaskState.WAITING and scheduler.leader is not None:
+        return WaitReason("Dependency", scheduler.leader.dependencies.wait_text(task.id))
+    if task.state is TaskState.OPEN and scheduler.leader is not None:
+        return _explain_array(scheduler, scheduler.leader.arrays, task)
+    if task.state is TaskState.SCHEDULED:
+        return WaitReason("BeginTime", "its start time (--at, --delay) has not come yet", until_utc=task.record.due_utc)
+    if task.state is TaskState.RETRYING:
+        last = task.record.attempts[-1]
+        how = "failed" if last.outcome is None else _ENDINGS.get(last.outcome, "failed")
+        return WaitReason(
+            "Backoff", f"attempt {last.number} {how}; it will be tried again", until_utc=task.record.due_utc
+        )
+    if task.record.attempts and task.key is not None:
+        why = _explain_open_attempt(scheduler, task)
+    else:
+        assert task.scheduling_class is not None
+        why = explain_ready(scheduler, task.scheduling_class, task)
+    why = _with_last_return(scheduler, task, why)
+    is_waiting = task.state in (TaskState.QUEUED, TaskState.ASSIGNED)
+    if is_waiting and scheduler.leader is not None and (awaited := scheduler.leader.rules.returns.awaited_text(task)):
+        return replace(why, text=f"{why.text}. {awaited}")
+    return why
+
+
+def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> WaitReason:
+    """Put a worker's error into the explanation, if that worker could not start the task and will try it again."""
+    attempts = task.record.attempts
+    last = next((attempt for attempt in reversed(attempts) if attempt.outcome is not None), None)
+    if last is None or last.outcome is not Outcome.RETURNED:
+        return why
+    error = decode_report(last.report).error
+    if error is None:
+        return why
+    text = f"{scheduler.registry.name_of(last.worker)} could not start it: {error.message}"
+    if why.reason == PlacementRule.OBSTACLE.value:
+        return replace(why, text=f"{text}. It is tried again after a pause")
+    if why.reason == "Assigned" and attempts[-1].worker == last.worker:
+        return replace(why, text=f"{text}. It was sent there again")
+    return why
+
+
+def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitReason:
+    """How far an open array is, and the reason of its first entry that waits."""
+    text = arrays.progress_text(array.id)
+    first = arrays.first_waiting(array.id)
+    if first is None:
+        return WaitReason("Entries", text)
+    if (entry := scheduler.task_cache.tasks.get(first)) is not None:
+        why = explain(scheduler, entry)
+    else:  # It has no row yet, or waits on disk, behind many other tasks.
+        why = explain_ready(scheduler, scheduler.task_cache.queue.class_of(array.spec))
+    return replace(why, text=f"{text}; number {number_of(first)}: {why.text}")
+
+
+def _explain_open_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
+    """What a task that was given to a worker is doing, or waiting for."""
+    attempt = task.record.attempts[-1]
+    worker = scheduler.registry.get(attempt.worker)
+    where = worker.name if worker is not None else str(attempt.worker)
+    if worker is None or not worker.is_connected:
+        then = "fails" if task.spec.on_lost == "fail" else "runs elsewhere"
+        text = f"{where} is not connected; if it does not come back, the task {then}"
+        return WaitReason("WorkerAway", text, until_utc=scheduler.gives_up_utc(task))
+    if task.progress is not None and task.progress.is_delivery:
+        is_cancelled = scheduler.leader is not None and scheduler.leader.was_cancelled_by_user(task)
+        advice = ". To discard its files, cancel it again" if is_cancelled else ""
+        return WaitReason("Delivery", f"its command has ended, and {where} {_phase_text(task.progress)}{advice}")
+    if task.state is TaskState.CANCELLING:
+        return WaitReason("Cancelling", f"it is being stopped on {where}")
+    if task.stopped_because:
+        return WaitReason("GivingWay", f"it is being stopped on {where}, and will resume: {task.stopped_because}")
+    if task.progress is not None and task.progress.phase:
+        reason = "Setup" if task.progress.is_setup else "Blocked"
+        return WaitReason(reason, f"{where} {_phase_text(task.progress)}")
+    if task.state is TaskState.RUNNING:
+        return _explain_running(task, where)
+    if text := _deadlock_text(scheduler, task):
+        return WaitReason("Deadlock", text)
+    return _explain_assigned(scheduler, task, worker)
+
+
+def _explain_assigned(scheduler: Scheduler, task: Task, worker: KnownWorker) -> WaitReason:
+    """Why a connected worker has not started a task that it was given."""
+    assert task.scheduling_class is not None
+    tasks_ahead = list(takewhile(lambda other: other is not task, worker.not_begun))
+    lacking = worker.short_of(task.scheduling_class, worker.begun + tasks_ahead)
+    if not lacking:
+        return WaitReason("Assigned", f"it was sent to {worker.name}, which has room for it and has not started it yet")
+    wanted = "a free slot" if lacking == ["slots"] else f"free {' and '.join(lacking)}"
+    text = f"it waits at {worker.name} for {wanted}"
+    if scheduler.leader is not None:
+        text = "; ".join([text, *_kept_away_texts(_kept_away(scheduler.leader.rules, task, scheduler.registry))])
+    return WaitReason("Assigned", text)
+
+
+def _deadlock_text(scheduler: Scheduler, task: Task | None) -> str:
+    """The deadlock that a task is in, in words; empty if it is in none."""
+    if scheduler.leader is None or task is None:
+        return ""
+    deadlock = deadlock_of(scheduler.leader, task)
+    if deadlock is None:
+        return ""
+    if deadlock.cap is not None:
+        kind, name = deadlock.cap
+        cap = "its owner's user_max" if kind == "user" else f"the {kind} {name}"
+        cure = "raise user_max" if kind == "user" else f"give the inner tasks another {kind}"
+        return (
+            f"a running task submitted it, and {cap} is full of tasks with unfinished tasks of their own. "
+            f"If they wait for those tasks, it is a deadlock: cancel one, or {cure}"
+        )
+    where = short_list(deadlock.workers, NAMED_MAX)
+    return (
+        f"a running task submitted it, and everything it could use is held by tasks with unfinished tasks of their own "
+        f"({len(deadlock.parents)} on {where}). "
+        "If they wait for those tasks, it is a deadlock: cancel one, or add slots"
+    )
+
+
+def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task: Task | None = None) -> WaitReason:
+    """Why the ready tasks of a scheduling class wait. `position` is slow to count, and is only given for a `task`."""
+    workers = sorted(scheduler.registry, key=lambda worker: worker.node_id)
+    no_files = f"cannot reach port {scheduler.leadership.files_port} of the leader for files: open it in the firewall"
+    fits = tuple(_fit(worker, scheduling_class, no_files) for worker in workers)
+    connected = [worker for worker in workers if worker.is_connected]
+    queue = scheduler.task_cache.queue
+    position = _queue_position(scheduler, task, scheduling_class, connected) if task is not None else None
+    able = [worker for worker in connected if worker.could_run(scheduling_class)]
+    if (why := _explain_no_worker(scheduling_class, connected, able, fits, no_files)) is not None:
+        return replace(why, position=position, fits=fits)
+    if queue.is_kept_back(scheduling_class):
+        text = "another scheduler is offline and may know that it has run, and on_lost is fail"
+        return WaitReason("MayHaveRun", text, position, queue.kept_until_utc, fits)
+    why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
+    if why.reason == "Resources" and (withheld := _withheld_gpus(connected, scheduling_class)):
+        why = replace(why, text=f"{why.text}; {withheld}")
+    if task is not None and scheduler.leader is not None and why.reason in ("Resources", "Reservation", "Share"):
+        return _with_holders(why, task, scheduling_class, able, scheduler.leader)
+    return why
+
+
+def _queue_position(
+    scheduler: Scheduler, task: Task, scheduling_class: SchedulingClass, connected: list[KnownWorker]
+) -> int | None:
+    """How many ready tasks come before this task."""
+    policy = scheduler.registry.policy
+
+    def compare(other: SchedulingClass) -> int:
+        """Which tasks of the class `other` come first: all (above 0), none (below 0), or those of a better rank (0)."""
+        # Tasks that no worker can run do not delay others. If no worker is connected, all tasks count.
+        if connected and not any(worker.could_run(other) for worker in connected):
+            return -1
+        if more := policy.priority(other) - policy.priority(scheduling_class):
+            return more
+        # With fair share, the tasks of other owners have no fixed place ahead of this task.
+        return -1 if policy.is_fair and other.owner != scheduling_class.owner else 0
+
+    return scheduler.task_cache.queue.position(task, compare)
+
+
+def _explain_no_worker(
+    scheduling_class: SchedulingClass,
+    connected: list[KnownWorker],
+    able: list[KnownWorker],
+    fits: tuple[WorkerFit, ...],
+    no_files: str,
+) -> WaitReason | None:
+    """Why no worker would take such a task even when idle. None if a worker would."""
+    if not connected:
+        return WaitReason("NoMatchingNode", _none_connected(fits))
+    of_type = [worker for worker in connected if scheduling_class.type in worker.types]
+    if not of_type:
+        hint = _suggest_type(scheduling_class.type, connected)
+        return WaitReason("NoHandler", f"no connected worker has a handler for {scheduling_class.type!r}{hint}")
+    if not able:
+        if withheld := _withheld_gpus(connected, scheduling_class):
+            return WaitReason("Resources", f"it waits while {withheld}")
+        return WaitReason("NoMatchingNode", _no_able_worker_text(of_type, scheduling_class, no_files))
+    if any(worker.may_take for worker in able):
+        return None
+    if closed := [worker for worker in able if worker.offer.closed and worker.drain_reason is None]:
+        texts = [f"{worker.name} is {worker.offer.closed}" for worker in closed]
+        return WaitReason("WorkerClosed", short_list(texts, NAMED_MAX))
+    return WaitReason("NoMatchingNode", "every worker that could run it is drained")
+
+
+def _with_holders(
+    why: WaitReason, waiting: Task, wanted: SchedulingClass, able: list[KnownWorker], leader: Leader
+) -> WaitReason:
+    """Extend an explanation by the other users who hold the resource that the waiting task lacks on most workers.
+
+    Only users who have held it for a minute are named. The text also says whether their tasks may be preempted.
+    """
+    able = [worker for worker in able if worker.may_take]
+    resource = _scarcest_resource(wanted, able)
+    amount_by_owner = Counter[str]()
+    held_s: dict[str, float] = {}
+    holding_tasks: list[Task] = []
+    now_utc = leader.rules.now_utc
+    for worker in able:
+        for task in worker.at_work:
+            owner = task.spec.owner
+            assert task.scheduling_class is not None
+            if owner == wanted.owner:
+                continue
+            amounts = {**worker.amounts(task.scheduling_class), "slots": THOUSANDTHS_PER_UNIT}
+            if amount := amounts.get(resource):
+                amount_by_owner[owner] += amount
+                holding_tasks.append(task)
+                held_s[owner] = max(held_s.get(owner, 0.0), now_utc - task.record.attempts[-1].dispatched_utc)
+    holder_texts = [
+        f"{owner} holds {_quantity(resource, amount)} (for {_rough_time(held_s[owner])})"
+        for owner, amount in amount_by_owner.most_common()
+        if held_s[owner] >= 60
+    ]
+    if not holder_texts:
+        return why
+    text = f"{why.text}; {short_list(holder_texts, NAMED_MAX)}"
+    if not_yet := leader.preemption.why_not_yet(waiting, holding_tasks, now_utc):
+        text += f"; {not_yet}"
+    if why.reason == "Reservation" or why.position == 0:
+        text += "; this task is next"
+    return replace(why, text=text)
+
+
+def _scarcest_resource(wanted: SchedulingClass, workers: list[KnownWorker]) -> str:
+    """The resource that such a task lacks on most workers. GPUs win a tie. "slots" if no resource is short."""
+    shortages = Counter[str]()
+    for worker in workers:
+        for name, amount in wanted.needs:
+            if worker.used.get(name, 0) + amount > worker.offer.capacity[name]:
+                shortages[name] += 1
+    return max(shortages, key=lambda name: (shortages[name], name == "gpus"), default="slots")
+
+
+def _rough_time(seconds: float) -> str:
+    """A duration of at least a minute, rounded down coarsely.
+
+    It must seldom change, because clients print each new text.
+    """
+    minutes = int(seconds // 60)
+    if minutes >= 60:
+        return f"over {minutes // 60} h"
+    if minutes >= 10:
+        return f"over {minutes // 10 * 10} min"
+    return "over 1 min"
+
+
+def _no_able_worker_text(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
+    """The text for tasks that none of these workers could run. It names the worker that lacks least."""
+    own_constraints = [constraint for constraint in scheduling_class.constraints if constraint != _HAS_FILES]
+
+    def is_forbidden(worker: KnownWorker) -> bool:
+        """Whether a security rule or the firewall keeps the task from this worker, and not a lack of resources."""
+        return _why_unable(worker, scheduling_class, no_files) in (*WHY.values(), no_files)
+
+    def closeness(worker: KnownWorker) -> list[int]:
+        """A sort key: the greater, the closer this worker comes to being able to run the task."""
+        met = sum(matches(constraint, worker.offer.labels) for constraint in own_constraints)
+        amounts = [worker.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs]
+        return [met, is_forbidden(worker), *amounts]
+
+    best = max(workers, key=closeness)
+    verb = "may" if is_forbidden(best) else "could ever"
+    text = f"no connected worker {verb} run it: {best.name} {_why_unable(best, scheduling_class, no_files)}"
+    if scheduling_class.needs_gpus and not any(worker.offer.full_capacity.get("gpus") for worker in workers):
+        text += ". If taskd has not found the GPUs of a machine, set [worker] gpus there"
+    return text
+
+
+def _explain_turn(
+    scheduler: Scheduler,
+    scheduling_class: SchedulingClass,
+    task: Task | None,
+    position: int | None,
+    fits: tuple[WorkerFit, ...],
+) -> WaitReason:
+    """Why a task waits although at least one worker is allowed to take it."""
+    if text := _deadlock_text(scheduler, task):
+        return WaitReason("Deadlock", text, fits=fits)
+    if (cap := scheduler.registry.policy.stopped_by(scheduling_class)) is not None:
+        return WaitReason(*_explain_cap(cap, scheduling_class, scheduler.registry), fits=fits)
+    able = [worker for worker in scheduler.registry if worker.is_connected and worker.could_run(scheduling_class)]
+    if scheduler.leader is not None and task is not None:
+        why = _explain_rules(scheduler.leader.rules, task, able, position, fits)
+        if why is not None:
+            return why
+    if text := _fair_share_text(scheduler, scheduling_class, able):
+        return WaitReason("Share", text, fits=fits)
+    if position and any(fit.fits for fit in fits):
+        return WaitReason("Priority", _come_first(position), position, fits=fits)
+    if any(fit.fits for fit in fits):
+        return WaitReason("Starting", "it will start in a moment", position, fits=fits)
+    text = "every worker that could run it is busy" + (f", and {_come_first(position)}" if position else "")
+    return WaitReason("Resources", text, position, fits=fits)
+
+
+def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass) -> str:
+    """A text that names the workers whose GPUs would suit these tasks but are not on offer now, and why; or empty."""
+    if not scheduling_class.needs_gpus and not scheduling_class.is_exclusive:
+        return ""
+    places = [
+        f"{worker.offer.withheld_because} on {worker.name}"
+        for worker in workers
+        if worker.offer.withheld_because and worker.could_run_later(scheduling_class)
+    ]
+    if not places:
+        return ""
+    return f"GPUs are {short_list(places, NAMED_MAX)}"
+
+
+def _explain_rules(
+    rules: PlacementRules, task: Task, able: list[KnownWorker], position: int | None, fits: tuple[WorkerFit, ...]
+) -> WaitReason | None:
+    """Explain a wait that is due to a reservation for this task, or to a rule that keeps it from workers with room.
+
+    Returns None if neither is the case.
+    """
+    rule_by_worker = _kept_away(rules, task, able)
+    reserved = rules.reservations.worker_for(task)
+    fits = _fits_under_rules(fits, rule_by_worker, reserved)
+    if reserved is not None and rules.reservations.by_worker[reserved].is_pinned:
+        owners = sorted({other.spec.owner for other in reserved.at_work if other.stopped_because})
+        text = f"it is next: tasks of {short_list(owners, NAMED_MAX) or 'others'} on {reserved.name} are giving way"
+        return WaitReason("Preemption", text, position, fits=fits)
+    awaited_worker = rules.awaited_by(task)
+    if awaited_worker is not None and awaited_worker not in rule_by_worker:
+        text = f"it waits for {awaited_worker.name}, the only worker with the newest state of its directory"
+        if awaited_worker not in able and awaited_worker.offer.withheld_because:
+            text += f". Its GPUs are {awaited_worker.offer.withheld_because}"
+            text += ". If that worker is stopped, the task starts from its last copy"
+        return WaitReason(PlacementRule.STATE.value, text, position, fits=fits)
+    if full := [worker for worker, rule in rule_by_worker.items() if rule is PlacementRule.MEMORY]:
+        return WaitReason("Memory", _memory_text(rules.memory, task, full), position, fits=fits)
+    if delivering := [worker for worker, rule in rule_by_worker.items() if rule is PlacementRule.DELIVERIES]:
+        return WaitReason("Deliveries", _deliveries_text(task.spec.owner, delivering), position, fits=fits)
+    if reserved is not None:
+        return WaitReason("Reservation", f"{reserved.name} is being emptied for it", position, fits=fits)
+    if not rule_by_worker:
+        return None
+    rule = next(iter(rule_by_worker.values()))
+    until_utc = avoids_since_utc(task) + avoids_for_s(task) if rule is PlacementRule.AVOIDANCE else None
+    awaited = "the end of a pause" if rule is PlacementRule.OBSTACLE else "another worker"
+    return WaitReason(
+        rule.value, f"it waits for {awaited}: {'; '.join(_kept_away_texts(rule_by_worker))}", position, until_utc, fits
+    )
+
+
+def _fits_under_rules(
+    fits: tuple[WorkerFit, ...], rule_by_worker: dict[KnownWorker, PlacementRule], reserved: KnownWorker | None
+) -> tuple[WorkerFit, ...]:
+    """Correct `fits` for the workers that a rule keeps the task from, and for the worker that is reserved for it."""
+    texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in rule_by_worker.items()}
+    if reserved is not None:
+        texts[reserved.node_id] = "is being emptied for it"
+    return tuple(replace(fit, fits=False, why=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
+
+
+def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
+    """The text for a task that waits until these workers have uploaded earlier results of its owner."""
+    own = (task for worker in workers for task in worker.deliveries.values() if task.spec.owner == owner)
+    if any(task.progress is not None and task.progress.is_store_full for task in own):
+        return f"the file store has no room for earlier results of {owner}: use taskd clean, or raise files_max"
+    return (
+        f"earlier results of {owner} are still being uploaded from {short_list([it.name for it in workers], NAMED_MAX)}"
+    )
+
+
+def _memory_text(memory: MemoryNeeds, task: Task, full: list[KnownWorker]) -> str:
+    """The text for a task that cannot use the free slots of the workers `full`, because they lack memory."""
+    estimate = memory.estimate(task)
+    size = f"{estimate / (1 << 30):,.1f} GiB"
+    if task.needs_whole_machine:
+        return "it was killed twice for lack of memory, and waits to run alone on the largest machine"
+    if not estimate:
+        return f"other tasks need the memory of {short_list([worker.name for worker in full], NAMED_MAX)}"
+    if task.spec.entry is None or estimate == task.record.memory_bytes:
+        return f"it was killed for lack of memory, and waits for {size}, or for a whole machine"
+    rooms = [f"{worker.name} has room for {len(worker.entries_of(task.spec.entry.array))}" for worker in full]
+    return f"tasks of this sweep need about {size}; {short_list(rooms, NAMED_MAX)}"
+
+
+def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]) -> dict[KnownWorker, PlacementRule]:
+    """The workers that have capacity for a task, each with the rule that keeps the task away."""
+    assert task.scheduling_class is not None
+    with_room = [worker for worker in workers if worker.may_take and worker.could_start(task.scheduling_class)]
+    return {worker: rule for worker in with_room if (rule := rules.rule_against(task, worker)) is not None}
+
+
+def _kept_away_texts(against: dict[KnownWorker, PlacementRule]) -> list[str]:
+    return [f"{worker.name} {_KEPT_AWAY[rule]}" for worker, rule in against.items()][:NAMED_MAX]
+
+
+def _explain_cap(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> tuple[str, str]:
+    """The reason and the text for a queue or limit that lets none of these tasks start."""
+    kind, name = cap
+    if kind == "user":
+        policy = registry.policy
+        if resource := policy.beyond_user_max(scheduling_class, even_alone=True):
+            return "UserMax", f"it cannot start until this limit is raised: {policy.user_max_text(resource)}"
+        return "UserMax", policy.user_max_text(policy.beyond_user_max(scheduling_class))
+    if kind == "rate":
+        rate = registry.policy.queues[name].rate
+        return "QueueRate", f"its queue {name} starts one task every {1 / (rate or 1):.3g} s"
+    if kind == "queue":
+        settings = registry.policy.queues[name]
+        if settings.paused:
+            return (
+                "QueuePaused",
+                f"its queue {name} is paused, until somebody resumes it: taskd queue resume {shlex.quote(name)}",
+            )
+        return "QueueFull", f"its queue {name} runs at most {settings.at_once} at once, and that limit is reached"
+    return "Limit", _limit_text(name, scheduling_class, registry)
+
+
+def _limit_text(name: str, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> str:
+    """How many tasks hold the limit `name`, and which owner has most of them."""
+    holders = registry.limit_holders()[name]
+    ((main_owner, count),) = holders.most_common(1)
+    total = holders.total()
+    tasks = "1 task holds it" if total == 1 else f"{total} tasks hold it"
+    whose = f"{count} of them are"
+    if count == total:
+        whose = "all of them are" if total > 1 else "it is"
+    return f"it waits for the limit {name}:{dict(scheduling_class.limits)[name]}: {tasks}, {whose} {main_owner}'s"
+
+
+def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[KnownWorker]) -> str:
+    """A text that names the owners who may go first because they use no more than this owner; or an empty text."""
+    policy = scheduler.registry.policy
+    if not policy.is_fair:
+        return ""
+    scheduler.registry.count_totals()
+    own = policy.share(scheduling_class.owner)
+    priority = policy.priority(scheduling_class)
+    rivals: dict[str, float] = {}  # the share of each owner who waits for the same workers
+    for other in scheduler.task_cache.queue.waiting():
+        if other.owner == scheduling_class.owner or policy.priority(other) != priority:
+            continue
+        may_start = policy.stopped_by(other) is None
+        if may_start and any(worker.could_run(other) for worker in able):
+            rivals[other.owner] = policy.share(other.owner)
+    least = sorted((share, owner) for owner, share in rivals.items() if share <= own)[:NAMED_MAX]
+    if not least:
+        return ""
+    shares = ", ".join(f"{owner} {share:.0%}" for share, owner in least)
+    owner = scheduling_class.owner
+    return (
+        f"the next free slot goes to the user with the smallest share: {owner} has {own:.0%} of the cluster, {shares}"
+    )
+
+
+def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
+    """Whether such a task fits this worker now, and whether it would run there as its owner's own user."""
+    offer = worker.offer
+    runs_as_owner = offer.labels.get(SUBMITTERS_LABEL) == "yes" or offer.task_user == scheduling_class.owner
+    fit = _capacity_fit(worker, scheduling_class, no_files)
+    return fit if offer == NOTHING_OFFERED else replace(fit, runs_as_owner=runs_as_owner)
+
+
+def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
+    """Whether this worker could start such a task now, or ever, with the reason in words."""
+    offer = worker.offer
+    why_unable = _why_unable(worker, scheduling_class, no_files)
+    if not worker.is_connected:
+        could_ever_fit = None if offer == NOTHING_OFFERED else not why_unable
+        why = "is not connected" + (f", and {why_unable}" if could_ever_fit is False else "")
+        return WorkerFit(worker.node_id, worker.name, fits=False, ever=could_ever_fit, why=why, is_connected=False)
+    if why_unable:
+        why = why_unable
+    elif worker.drain_reason is not None:
+        why = "is drained" + (f": {worker.drain_reason}" if worker.drain_reason else "")
+    elif offer.closed:
+        why = f"is {offer.closed}"
+    elif not worker.could_run(scheduling_class):  # The worker lacks only the withheld GPUs.
+        why = f"has {_amount('gpus', offer.withheld_gpus + offer.draining_gpus)} of its GPUs {offer.withheld_because}"
+    elif scheduling_class.is_notify:
+        if worker.could_start(scheduling_class):
+            return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has room")
+        why = f"is already sending {worker.notifying} messages"
+    elif worker.slots_taken >= offer.slots and not worker.could_start(scheduling_class):
+        why = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
+    elif worker.load_with(scheduling_class) > 1:
+        why = _scarce_resources(worker, scheduling_class)
+    else:
+        return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has room")
+    return WorkerFit(worker.node_id, worker.name, fits=False, ever=not why_unable, why=why)
+
+
+def _scarce_resources(worker: KnownWorker, scheduling_class: SchedulingClass) -> str:
+    """A text with the free amount of each resource of which the worker has too little left for such a task."""
+
+    def free(name: str) -> int:
+        return worker.offer.capacity.get(name, 0) - worker.used.get(name, 0)
+
+    scarce = [name for name, amount in worker.needs_of(scheduling_class) if amount > free(name)]
+    if not scarce:
+        scarce = ["cpus"]  # A task that asks for no cpus takes one slot's share of them.
+    return ", ".join(f"has {_quantity(name, max(0, free(name)))} free" for name in scarce)
+
+
+def _why_unable(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> str:
+    """Why the worker could not run such a task even when idle. Empty if it could.
+
+    These are the rules of `KnownWorker.could_run` in words, the most helpful first. Withheld GPUs count as present.
+    """
+    offer = worker.offer
+    if scheduling_class.type not in worker.types:
+        return f"does not run type {scheduling_class.type!r}"
+    if unmet := [constraint for constraint in scheduling_class.constraints if not matches(constraint, offer.labels)]:
+        return no_files if _HAS_FILES in unmet else _unmet_text(unmet, offer.labels)
+    capacity = offer.full_capacity
+    if short := [(name, amount) for name, amount in scheduling_class.needs if capacity.get(name, 0) < amount]:
+        return ", ".join(
+            f"has {_quantity(name, capacity.get(name, 0))} (the task needs {_amount(name, amount)})"
+            for name, amount in short
+        )
+    if scheduling_class.is_exclusive and worker.is_too_large_for(scheduling_class):
+        return "has more CPUs or GPUs than one user may hold (user_max)"
+    if not offer.slots and not offer.closed:
+        return "has no slots"
+    return next((why for kind, why in WHY.items() if kind & worker.refused_kinds & scheduling_class.kinds), "")
+
+
+def _explain_running(task: Task, worker: str) -> WaitReason:
+    progress = task.progress
+    if progress is None or not progress.line:
+        return WaitReason("Running", f"it runs on {worker}")
+    return WaitReason("Running", f"it runs on {worker}: {progress.line}")
+
+
+def _phase_text(progress: AttemptProgress) -> str:
+    text = progress.text if progress.fraction is None else f"{progress.text}: {progress.fraction:.0%}"
+    return f"{text}: no progress for {progress.idle_s} s" if progress.idle_s else text
+
+
+def _unmet_text(unmet: list[Constraint], labels: dict[str, str]) -> str:
+    """Why a worker does not meet these constraints."""
+    for constraint in unmet:
+        if constraint.op == "has" and all(key.startswith(PYTHON_LABEL) for key in constraint.keys):
+            return "does not have Python " + " or ".join(key.removeprefix(PYTHON_LABEL) for key in constraint.keys)
+        if mixes_size_and_number(constraint, labels):
+            label = f"{constraint.key}={labels[constraint.key]}"
+            return f"has {label}, which cannot be compared with {constraint.values[0]}: only one of them has a unit"
+    return "does not meet: " + ", ".join(constraint.text for constraint in unmet)
+
+
+def _none_connected(fits: tuple[WorkerFit, ...]) -> str:
+    """The text for a cluster without connected workers. It names the absent workers that could run the task."""
+    able = [fit.name for fit in fits if fit.ever]
+    return "no worker is connected" + (f"; {', '.join(able[:NAMED_MAX])} could run it" if able else "")
+
+
+def _come_first(position: int) -> str:
+    return "1 task comes first" if position == 1 else f"{position} tasks come first"
+
+
+def _quantity(name: str, thousandths: int) -> str:
+    """For example "no GPU", "2 CPUs" or "4.0 GiB of memory"."""
+    noun = {"cpus": "CPU", "gpus": "GPU", "slots": "slot"}.get(name)
+    if not thousandths:
+        return f"no {noun or name}"
+    amount = _amount(name, thousandths)
+    if noun is None:
+        return f"{amount} of {name}"
+    return f"{amount} {noun}" if thousandths == THOUSANDTHS_PER_UNIT else f"{amount} {noun}s"
+
+
+def _amount(name: str, thousandths: int) -> str:
+    """An amount of a resource as text, such as "2" or "4.0 GiB"."""
+    units = thousandths / THOUSANDTHS_PER_UNIT
+    return f"{round(units / (1 << 30), 2):,} GiB" if name == "memory" else f"{units:g}"
+
+
+def _suggest_type(wanted: str, workers: list[KnownWorker]) -> str:
+    """A hint with the offered types that differ only in their module, or else with the most similar type."""
+    offered = sorted({type for worker in workers for type in worker.types})
+    _, _, function = wanted.rpartition(".")
+    in_other_modules = [type for type in offered if type.split(".")[-1] == function]
+    close = in_other_modules or get_close_matches(wanted, offered, n=1)
+    return f"; did you mean {' or '.join(map(repr, close[:NAMED_MAX]))}?" if close else ""

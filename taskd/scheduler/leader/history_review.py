@@ -1,0 +1,142 @@
+"""Bounds the history: unmarks the notable tasks that are a year old, or that exceed their owner's quota of rows.
+
+A finished task with the *mark* `notability` is *notable*, and is not purged (tasks/history.py).
+
+The review deletes nothing. A task without the mark is purged like any other, `finished_age_max` after this last change.
+All arrays of a sweep lose the mark in one commit, so a change of leaders cannot leave a part of a sweep behind.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable
+from functools import partial
+
+from taskd.core.effects import ReadNotable
+from taskd.core.events import NotableRead
+from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.history import HAS_FILES, ORDINARY, WITHOUT_FILES, NotableRow
+from taskd.core.tasks.sweeps import Sweep
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import CommitId, TaskRow
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.disk.version_vector import VersionVector
+from taskd.scheduler.leader.retention import Retention
+from taskd.scheduler.leader.sweep_reads import count_entries, read_arrays
+
+ROWS_AT_ONCE = 200  # Whole rows that one step reads.
+
+
+class HistoryReview:
+    """One pass over the notable tasks: those with files from the newest on, then the others.
+
+    Each step reads a page of them, or takes some marks away.
+    """
+
+    def __init__(
+        self, context: LeaderContext, retention: Retention, is_merging: Callable[[], bool], now: float
+    ) -> None:
+        settings = context.settings
+        self._context = context
+        self._is_merging = is_merging
+        self._counted_before_utc = context.utc(now) - settings.finished_age_max_s  # Younger tasks stay in any case.
+        self._expired_before_utc = context.utc(now) - settings.history_age_max_s
+        self._expired_commits = VersionVector(retention.commits_older_than(settings.history_age_max_s))
+        self._marks_left = deque((HAS_FILES, WITHOUT_FILES))
+        self._cursor = b""  # where the next page with the first of these marks begins
+        self._kept_rows = Counter[str]()  # by owner
+        self._judged_arrays: set[bytes] = set()
+        # The tasks and sweeps that lose their mark: for each of their rows, the commit that was judged.
+        self._to_unmark = deque[dict[bytes, CommitId]]()
+
+    @property
+    def is_over(self) -> bool:
+        return not self._marks_left and not self._to_unmark
+
+    def step(self, then: Callable[[float], None], now: float) -> None:
+        """Take the next step, and call `then`."""
+        if self._to_unmark:
+            self._unmark_some(then, now)
+            return
+        before = self._cursor
+        notability = self._marks_left[0]
+        self._context.read(lambda call: ReadNotable(call, notability, before), partial(self._on_page, then))
+
+    def _on_page(self, then: Callable[[float], None], page: NotableRead, now: float) -> None:
+        """Decide which tasks and sweeps in a page of notable rows lose their mark, then call `then`.
+
+        Sweeps need further reads, so the page is cut off after ROWS_AT_ONCE arrays.
+        """
+        rows = [row for row in page.rows if 0 < row.finished_s < self._counted_before_utc]
+        array_ids = [row.id for row in rows if is_array(row.id)]
+        self._cursor = page.before or b""
+        if len(array_ids) > ROWS_AT_ONCE:
+            del array_ids[ROWS_AT_ONCE:]
+            rows = [row for row in rows if row.id >= array_ids[-1]]
+            self._cursor = array_ids[-1]
+        elif page.before is None:
+            self._marks_left.popleft()
+
+        def on_arrays(arrays: dict[bytes, TaskRow], now: float) -> None:
+            count_entries(self._context, arrays.values(), partial(judge, arrays), now)
+
+        def judge(arrays: dict[bytes, TaskRow], entry_counts: dict[bytes, int], now: float) -> None:
+            for row in rows:
+                if not is_array(row.id):
+                    self._judge_task(row)
+                elif row.id in arrays and row.id not in self._judged_arrays:
+                    self._judge_sweep(Sweep(row.id, arrays), entry_counts)
+            then(now)
+
+        read_arrays(self._context, array_ids, on_arrays, now)
+
+    def _judge_task(self, row: NotableRow) -> None:
+        """Queue a task for unmarking if it has expired, or does not fit into its owner's quota."""
+        if self._is_expired(row) or not self._charge_quota(row.owner, 1):
+            self._to_unmark.append({row.id: row.commit_id})
+
+    def _judge_sweep(self, sweep: Sweep, entry_counts: dict[bytes, int]) -> None:
+        """Queue all arrays of a sweep for unmarking if all have expired, or if the sweep exceeds its owner's quota.
+
+        A sweep with an unfinished or recently finished array is left alone.
+        """
+        arrays = [part.row for part in sweep.parts]
+        self._judged_arrays.update(row.id for row in arrays)
+        if not all(0 < row.finished_s < self._counted_before_utc for row in arrays):
+            return
+        row_count = sum(1 + entry_counts[row.id] for row in arrays)
+        if all(map(self._is_expired, arrays)) or not self._charge_quota(arrays[0].owner, row_count):
+            self._to_unmark.append({row.id: row.commit_id for row in arrays})
+
+    def _is_expired(self, row: NotableRow | TaskRow) -> bool:
+        """Whether a task is too old for the history, both by the clock and by the running time of leaders."""
+        return row.finished_s < self._expired_before_utc and self._expired_commits.covers(row.commit_id)
+
+    def _charge_quota(self, owner: str, row_count: int) -> bool:
+        """Charge these rows to their owner's quota if they fit, and return whether they did.
+
+        Rows that do not fit are not charged, so a sweep that is too large displaces no older task.
+        """
+        if self._kept_rows[owner] + row_count > self._context.settings.history_rows_max:
+            return False
+        self._kept_rows[owner] += row_count
+        return True
+
+    def _unmark_some(self, then: Callable[[float], None], now: float) -> None:
+        """Remove the mark from the next batch of queued tasks and sweeps, then call `then`.
+
+        A task or sweep that has changed since it was judged is left to the next review.
+        """
+        groups = [self._to_unmark.popleft() for _ in range(min(ROWS_AT_ONCE, len(self._to_unmark)))]
+
+        def unmark(rows: dict[bytes, TaskRow], now: float) -> None:
+            for group in groups:
+                is_unchanged = group == {task_id: rows[task_id].commit_id for task_id in group if task_id in rows}
+                if is_unchanged and not self._is_merging():
+                    for task_id in group:
+                        task = Task.from_row(rows[task_id])
+                        task.notability = ORDINARY
+                        self._context.outbox.amend(task)
+            then(now)
+
+        self._context.read_rows([task_id for group in groups for task_id in group], unmark, now)

@@ -1,0 +1,782 @@
+"""The leader accepts submissions, sends attempts to workers and records their results. It exists for one term.
+
+lifecycle.py decides the states of a task, placement.py its worker, and election.py which scheduler leads. This module
+connects them to the messages of workers. Placement runs once for all events of a turn, in `end_turn`.
+
+A worker's *foreign* attempts were assigned by another leader, whose rows have not been merged yet.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from taskd.core import events as ev
+from taskd.core.deadlines import Deadlines, earliest
+from taskd.core.effects import AnnounceNode, Log, Reply
+from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.backlog import Backlog
+from taskd.core.tasks.bounds import bounded_end, check_spec_size
+from taskd.core.tasks.spec import CANCELLING, RUNNING, Outcome, TaskState
+from taskd.core.tasks.task import Task
+from taskd.errors import Conflict, DiskFull, InvalidRequest, NoLeader, NotFound, TooLarge
+from taskd.protocol import messages as msg
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.leader.admission import Admission
+from taskd.scheduler.leader.arrays import Arrays
+from taskd.scheduler.leader.at_most_once import AtMostOnceGuard
+from taskd.scheduler.leader.dependencies import Dependencies
+from taskd.scheduler.leader.dispatch import Dispatch
+from taskd.scheduler.leader.failing_workers import FailingWorkers
+from taskd.scheduler.leader.job_counter import with_job_number
+from taskd.scheduler.leader.late_results import LateResults
+from taskd.scheduler.leader.lifecycle import TaskLifecycle
+from taskd.scheduler.leader.missing_inputs import judge_missing_inputs
+from taskd.scheduler.leader.placement_rules import PlacementRules
+from taskd.scheduler.leader.policy import SchedulingPolicy
+from taskd.scheduler.leader.preemption import Preemption
+from taskd.scheduler.leader.prefetch import RECALL_WAITED_S
+from taskd.scheduler.leader.purge import Purger
+from taskd.scheduler.leader.reconcile import Reconciler
+from taskd.scheduler.leader.retention import Retention
+from taskd.scheduler.leader.schedules import Schedules
+from taskd.scheduler.leader.task_cache import TaskCache
+from taskd.scheduler.leader.worker_expiry import PRUNE_S, WorkerExpiry
+from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+from taskd.scheduler.replication.merger import Merger
+from taskd.scheduler.replication.standby_tracker import StandbyTracker
+
+AWAIT_WORKERS_S = 2.0  # A new leader waits this long for connected workers to report what they already run.
+REVIEW_S = RECALL_WAITED_S  # So a review sees each prefetched task before it is overdue.
+_SPAWN_FAILED = Outcome.SPAWN_FAILED  # Looked up once, because that is slow.
+
+
+class Leader:
+    """The state of one term as leader."""
+
+    def __init__(self, context: LeaderContext) -> None:
+        self.context = context
+        self.term = context.term
+        self.outbox = context.outbox
+        self.is_stopping = False
+        self.policy = SchedulingPolicy()
+        self.policy.configure(context.settings)
+        self.registry = WorkerRegistry(self.policy, trusts_workers=context.settings.trust_workers_about_users)
+        for row in context.common.nodes.workers():
+            self.registry.load_row(row)
+        self.task_cache = TaskCache(context)
+        self.lifecycle = TaskLifecycle(context, self.task_cache)
+        self.rules = PlacementRules(self.task_cache, self.registry)
+        self.is_handing_out = False  # whether handing out tasks was allowed in the last turn
+        self.admission = Admission(context, self.task_cache.counts)
+        self._node = context.common.node
+        self._connected = context.common.connected
+        self._nodes = context.common.nodes
+        # These parts exchange rows with other schedulers.
+        self.worker_expiry = WorkerExpiry(context, self.registry)
+        self._reconciler = Reconciler(context, self.lifecycle, self.registry)
+        self.merger = Merger(context, self.worker_expiry.on_row_merged, self._reconciler)
+        self.standbys = StandbyTracker(context, self.merger, self._on_merged)
+        # These parts process results.
+        self._retention = Retention(context)
+        self.failing_workers = FailingWorkers(self.rules.breakers, self.task_cache, self.registry)
+        self.arrays = Arrays(context, self.lifecycle, self.failing_workers, self._room_for_entries, self._cancel)
+        # The attempts to acknowledge in this turn, by worker.
+        self._to_acknowledge: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)
+        self._late_results = LateResults(
+            context,
+            self.lifecycle,
+            self.registry,
+            self.standbys,
+            self._retention,
+            self.ensure_loaded,
+            acknowledged=self._to_acknowledge,
+            on_finished=self.on_finished,
+        )
+        self._at_most_once = AtMostOnceGuard(context, self.task_cache.queue, self.standbys)
+        # These parts decide which tasks start.
+        self.dependencies = Dependencies(context, self.lifecycle, self.standbys, self.ensure_loaded)
+        self._dispatch = Dispatch(context, self.lifecycle, self.registry, self.rules)
+        self.preemption = Preemption(context, self.task_cache.queue, self.registry, self.rules)
+        self._awaited_workers: dict[int, None] = {}  # workers whose report placement waits for
+        self._registering: dict[int, msg.Register] = {}  # by worker: a report that waits for a read from disk
+        self.schedules = Schedules(context)
+        self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
+        self._purger = Purger(
+            self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy, self.standbys.has_all_commits
+        )
+        self._being_retried: dict[int, set[bytes]] = {}  # by call: the tasks whose rows are being read for a retry
+        # For each disconnected worker: when its open attempts count as lost.
+        self._grace_deadlines: Deadlines[int] = Deadlines()
+        # The later deadline for attempts that have run for long.
+        self._long_task_deadlines: Deadlines[int] = Deadlines()
+        self._timers: Deadlines[str] = Deadlines()
+        self._calls_awaiting_read: dict[int, None] = {}  # client calls that wait for a read from disk
+
+    def ensure_loaded(
+        self, ids: list[bytes], then: Callable[[dict[bytes, msg.TaskRow], float], None], now: float
+    ) -> None:
+        """Load the unfinished tasks among `ids` into memory, then call `then`. It gets all rows that were read,
+        including those of finished tasks."""
+
+        def found(rows: dict[bytes, msg.TaskRow], now: float) -> None:
+            for row in rows.values():
+                self.task_cache.load_back(row)
+            self.arrays.write_absent((task_id for task_id in ids if task_id not in rows), now)
+            then(rows, now)
+
+        self.context.read_rows(ids, found, now, but=self.lifecycle.tasks)
+
+    # -- The start of a term -------------------------------------------------------------------------------------------
+
+    def load(self, backlog: Backlog, now: float) -> None:
+        """Load the unfinished tasks. Open attempts wait for their workers to reconnect."""
+        for task in self.lifecycle.load(backlog, self.context.utc(now)):
+            worker = self.registry.get_or_add(task.record.attempts[-1].worker)
+            worker.assign(task)
+        for dependent in backlog.dependents:
+            self.dependencies.register(dependent.id, dependent.state, dependent.after)
+
+    def begin(self, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
+        """Start to lead, after everything is loaded. `others` are the connected schedulers. For `is_behind`, see
+        at_most_once.py."""
+        self._remember_schedulers(now)
+        self.worker_expiry.drop_former_workers([self.context.common.node, *others])
+        for node in others:
+            if not self._nodes.is_scheduler(node.node_id):
+                self._nodes.write_scheduler(node, self.context.utc(now))
+        if others:
+            self.standbys.expect([node.node_id for node in others], now)
+        elif self.standbys.away(now):
+            self.standbys.expect_nobody(now)
+        self._at_most_once.begin(now + self.context.settings.restart_grace_s, is_behind=is_behind)
+        for worker in self.registry:
+            if worker.assigned:
+                self._start_grace_period(worker, self.context.settings.restart_grace_s, now)
+        for node_id, node in self._connected.items():
+            if "worker" in node.roles:
+                self._pause_placement_for(node_id, now)
+        self._retention.begin(now)
+        self._timers.set("purge", now + self.context.settings.purge_wait_s)
+        self._timers.set("review", now + REVIEW_S)
+        self._timers.set("tidy", now + PRUNE_S)
+
+    def close(self) -> None:
+        """Stop, because another scheduler leads. Reads that are in progress are ignored."""
+        self.context.is_over = True
+        self.standbys.answer_waiting_calls(is_closing=True)
+        for call in self._calls_awaiting_read:
+            self.outbox.at_once(Reply(call, NoLeader()))
+
+    def _pause_placement_for(self, node_id: int, now: float) -> None:
+        """Pause placement until this worker has reported its attempts and their results."""
+        if not self._awaited_workers:
+            self._timers.set("await", now + AWAIT_WORKERS_S)
+        self._awaited_workers[node_id] = None
+
+    def _resume_placement_for(self, node_id: int) -> None:
+        """Let placement stop waiting for this worker's report."""
+        self._awaited_workers.pop(node_id, None)
+
+    # -- Peers ---------------------------------------------------------------------------------------------------------
+
+    def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
+        """Handle a closed connection. A worker's tasks may still run, so wait for it unless it stopped in good
+        order."""
+        self._resume_placement_for(event.node_id)
+        self._registering.pop(event.node_id, None)
+        worker = self.registry.get(event.node_id)
+        if worker is None or not worker.is_connected:
+            return
+        worker.on_disconnected(self.context.utc(now), has_stopped=event.is_orderly)
+        self.worker_expiry.remember(worker, now)
+        kind = "node.stopped" if event.is_orderly else "node.lost"
+        self.outbox.after_durable(AnnounceNode(kind, worker.node_id, event.reason))
+        if event.is_orderly:
+            self._log("info", "worker left", worker=worker.name, reason=event.reason)
+            self._declare_lost(worker, worker.assigned.values(), "its worker stopped", "worker_stopped", now)
+        else:
+            self._log("warning", "worker lost", worker=worker.name, reason=event.reason, open=len(worker.assigned))
+            self._start_grace_period(worker, self.context.settings.worker_grace_s, now)
+
+    def _start_grace_period(self, worker: KnownWorker, grace_s: float, now: float) -> None:
+        """Set the deadlines of a disconnected worker. Its attempts count as lost after `grace_s`, or later if they have
+        run for long."""
+        for task in worker.assigned.values():
+            task.unreachable_since_utc = task.unreachable_since_utc or self.context.utc(now)
+        self._grace_deadlines.set(worker.node_id, now + grace_s)
+        if self._long_task_deadlines.get(worker.node_id) is None:
+            self._long_task_deadlines.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
+
+    def _is_worth_waiting(self, task: Task, now: float) -> bool:
+        """Whether the disconnected worker of this task gets more time. A new attempt would waste the work of a task
+        that has run for long, and a cancelled task gets no new attempt that could return its files."""
+        started_utc = task.record.attempts[-1].started_utc
+        if task.state is CANCELLING:
+            return bool(started_utc and task.spec.files is not None and task.spec.files.fetch)
+        return task.state is RUNNING and self.context.utc(now) - started_utc > self.context.settings.long_task_grace_s
+
+    def _declare_lost(self, worker: KnownWorker, tasks: Iterable[Task], reason: str, cause: str, now: float) -> None:
+        """End these tasks' attempts on this worker as lost. `reason` is for users, and `cause` for the metrics."""
+        for task in list(tasks):
+            worker.release(task)
+            self.lifecycle.lose_attempt(task, reason, cause, self.context.utc(now))
+
+    # -- Workers' messages ---------------------------------------------------------------------------------------------
+
+    def on_register(self, sender: int, message: msg.Register, now: float) -> None:
+        """Register a worker, after loading the tasks of the commands that it still runs.
+
+        If those commands were declared lost, their tasks may be only on disk. They must be in memory first, because the
+        worker reports starts, copies and results as soon as it is registered.
+        """
+        if self._connected_worker(sender) is not None:
+            self._register(sender, message, now)  # It was not away.
+            return
+
+        def loaded(rows: dict[bytes, msg.TaskRow], now: float) -> None:
+            newest = self._registering.get(sender)  # The worker may have left or reconnected during the read.
+            if newest is not None and newest.adoptable == message.adoptable:
+                self._register(sender, self._registering.pop(sender), now)
+
+        self._registering[sender] = message
+        self.ensure_loaded([key.task_id for key in message.adoptable], loaded, now)
+        if sender in self._registering:
+            self._pause_placement_for(sender, now)
+
+    def _register(self, sender: int, message: msg.Register, now: float) -> None:
+        """Accept a worker's registration, and reconcile the attempts that it reports with our own records.
+
+        Attempts that the worker no longer has are lost; unwanted ones are cancelled.
+        """
+        term = self.term
+        node = self._connected.get(sender)
+        if node is None:
+            return  # The worker disconnected while this message waited.
+        self._resume_placement_for(sender)
+        worker = self.registry.get_or_add(sender)
+        worker.on_registered(node, message.offer, self.context.utc(now))
+        worker.adoptable = frozenset(message.adoptable)
+        self._grace_deadlines.clear(sender)
+        self._long_task_deadlines.clear(sender)
+        self.worker_expiry.remember(worker, now)
+        self.outbox.send(sender, msg.Registered(term))
+        if message.unacknowledged:
+            # The results follow at once. Their tasks must not be handed out again before that.
+            self._pause_placement_for(sender, now)
+        held = set(message.held)
+        reported = {*held, *message.unacknowledged}
+        self.rules.breakers.on_resumed(worker)
+        lost = [task for task in worker.assigned.values() if task.key not in reported]
+        self._declare_lost(worker, lost, "its worker has lost it", "worker_restarted", now)
+        self._reconcile(worker, (*message.held, *message.unacknowledged), now)
+        for task in worker.assigned.values():
+            if task.key in held:
+                task.unreachable_since_utc = 0.0
+            # `run_number` and `is_recalled` refer to the worker's previous connection.
+            task.run_number = 0
+            task.is_recalled = False
+        self.preemption.on_registered(worker)
+        self._at_most_once.on_attempts_reported(
+            (*reported, message.newest) if message.newest is not None else reported, now
+        )
+        foreign_task_ids = [key.task_id for key in worker.foreign_attempts]
+        if foreign_task_ids:
+            self._pause_placement_for(sender, now)
+            self.ensure_loaded(foreign_task_ids, partial(self._reconcile_again, worker), now)
+        if worker.drain_reason is not None:
+            self._dispatch.recall(worker, worker.not_begun)
+        self._log("info", "worker registered", worker=worker.name, node=sender, slots=message.offer.slots)
+        self.outbox.after_durable(AnnounceNode("node.up", sender, worker.name))
+
+    def _reconcile(self, worker: KnownWorker, held: tuple[msg.AttemptKey, ...], now: float) -> None:
+        """Reconcile the attempts that a worker holds, and cancel the unwanted attempts."""
+        unwanted = self._reconciler.reconcile_attempts(worker, held, now)
+        if not worker.is_connected:
+            return
+        cancelled = tuple(key for key in unwanted if self.lifecycle.task_of_open_attempt(key) is not None)
+        if cancelled:
+            self.outbox.send(worker.node_id, msg.Cancel(self.term, cancelled))
+        given_up = tuple(key for key in unwanted if self.lifecycle.task_of_open_attempt(key) is None)
+        if given_up:
+            self.outbox.send(worker.node_id, msg.Cancel(self.term, given_up, is_given_up=True))
+
+    def _reconcile_again(self, worker: KnownWorker, rows: dict[bytes, msg.TaskRow], now: float) -> None:
+        """Reconcile the worker's unknown attempts again, now that their tasks are in memory."""
+        if worker.is_connected:
+            self._resume_placement_for(worker.node_id)
+            self._reconcile(worker, tuple(worker.foreign_attempts), now)
+
+    def on_offering(self, sender: int, message: msg.Offering, now: float) -> None:
+        """Apply a worker's new offer of slots and resources, or put it into the worker's pending registration."""
+        worker = self._connected_worker(sender)
+        if worker is not None:
+            worker.set_offer(message.offer)
+        elif sender in self._registering:
+            self._registering[sender] = replace(self._registering[sender], offer=message.offer)
+
+    def on_usage(self, sender: int, message: msg.Usage, now: float) -> None:
+        worker = self._connected_worker(sender)
+        if worker is not None:
+            worker.usage = message
+
+    def on_inventory(self, sender: int, message: msg.Inventory, now: float) -> None:
+        """A worker lists all its attempts. An attempt that it has received and does not list is lost."""
+        worker = self._connected_worker(sender)
+        if worker is None:
+            return
+        reported = set(message.keys)
+        sent = [task for task in worker.assigned.values() if task.run_number <= message.runs_seen]
+        lost = [task for task in sent if task.key not in reported]
+        self._declare_lost(worker, lost, "its worker has lost it", "worker_forgot", now)
+
+    def on_started(self, sender: int, message: msg.Started, now: float) -> None:
+        """Record the starts, progress and memory use that a worker reports.
+
+        An attempt that only uploads its results frees its slot. A new start may let the worker download a later input.
+        """
+        now_utc = self.context.utc(now)
+        for started in message.attempts:
+            task = self.lifecycle.task_of_open_attempt(started.key)
+            is_new = task is not None and task.state is TaskState.ASSIGNED and started.started_utc > 0
+            self.lifecycle.on_started(started, now_utc)
+            if task is None:
+                continue
+            worker = self.registry.get_or_add(task.record.attempts[-1].worker)
+            if started.memory_bytes:
+                self.rules.memory.on_measured(task, started.memory_bytes)
+            if started.progress is not None and started.progress.is_delivery:
+                worker.begin_delivery(task)
+            elif is_new and (archives := self.rules.downloads.choose(task, worker)):
+                self.outbox.send(worker.node_id, msg.DownloadAhead(self.term, archives))
+
+    def on_finished(self, sender: int, message: msg.Finished, now: float) -> None:
+        """Record results. They are acknowledged when the changes are durable, unless they need rows that are
+        missing."""
+        worker = self._connected_worker(sender)
+        if worker is None:
+            return  # The worker will register again and resend the results.
+        self._resume_placement_for(sender)
+        now_utc = self.context.utc(now)
+        worker.reported_utc = now_utc
+        acknowledged = self._to_acknowledge[sender]
+        late: list[msg.AttemptEnded] = []
+        for ended in map(bounded_end, message.attempts):
+            task = self.lifecycle.task_of_open_attempt(ended.key)
+            if task is None:
+                late.append(ended)
+                continue
+            # The attempt's worker is the sender, unless the worker came back under another node id.
+            self.registry.get_or_add(task.record.attempts[-1].worker).release(task)
+            judged = self.rules.memory.on_ended(task, worker, ended, now_utc) if task.spec.type == "command" else ended
+            if judged.outcome == _SPAWN_FAILED:
+                judged = judge_missing_inputs(task, judged, self.context, self.standbys, now)
+            judged = self.rules.returns.on_ended(task, judged, now, now_utc)
+            self.lifecycle.on_ended(task, judged, now_utc)
+            self.rules.on_ended(task, now)
+            if ended.started_utc:
+                worker.advanced_utc = now_utc
+                worker.last_end_utc = max(worker.last_end_utc, ended.ended_utc)
+            acknowledged.append(ended.key)
+        if late:
+            self._late_results.process(sender, late, now)
+
+    def _connected_worker(self, node_id: int) -> KnownWorker | None:
+        worker = self.registry.get(node_id)
+        return worker if worker is not None and worker.is_connected else None
+
+    # -- Clients -------------------------------------------------------------------------------------------------------
+
+    def on_submitted(self, event: ev.Submitted, now: float) -> None:
+        """Take all tasks of a submission, or none."""
+        if event.run is not None and not self.schedules.should_start(event.run):
+            self.outbox.after_durable(Reply(event.call, Conflict("the schedule has changed")))
+            return
+        try:
+            for new in event.tasks:
+                check_spec_size(new.spec, new.spec_bytes)
+                if self.policy.user_max:
+                    self.policy.check_user_max(new.spec)
+        except (TooLarge, InvalidRequest) as error:
+            self.outbox.after_durable(Reply(event.call, error))
+            return
+        refusal = self.admission.admit(event, now)
+        if refusal is not None:
+            self.outbox.after_durable(Reply(event.call, refusal))
+            return
+        retried = [new.spec.retry_of for new in event.tasks if new.spec.retry_of]
+        if retried:  # The original tasks are read first, because they record their retry in the same commit.
+            self._calls_awaiting_read[event.call] = None
+            self._being_retried[event.call] = set(retried)
+            self.admission.reserve(event)
+            ids = [*retried, *(new.id for new in event.tasks)]
+            self.context.read_rows(ids, partial(self._accept_retries, event), now, but=self.lifecycle.tasks)
+        else:
+            self._accept(event, now)
+
+    def limits_in_use(self) -> set[str]:
+        """The names of all limits of tasks that wait for a worker or run."""
+        waiting = {name for scheduling_class in self.lifecycle.queue.waiting() for name, _ in scheduling_class.limits}
+        return waiting | {name for kind, name in self.policy.in_use if kind == "limit"}
+
+    def _accept_retries(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
+        """Accept a submission of manual retries, now that the original tasks are read, and link each original to its
+        retry.
+
+        The submission is rejected if it retries an array that already has another retry.
+        """
+        del self._calls_awaiting_read[event.call]
+        del self._being_retried[event.call]
+        self.admission.release(event)
+        for new in event.tasks:
+            old = self.lifecycle.tasks.get(new.spec.retry_of) or rows.get(new.spec.retry_of)
+            is_known = new.id in rows or new.id in self.lifecycle.tasks
+            has_other_retry = old is not None and old.retried_as not in (b"", new.id)
+            if is_array(new.id) and not is_known and has_other_retry:
+                self.outbox.after_durable(Reply(event.call, Conflict("somebody else has just retried this sweep")))
+                return
+        self._accept(event, now, rows)
+        self._link_originals(event, rows, now)
+
+    def _link_originals(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
+        """Record in each original task which of the submitted tasks retries it."""
+        for new in event.tasks:
+            task = self.lifecycle.tasks.get(new.spec.retry_of)
+            row = rows.get(new.spec.retry_of)
+            # An old array may be part of a young sweep. It can be written, because a purge reads its row again.
+            if row is not None and (is_array(row.id) or not self._retention.may_be_purged(row)):
+                task = Task.from_row(row)
+            if task is not None:
+                self.lifecycle.link_retry(task, new.id)
+                if is_array(task.id):
+                    self.dependencies.on_retried(task.id, now)
+
+    def _accept(self, event: ev.Submitted, now: float, rows: Container[bytes] = ()) -> None:
+        """Accept the tasks, except the ids in `rows`. Those tasks were already submitted by an identical request, and
+        have ended since."""
+        now_utc = self.context.utc(now)
+        tasks = [with_job_number(new, self.context.common, now_utc) for new in event.tasks]
+        known = []
+        for new in tasks:
+            is_accepted = new.id not in rows and self.lifecycle.accept(new, now_utc)
+            if not is_accepted:
+                known.append(new.id)
+        if event.run is not None:
+            self.schedules.on_started(event.run, now)
+        self.outbox.after_durable(Reply(event.call, known, promises=True))
+
+    def on_cancel_requested(self, event: ev.CancelRequested, now: float) -> None:
+        """Cancel tasks for a client, and reply with the ids of those that were unfinished.
+
+        If the user has cancelled all of them before, their workers are also told to stop waiting for them.
+        """
+        self._calls_awaiting_read[event.call] = None
+
+        def cancelled(found: list[bytes], now: float) -> None:
+            del self._calls_awaiting_read[event.call]
+            self.outbox.after_durable(Reply(event.call, found))
+
+        tasks = [task for task in map(self.lifecycle.tasks.get, event.ids) if task is not None]
+        # A request that also names new tasks, such as a sweep after its retry, does not count as a second cancel.
+        if event.is_by_id and all(map(self.was_cancelled_by_user, tasks)):
+            self._repeat_cancels(tasks, now)
+        for task in tasks:
+            task.is_cancelled_by_user = True
+        self._cancel(event.ids, event.user, cancelled, now)
+
+    def was_cancelled_by_user(self, task: Task) -> bool:
+        """Whether a client has asked this leader to cancel the task, or its array."""
+        array = self.lifecycle.tasks.get(task.spec.entry.array) if task.spec.entry is not None else None
+        return task.is_cancelled_by_user or (array is not None and array.is_cancelled_by_user)
+
+    def _repeat_cancels(self, cancelled: list[Task], now: float) -> None:
+        """Pass on to workers that a user has cancelled these tasks a second time. An array stands for its entries.
+
+        If a worker is away and only its longer grace period is left, its cancelled attempts are declared lost at once.
+        """
+        by_worker: dict[int, dict[msg.AttemptKey, Task]] = {}
+        for task in cancelled:
+            targets = [task]
+            if task.spec.array is not None:
+                targets = [entry for worker in self.registry for entry in worker.entries_of(task.id)]
+            for target in targets:
+                if target.key is not None:
+                    by_worker.setdefault(target.record.attempts[-1].worker, {})[target.key] = target
+        for node_id, tasks in by_worker.items():
+            if self._connected_worker(node_id) is not None:
+                self.outbox.send(node_id, msg.Cancel(self.term, tuple(tasks), is_repeated=True))
+            elif self._long_task_deadlines.get(node_id) is not None and self._grace_deadlines.get(node_id) is None:
+                self._declare_lost(
+                    self.registry.get_or_add(node_id), tasks.values(), "its worker is gone", "worker_lost", now
+                )
+
+    def _cancel(self, ids: list[bytes], user: str, then: Callable[[list[bytes], float], None], now: float) -> None:
+        """Cancel the unfinished tasks among `ids` for `user`, then call `then` with their ids."""
+        self.ensure_loaded(ids, lambda rows, now: then(self._cancel_loaded(ids, user, now), now), now)
+
+    def _cancel_loaded(self, ids: list[bytes], user: str, now: float) -> list[bytes]:
+        """Cancel the tasks among `ids` that are in memory, and tell their workers. Returns the ids of these tasks."""
+        found: list[bytes] = []
+        by_worker: dict[int, list[msg.AttemptKey]] = {}
+        for task_id in ids:
+            task = self.lifecycle.tasks.get(task_id)
+            if task is None:
+                continue
+            found.append(task_id)
+            is_new = not task.record.cancel_wanted
+            self.lifecycle.cancel(task, self.context.utc(now), user)
+            if is_new and task.key is not None:
+                by_worker.setdefault(task.record.attempts[-1].worker, []).append(task.key)
+        for node_id, keys in by_worker.items():
+            if self._connected_worker(node_id) is not None:
+                self.outbox.send(node_id, msg.Cancel(self.term, tuple(keys)))
+            elif self._long_task_deadlines.get(node_id) is not None and self._grace_deadlines.get(node_id) is None:
+                # The worker is away, in its longer grace period. Check again whether its tasks are worth the wait.
+                self._grace_deadlines.set(node_id, now)
+        return found
+
+    def on_requeue_requested(self, event: ev.RequeueRequested, now: float) -> None:
+        self._pass_to_workers(event.call, [msg.Preempt(self.term, key) for key in event.keys])
+
+    def on_signal_requested(self, event: ev.SignalRequested, now: float) -> None:
+        self._pass_to_workers(
+            event.call, [msg.Signal(self.term, key, event.number, event.target) for key in event.keys]
+        )
+
+    def on_enter_requested(self, event: ev.EnterRequested, now: float) -> None:
+        """Ask a worker to connect a client's stream to a running attempt, as for `taskd exec`."""
+        self._pass_to_workers(event.call, [msg.Enter(self.term, event.key, event.stream)])
+
+    def _pass_to_workers(self, call: int, messages: Iterable[msg.Preempt | msg.Signal | msg.Enter]) -> None:
+        """Send each message to the worker of its attempt, if the attempt is open and the worker is connected."""
+        reached = []
+        for message in messages:
+            task = self.lifecycle.task_of_open_attempt(message.key)
+            worker = self._connected_worker(task.record.attempts[-1].worker) if task is not None else None
+            if worker is not None:
+                self.outbox.send(worker.node_id, message)
+                reached.append(message.key.task_id)
+        self.outbox.after_durable(Reply(call, reached))
+
+    def on_drain_requested(self, event: ev.DrainRequested, now: float) -> None:
+        """Drain a worker and recall the tasks that it has not started, or resume the worker."""
+        worker = self.registry.get(event.node_id)
+        if worker is None:
+            self.outbox.after_durable(Reply(event.call, NotFound(f"no worker has the node id {event.node_id}")))
+            return
+        worker.drain(event.reason)
+        self.worker_expiry.remember(worker, now)
+        if event.reason is None:
+            self.rules.breakers.on_resumed(worker)
+        else:
+            self._dispatch.recall(worker, worker.not_begun)
+        self.outbox.after_durable(Reply(event.call, None))
+        kind = "node.resumed" if event.reason is None else "node.drained"
+        self.outbox.after_durable(AnnounceNode(kind, worker.node_id, event.reason or ""))
+
+    def on_forget_requested(self, event: ev.ForgetRequested, now: float) -> None:
+        """Forget a node that is away. Its attempts are not waited for any more."""
+        worker = self.registry.get(event.node_id)
+        if worker is not None and event.node_id not in self._connected:
+            self._declare_lost(worker, worker.assigned.values(), "its worker was forgotten", "worker_lost", now)
+        self.worker_expiry.on_forget_requested(event, now)
+
+    def on_metadata_change_requested(self, event: ev.MetadataChangeRequested, now: float) -> None:
+        """Store and apply the settings of a queue, or a schedule."""
+        metadata = self.context.common.metadata
+        now_utc = self.context.utc(now)
+        try:
+            metadata.change(
+                event.kind, event.owner, event.name, event.value, now_utc, may_use_reserve=event.may_use_reserve
+            )
+        except DiskFull as error:
+            self.outbox.after_durable(Reply(event.call, error))
+        else:
+            self.outbox.after_durable(Reply(event.call, None, promises=True))
+
+    def _apply_queue_settings(self, now: float) -> None:
+        """Apply queue settings that a client or a merge has changed. Recall prefetched tasks of paused or limited
+        queues."""
+        metadata = self.context.common.metadata
+        if self._metadata_version == metadata.version:
+            return
+        self._metadata_version = metadata.version
+        before = self.policy.queues
+        self.policy.load(metadata.of("queue"), now)
+        if self.policy.queues == before:
+            return
+        self.lifecycle.queue.unpark(list(self.lifecycle.queue.parked))
+        self.lifecycle.queue.mark_all_fresh()
+        paused = {name for name, queue in self.policy.queues.items() if queue.may_stop_tasks}
+        if not paused:
+            return
+        for worker in self.registry:
+            self._dispatch.recall(worker, [task for task in worker.not_begun if task.spec.queue in paused])
+
+    def on_settings_changed(self) -> None:
+        """Apply the new settings, and let placement reconsider all waiting tasks."""
+        self.policy.configure(self.context.settings)
+        self.lifecycle.queue.unpark(list(self.lifecycle.queue.parked))
+        self.lifecycle.queue.mark_all_fresh()
+
+    # -- What other leaders have decided -------------------------------------------------------------------------------
+
+    def _room_for_entries(self, owner: str) -> int | None:
+        """How many entries this owner's arrays may get now. None during a merge, which may bring entries."""
+        if self.merger.is_busy:
+            return None
+        if self.is_stopping or self.outbox.is_disk_low:
+            return 0
+        return self.admission.room_for_entries(owner)
+
+    def _on_merged(self, now: float) -> None:
+        """A merge is complete: reconcile the attempts that the other scheduler gave to workers."""
+        self._remember_schedulers(now)  # The other scheduler may have forgotten some of us.
+        for worker in self.registry:
+            self._reconcile(worker, tuple(worker.foreign_attempts), now)
+            if worker.assigned and not worker.is_connected and self._grace_deadlines.get(worker.node_id) is None:
+                self._start_grace_period(worker, self.context.settings.restart_grace_s, now)
+
+    def _remember_schedulers(self, now: float) -> None:
+        """Store that this scheduler and its standbys are in sync now, and which commits they have."""
+        self._nodes.write_scheduler(self._node, self.context.utc(now), self.outbox.version_vector.commit_ids())
+        self.standbys.remember_all(now)
+
+    # -- Placing -------------------------------------------------------------------------------------------------------
+
+    def end_turn(self, now: float) -> None:
+        """At the end of a turn: acknowledge results, run the timers that are due, and hand out tasks."""
+        for node_id, keys in self._to_acknowledge.items():
+            if keys:
+                self.outbox.send(node_id, msg.Acknowledged(self.term, tuple(keys)))
+        self._to_acknowledge.clear()
+        # Timers run before placement, because a task that has just expired must not start.
+        now_utc = self.context.utc(now)
+        has_overdue_timers = self.lifecycle.tick(now_utc)
+        if self.task_cache.array_counts.dirty:
+            self.arrays.end_turn(now)
+        if self.lifecycle.has_dependents or self.dependencies.is_behind:
+            self.dependencies.end_turn(now)
+        self._at_most_once.end_turn(now)
+        self._apply_queue_settings(now)
+        if self.policy.queues:
+            self.lifecycle.queue.unpark([("rate", queue) for queue in self.policy.rates.take_due(now)])
+        self.schedules.end_turn(now)
+        self.rules.reservations.release_outdated()  # A holder may have been cancelled, or a worker lost.
+        queue = self.lifecycle.queue
+        may_hand_out = not (self.is_stopping or self._awaited_workers or has_overdue_timers)
+        self.is_handing_out = may_hand_out
+        while True:
+            if may_hand_out and (self.registry.with_new_capacity or queue.fresh):
+                self._dispatch.hand_out(now_utc)
+            self.task_cache.end_turn(now)
+            # Placement can move spilled tasks to the head of a queue, or end a reservation. Then it runs again.
+            if not (may_hand_out and (self.registry.with_new_capacity or queue.fresh)):
+                break
+
+    # -- Time ----------------------------------------------------------------------------------------------------------
+
+    def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
+        """When tick has something to do, monotonic."""
+        timers_utc = earliest(self.task_cache.timers.next(), self.schedules.next_due_utc())
+        return earliest(
+            self._grace_deadlines.next(),
+            self._long_task_deadlines.next(),
+            self._timers.next(),
+            self._at_most_once.next_deadline,
+            self.policy.rates.next_deadline() if self.policy.queues else None,
+            now if self.dependencies.is_behind else None,
+            None if timers_utc is None else timers_utc - utc_offset_s,
+        )
+
+    def tick(self, now: float) -> None:
+        """Run the periodic jobs that are due, and declare attempts lost whose worker has stayed away for too long."""
+        for timer in self._timers.pop_due(now):
+            if timer == "await":
+                self._awaited_workers.clear()
+            elif timer == "review":
+                self._timers.set("review", now + REVIEW_S)
+                if self.is_handing_out:
+                    self.preemption.tick(self.context.utc(now))
+                self.rules.tick(now, self.context.utc(now))
+                self._recall_overdue(now)
+            elif timer == "overdue":
+                self._recall_overdue(now)
+            elif timer == "tidy":
+                self._timers.set("tidy", now + PRUNE_S)
+                self._remember_schedulers(now)
+                self.worker_expiry.prune(now)
+            else:
+                self._purge(now)
+        for node_id in (*self._grace_deadlines.pop_due(now), *self._long_task_deadlines.pop_due(now)):
+            self._on_grace_expired(node_id, now)
+
+    def _on_grace_expired(self, node_id: int, now: float) -> None:
+        """Declare the attempts of an absent worker lost. Long tasks are spared while their own grace period lasts."""
+        worker = self.registry.get(node_id)
+        if worker is None:
+            return  # The worker was forgotten.
+        if node_id in self._registering:  # The worker is back, and only waits for our disk.
+            self._grace_deadlines.set(node_id, now + REVIEW_S)
+            return
+        spares_long_tasks = self._long_task_deadlines.get(node_id) is not None
+        lost = list(worker.assigned.values())
+        if spares_long_tasks:
+            lost = [task for task in lost if not self._is_worth_waiting(task, now)]
+        if lost or not spares_long_tasks:
+            self._log("warning", "worker declared lost", worker=worker.name, open=len(lost))
+        self._declare_lost(worker, lost, "its worker is gone", "worker_lost", now)
+
+    def _recall_overdue(self, now: float) -> None:
+        """Recall the tasks that have waited at a worker for too long, and set the timer for the next check."""
+        if (next_s := self._dispatch.recall_overdue(self.context.utc(now))) is not None:
+            self._timers.set("overdue", now + next_s)
+
+    def _purge(self, now: float) -> None:
+        """Take the next step in deleting old finished tasks.
+
+        If more is left to do, the next step follows in a second.
+        """
+        self._timers.set("purge", now + self.context.settings.purge_wait_s)
+        self._retention.advance_leader_time(now)
+        self._purger.step(lambda now: self._timers.set("purge", now + 1.0), now)
+
+    def _is_in_use(self, task_id: bytes) -> bool:
+        """Whether a task must not be purged now."""
+        is_changing = task_id in self.lifecycle.tasks or task_id in self.outbox
+        is_retried = any(task_id in ids for ids in self._being_retried.values())
+        return is_changing or is_retried or self.dependencies.is_needed(task_id)
+
+    def gives_up_utc(self, task: Task) -> float | None:
+        """When the open attempt of this task counts as lost, UTC. Only for a task whose worker is away."""
+        node_id = task.record.attempts[-1].worker
+        due = self._grace_deadlines.get(node_id)
+        if due is None or self._is_worth_waiting(task, due):
+            due = self._long_task_deadlines.get(node_id)
+        return None if due is None else self.context.utc(due)
+
+    def _log(self, level: str, event: str, **fields: object) -> None:
+        self.outbox.after_durable(Log(level, event, fields))
+
+
+ON_CLIENT: dict[type[ev.Event], Callable[[Leader, Any, float], None]] = {
+    ev.Submitted: Leader.on_submitted,
+    ev.CancelRequested: Leader.on_cancel_requested,
+    ev.RequeueRequested: Leader.on_requeue_requested,
+    ev.SignalRequested: Leader.on_signal_requested,
+    ev.EnterRequested: Leader.on_enter_requested,
+    ev.DrainRequested: Leader.on_drain_requested,
+    ev.ForgetRequested: Leader.on_forget_requested,
+    ev.MetadataChangeRequested: Leader.on_metadata_change_requested,
+}
+ON_WORKER: dict[type[msg.Message], Callable[[Leader, int, Any, float], None]] = {
+    msg.Inventory: Leader.on_inventory,
+    msg.Started: Leader.on_started,
+    msg.Finished: Leader.on_finished,
+    msg.Offering: Leader.on_offering,
+    msg.Usage: Leader.on_usage,
+}

@@ -1,0 +1,497 @@
+"""The state changes of the leader's tasks, from acceptance to the end. Every change is written to the outbox.
+
+task_cache.py decides which tasks are in memory and which are only on disk.
+
+Tasks use the wall clock, and connections the monotonic clock.
+
+An attempt is *open* until it has an outcome. A *copy* is a checkpoint of the directory of a task with `resume`.
+"""
+
+from __future__ import annotations
+
+from taskd.core.effects import AnnounceNode
+from taskd.core.events import NewTask
+from taskd.core.tasks import retry
+from taskd.core.tasks.arrays import array_prefix_of, is_entry
+from taskd.core.tasks.backlog import Backlog
+from taskd.core.tasks.checkpoints import record_copies
+from taskd.core.tasks.history import notability_of
+from taskd.core.tasks.spec import (
+    ASSIGNED,
+    CANCELLED,
+    CANCELLING,
+    EXPIRED,
+    FAILED,
+    NO_REPORT,
+    OPEN,
+    QUEUED,
+    REPORTS_KEPT,
+    RETRYING,
+    RETURNS_KEPT,
+    RUNNING,
+    SCHEDULED,
+    SUCCEEDED,
+    TIMED_OUT,
+    WAITING,
+    WORKER_RESTARTED,
+    Attempt,
+    Outcome,
+    ReasonCode,
+    Record,
+    TaskState,
+    decode_report,
+    is_lost_with_shared_process,
+)
+from taskd.core.tasks.task import Task
+from taskd.core.tasks.timers import Due
+from taskd.protocol.messages import NO_PROGRESS, AttemptEnded, AttemptKey, AttemptStarted, CopyStatus, TaskRow
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.leader.task_cache import TaskCache
+
+# Enum members are looked up once, because that is slow (see the states in spec.py).
+_OUTCOMES = {int(outcome): outcome for outcome in Outcome}
+REASON_CHARS_MAX = 200
+_OK = Outcome.OK
+_EXCEPTION = Outcome.EXCEPTION
+_LOST = Outcome.LOST
+_PREEMPTED = Outcome.PREEMPTED
+_RETURNED = Outcome.RETURNED
+_UNAVAILABLE = Outcome.UNAVAILABLE
+
+
+class TaskLifecycle:
+    """Changes the states of tasks during one term."""
+
+    def __init__(self, context: LeaderContext, task_cache: TaskCache) -> None:
+        self.task_cache = task_cache
+        # Shortcuts into the task cache, because every task uses them several times.
+        self.tasks = task_cache.tasks
+        self.queue = task_cache.queue
+        self._timers = task_cache.timers
+        self._outbox = context.outbox
+        self._signer = context.common.signer
+        self._stats = context.common.stats
+        self._random = context.common.random
+        self._crash_limit = context.settings.crash_limit
+        self._copy_problems: dict[AttemptKey, str] = {}  # see CopyStatus
+        # For dependencies.py: new tasks that wait for other tasks and, while any task waits, all tasks that end.
+        self.dependency_changes: list[Task] = []
+        self.has_dependents = False
+
+    # -- From the outside ----------------------------------------------------------------------------------------------
+
+    def load(self, backlog: Backlog, now_utc: float) -> list[Task]:
+        """Load unfinished tasks from the store. Returns the tasks that have an open attempt."""
+        tasks = self.task_cache.load(backlog)
+        for task in tasks:
+            if task.spec.after:
+                self.report_to_dependencies(task)
+            self._finish_if_cancelled(task, now_utc)
+        return [task for task in tasks if task.key is not None]
+
+    def adopt(self, row: TaskRow, *, is_new: bool, now_utc: float) -> Task:
+        """Replace a task by `row`, the result of a merge, and write it."""
+        task = self.tasks.get(row.id)
+        fresh = Task.from_row(row)
+        if task is None:
+            task = fresh
+        else:
+            self.task_cache.remove(task)
+            task.update_from(fresh)
+        if is_new:
+            self._outbox.insert(task)
+        else:
+            self._outbox.update(task)
+        if task.spec.after or self.has_dependents:
+            self.report_to_dependencies(task)
+        if task.state < SUCCEEDED:
+            self.task_cache.add(task)
+            self._finish_if_cancelled(task, now_utc)
+        elif task.spec.entry is not None and is_entry(task.id):
+            self.task_cache.array_counts.add_entry(task.id, task.state)
+        return task
+
+    def report_to_dependencies(self, task: Task) -> None:
+        """Report a task to dependencies.py: it waits for other tasks, or they may wait for it."""
+        self.dependency_changes.append(task)
+        self.has_dependents = True
+
+    def _finish_if_cancelled(self, task: Task, now_utc: float) -> None:
+        """Finish a task whose cancellation was requested, and that has no open attempt any more.
+
+        A merge leaves such a task if one leader stored the request while the attempt ended under another. An open array
+        is skipped, because it ends only after its entries.
+        """
+        if task.key is None and task.record.cancel_wanted and task.state is not OPEN:
+            self.finish(task, CANCELLED, now_utc)
+
+    def accept(self, new: NewTask, now_utc: float) -> bool:
+        """Accept a new task. Returns False if its id is known, because the submission was sent twice. Such a task may
+        have ended since the store was asked for it."""
+        if new.id in self.tasks or self._outbox.is_outdated(new.id, None):
+            return False
+        spec = new.spec
+        is_early = spec.not_before_utc > now_utc
+        state = SCHEDULED if is_early else QUEUED
+        if spec.after and not is_entry(new.id):
+            is_early = False
+            state = WAITING
+        elif spec.array is not None and not is_early:
+            state = OPEN
+        task = Task(new.id, spec, new.spec_bytes, state, Record([], due_utc=spec.not_before_utc if is_early else 0.0))
+        if spec.entry is not None:
+            task.changed_s = max(now_utc, spec.submitted_s)  # Its array may have waited for a time or for other tasks.
+        self.task_cache.add(task)
+        self._outbox.insert(task)
+        if spec.array is None:
+            self._stats.count_submitted(spec.type, spec.queue)
+        if state is WAITING:
+            self.report_to_dependencies(task)
+        return True
+
+    def on_dependencies_met(self, task: Task, now_utc: float) -> None:
+        """The dependencies of this task are met. It now waits for its start time, or for a worker."""
+        if task.spec.not_before_utc > now_utc:
+            task.record.due_utc = task.spec.not_before_utc
+            self.task_cache.move(task, SCHEDULED, now_utc)
+            self._outbox.update(task)
+        else:
+            self._requeue(task, now_utc)
+
+    def link_retry(self, task: Task, retry_id: bytes) -> None:
+        """Record that the task `retry_id` repeats this finished task, or some entries of this array."""
+        task.retried_as = max(task.retried_as, retry_id)
+        if task.notability and retry_id in self.tasks:  # Otherwise a failure would outlive the success of its retry.
+            self._mark_notable(self.tasks[retry_id], task.notability)
+        if task.finished_s:
+            self._outbox.amend(task)
+        else:
+            self._outbox.update(task)
+
+    def cancel(self, task: Task, now_utc: float, user: str = "") -> None:
+        """Cancel a task: at once if no attempt is open, otherwise when the attempt has ended. `user` has asked for it;
+        it is empty if taskd has decided."""
+        if task.record.cancel_wanted:
+            return
+        task.record.cancel_wanted = True
+        task.record.cancelled_by = "" if user == task.spec.owner else user
+        if task.state is OPEN:
+            # The array's entries are cancelled first.
+            self.task_cache.array_counts.mark_dirty(array_prefix_of(task.id))
+            self._outbox.update(task)
+        elif task.key is None:
+            self.finish(task, CANCELLED, now_utc)
+        else:
+            self.task_cache.move(task, CANCELLING, now_utc)
+            self._outbox.update(task)
+
+    # -- Attempts ------------------------------------------------------------------------------------------------------
+
+    def begin_attempt(self, task: Task, worker: int, now_utc: float) -> AttemptKey:
+        """Create the next attempt of a task that was just taken from the queue, for this worker."""
+        outbox = self._outbox
+        attempts = task.record.attempts
+        number = max(len(attempts), attempts[-1].number) + 1 if attempts else 1  # Old attempts may be dropped.
+        if number == 1 and task.spec.entry is None:  # Entries have the time of their array.
+            self._stats.wait.observe(now_utc - task.changed_s)
+        term = outbox.term
+        lsn = outbox.lsn
+        signature = self._signer.sign_attempt(task.id, number, term, lsn)
+        attempts.append(Attempt(number, term, lsn, worker, now_utc, signature=signature))
+        key = AttemptKey(task.id, number, term, lsn, signature)
+        task.key = key
+        task.is_recalled = False
+        self.task_cache.move(task, ASSIGNED, now_utc)
+        outbox.update(task)
+        return key
+
+    def task_of_open_attempt(self, key: AttemptKey) -> Task | None:
+        """The task whose open attempt has this key. None if the attempt has ended or is unknown."""
+        task = self.tasks.get(key.task_id)
+        return task if task is not None and task.key == key else None
+
+    def on_started(self, started: AttemptStarted, now_utc: float) -> None:
+        """Record a worker's report about an open attempt: its copies, its progress, and its start."""
+        task = self.task_of_open_attempt(started.key)
+        if task is not None and started.copies is not None and task.spec.resumes:
+            self._record_copies(task, started.key, started.copies)
+        if task is not None and started.progress not in (None, task.progress):
+            line = started.progress.line
+            if line != (task.progress or NO_PROGRESS).line:
+                worker = task.record.attempts[-1].worker
+                self._outbox.after_durable(AnnounceNode("task.progress", worker, line, task.id, task.spec.owner))
+            task.progress = started.progress
+        if task is None or task.state is not ASSIGNED or not started.started_utc:
+            return  # The attempt has no process yet. Or it has ended, or was cancelled or lost, in the meantime.
+        task.record.attempts[-1].started_utc = started.started_utc
+        self.task_cache.move(task, RUNNING, now_utc)
+        self._outbox.update(task)
+
+    def _record_copies(self, task: Task, key: AttemptKey, status: CopyStatus) -> None:
+        """Store the copies that a worker reports for an attempt, and remember why copying fails, if it does."""
+        if record_copies(task.record.attempts[-1], status):
+            self._outbox.amend(task)
+        if status.problem:
+            self._copy_problems[key] = status.problem
+        else:
+            self._copy_problems.pop(key, None)
+
+    def copy_problem(self, task: Task) -> str:
+        """Why the directory of a running task is not copied; empty if it is."""
+        return self._copy_problems.get(task.key, "") if task.key is not None else ""
+
+    def with_copy_problems(self) -> list[Task]:
+        """The running tasks whose directory cannot be copied at the moment."""
+        return [task for key in self._copy_problems if (task := self.task_of_open_attempt(key)) is not None]
+
+    def on_ended(self, task: Task, ended: AttemptEnded, now_utc: float) -> None:
+        """The open attempt of a task has ended: decide what follows."""
+        outcome = _OUTCOMES[ended.outcome]
+        attempt = task.record.attempts[-1]
+        attempt.started_utc = ended.started_utc or attempt.started_utc
+        attempt.ended_utc = ended.ended_utc
+        attempt.report = ended.report
+        if attempt.stopped_because and outcome is not _OK and outcome is not _LOST:
+            outcome = _PREEMPTED  # A worker that has restarted meanwhile takes the signal for a failure.
+            attempt.reason = attempt.stopped_because
+        if outcome is _UNAVAILABLE and not retry.forgives_unavailable(task.spec, task.record, now_utc):
+            outcome = _EXCEPTION
+        if task.spec.files is not None and task.spec.files.resume:
+            record_copies(attempt, decode_report(ended.report).copies)
+        if ended.started_utc and outcome not in (_PREEMPTED, _RETURNED, _UNAVAILABLE):
+            duration_s = ended.ended_utc - ended.started_utc if ended.ended_utc > ended.started_utc else 0.0
+            self._stats.duration.observe(duration_s)
+            assert task.scheduling_class is not None
+            if not task.record.cancel_wanted:  # Otherwise this is not how long such a task takes.
+                task.scheduling_class.record_duration(duration_s)
+        if outcome is _LOST:
+            # The worker's journal shows that the attempt started, but not when. This is the earliest possible time.
+            attempt.started_utc = attempt.started_utc or attempt.dispatched_utc
+            if is_lost_with_shared_process(ended.report):
+                self.task_cache.isolate(task)
+            self.lose_attempt(task, _why_lost(attempt), "worker_restarted", now_utc)
+            return
+        self._close_attempt(task, attempt, outcome)
+        if outcome is _OK:
+            self.finish(task, SUCCEEDED, now_utc)
+        elif task.record.cancel_wanted:
+            self.finish(task, CANCELLED, now_utc)
+        elif outcome is _RETURNED:
+            self._requeue(task, now_utc)
+        elif outcome is _UNAVAILABLE:
+            self._retry_after(task, retry.unavailable_delay_s(task.record, now_utc), now_utc)
+        elif outcome is _PREEMPTED:
+            if ended.started_utc and task.spec.on_lost == "fail":
+                self.finish(task, FAILED, now_utc, "its worker stopped while it ran, and on_lost is fail")
+            else:
+                self._requeue(task, now_utc)
+        else:
+            self._retry_or_fail(task, outcome, now_utc)
+
+    def lose_attempt(self, task: Task, reason: str, cause: str, now_utc: float) -> None:
+        """Close the open attempt as lost. The task runs again, unless `on_lost` or the crash limit forbids that."""
+        attempt = task.record.attempts[-1]
+        attempt.reason = reason
+        attempt.ended_utc = attempt.ended_utc or now_utc
+        self._close_attempt(task, attempt, _LOST)
+        self._stats.lost[cause] += 1
+        if task.record.cancel_wanted:
+            self.finish(task, CANCELLED, now_utc, reason)
+        elif task.spec.on_lost == "fail":
+            self.finish(task, FAILED, now_utc, f"lost ({reason}), and on_lost is fail")
+        elif retry.is_lost_too_often(task.record, self._crash_limit):
+            self.finish(
+                task,
+                FAILED,
+                now_utc,
+                f"lost {retry.losses(task.record.attempts)} times: the task itself may be the cause",
+            )
+        else:
+            self._requeue(task, now_utc)
+
+    # -- Attempts that are not the open one ----------------------------------------------------------------------------
+
+    def adopt_attempt(self, task: Task, key: AttemptKey, worker: int, now_utc: float) -> None:
+        """Make `key` the open attempt of a queued task. Another leader handed it out, and that row has not reached
+        us."""
+        self.queue.remove(task)
+        task.record.attempts.append(Attempt.of(key, worker, now_utc))
+        task.key = key
+        self.task_cache.move(task, ASSIGNED, now_utc)
+        self._outbox.update(task)
+
+    def reopen(self, task: Task, now_utc: float) -> None:
+        """Take back the loss of a queued task's last attempt. See adoption.py."""
+        self.queue.remove(task)
+        attempt = task.record.attempts[-1]
+        attempt.adoptions += 1
+        attempt.outcome = None
+        attempt.ended_utc = 0.0
+        attempt.reason = ""
+        attempt.is_surplus = False
+        task.key = attempt.key(task.id)
+        self.task_cache.move(task, ASSIGNED, now_utc)
+        if attempt.started_utc:
+            self.task_cache.move(task, RUNNING, now_utc)
+        self._outbox.update(task)
+
+    def on_late_success(self, task: Task, ended: AttemptEnded, worker: int, now_utc: float) -> None:
+        """Finish a task, because an attempt that was given up or unknown has succeeded."""
+        attempt = task.record.open_attempt
+        if attempt is not None:
+            attempt.reason = "another attempt succeeded first"
+            attempt.ended_utc = now_utc
+            self._close_attempt(task, attempt, _LOST)
+        late = task.attempt(ended.key) or Attempt.of(ended.key, worker, 0.0)
+        _write_result(late, ended)
+        # The last attempt in the list is the task's result.
+        task.record.attempts = [other for other in task.record.attempts if other is not late] + [late]
+        _add_late_copy(task, late)
+        self.finish(task, SUCCEEDED, now_utc)
+
+    def record_late_result(self, task: Task, ended: AttemptEnded, worker: int) -> None:
+        """Record the result of an attempt that no longer decides the task's state."""
+        attempts = task.record.attempts
+        late = task.attempt(ended.key)
+        if late is None:
+            late = Attempt.of(ended.key, worker, ended.started_utc)
+            attempts.insert(max(0, len(attempts) - 1), late)  # The last attempt stays the task's result.
+        is_deciding = task.state >= SUCCEEDED and late is attempts[-1]
+        if late.outcome is None or (late.outcome is _LOST and not is_deciding):
+            _write_result(late, ended)
+            successors = [other for other in attempts if other is not late and other.number >= late.number]
+            if not any(successor.copies for successor in successors):
+                _add_late_copy(task, late)
+            self._outbox.update(task)
+
+    def _retry_or_fail(self, task: Task, outcome: Outcome, now_utc: float) -> None:
+        """After a failed attempt, schedule a retry, or finish the task if it has no retries left.
+
+        With an exception, a handler or a service can forbid the retry or choose its delay.
+        """
+        failure_count = retry.failures(task.record)
+        may_have_retry_hints = outcome is _EXCEPTION and failure_count <= task.spec.retries
+        report = decode_report(task.record.attempts[-1].report) if may_have_retry_hints else NO_REPORT
+        if failure_count > task.spec.retries or report.is_final:
+            self.finish(task, TIMED_OUT if outcome is Outcome.TIMEOUT else FAILED, now_utc)
+            return
+        self._stats.retries += 1
+        delay_s = retry.delay_s(task.spec.backoff, failure_count, self._random)
+        self._retry_after(task, delay_s if report.retry_after_s is None else report.retry_after_s, now_utc)
+
+    def _retry_after(self, task: Task, delay_s: float, now_utc: float) -> None:
+        task.record.due_utc = now_utc + delay_s
+        self.task_cache.move(task, RETRYING, now_utc)
+        self._outbox.update(task)
+
+    def _close_attempt(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
+        """Give the open attempt its outcome, clear what the task kept for it, and trim old attempts from the record."""
+        attempt.outcome = outcome
+        # The time until a loss is noticed is not run time.
+        was_cut_off = outcome is _LOST and task.unreachable_since_utc > 0
+        ran_until_utc = task.unreachable_since_utc if was_cut_off else attempt.ended_utc
+        if attempt.started_utc and ran_until_utc - attempt.started_utc >= retry.LONG_RUN_S:
+            attempt.has_run_long = True
+        task.unreachable_since_utc = 0.0
+        if self._copy_problems:
+            self._copy_problems.pop(attempt.key(task.id), None)
+        task.key = None
+        task.progress = None
+        task.measured_bytes = 0
+        attempts = task.record.attempts
+        if len(attempts) <= REPORTS_KEPT:
+            return
+        if outcome is _RETURNED and len(attempts) > RETURNS_KEPT:
+            _drop_oldest_return(attempts, attempt.worker)
+        attempts[-1 - REPORTS_KEPT].report = b""
+
+    def _requeue(self, task: Task, now_utc: float) -> None:
+        """Make a task ready to run. An array becomes open instead, so that its entries are written."""
+        self.task_cache.move(task, QUEUED if task.spec.array is None else OPEN, now_utc)
+        self._outbox.update(task)
+
+    def finish(self, task: Task, state: TaskState, now_utc: float, reason: str = "", code: ReasonCode = "") -> None:
+        """End a task. It has no open attempt any more."""
+        if state is CANCELLED and task.record.cancelled_by:
+            reason = f"cancelled by {task.record.cancelled_by}" + (f"; {reason}" if reason else "")
+            code = code or "administrator"
+        task.record.reason = reason
+        task.record.reason_code = code
+        self.task_cache.move(task, state, now_utc)
+        attempts = task.record.attempts
+        outcome = attempts[-1].outcome if attempts else None
+        spec = task.spec
+        if spec.array is None:
+            self._stats.count_finished(spec.type, spec.queue, _PREEMPTED if outcome is None else outcome)
+        else:
+            self.task_cache.array_counts.close(task)
+        self._outbox.update(task)
+        if notability := notability_of(spec, task.record, now_utc):
+            self._mark_notable(task, notability)
+        if self.has_dependents:
+            self.dependency_changes.append(task)
+
+    def _mark_notable(self, task: Task, notability: int) -> None:
+        """Raise the notability of a task, which keeps it listed for longer.
+
+        For an entry, its array is marked instead.
+        """
+        marked: Task | None = task
+        if is_entry(task.id):
+            tally = self.task_cache.array_counts.get(task.id)
+            marked = tally.array if tally is not None else None
+        if marked is not None and marked.notability < notability:
+            marked.notability = notability
+            self._outbox.amend(marked)
+
+    def tick(self, now_utc: float) -> bool:
+        """Run the timers that are due. Returns whether more are due."""
+        for kind, task_id in self._timers.pop_due(now_utc):
+            self._on_due(kind, task_id, now_utc)
+        return self._timers.has_due(now_utc)
+
+    def _on_due(self, kind: Due, task_id: bytes, now_utc: float) -> None:
+        """Handle a task's timer: queue the task if its time has come, or let it expire if its deadline has passed."""
+        task = self.tasks.get(task_id)
+        if task is None:
+            return  # The task's start time and deadline came together, and it has just expired.
+        if kind is Due.READY:
+            task.record.due_utc = 0.0
+            self._requeue(task, now_utc)
+        else:
+            self.finish(task, EXPIRED, now_utc, "it did not start before its deadline")
+
+
+def _drop_oldest_return(attempts: list[Attempt], worker: int) -> None:
+    """Drop the oldest attempt that this worker has returned, unless it is the last in the list."""
+    for index, attempt in enumerate(attempts[:-1]):
+        if attempt.outcome is _RETURNED and attempt.worker == worker:
+            del attempts[index]
+            return
+
+
+def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
+    """Record a late result in an attempt that is not the open one."""
+    outcome = _OUTCOMES[ended.outcome]
+    # A lost attempt stays lost unless it has succeeded. It was counted as lost, and it probably failed because we
+    # cancelled it. As a failure it would use up a retry.
+    if attempt.outcome is not _LOST or outcome is Outcome.OK:
+        attempt.outcome = outcome
+        attempt.reason = ""  # It said why the attempt was given up.
+    attempt.started_utc = ended.started_utc or attempt.started_utc
+    attempt.ended_utc = ended.ended_utc
+    attempt.report = ended.report
+
+
+def _add_late_copy(task: Task, attempt: Attempt) -> None:
+    """Record the copy that the late report of an attempt names, if the task has `resume`."""
+    if task.spec.resumes:
+        record_copies(attempt, decode_report(attempt.report).copies)
+
+
+def _why_lost(attempt: Attempt) -> str:
+    """Why a worker reports an attempt as lost: it has restarted itself, or a process between it and the task died."""
+    error = decode_report(attempt.report).error
+    if error is None or error.type == WORKER_RESTARTED:
+        return "its worker restarted"
+    return error.message[:REASON_CHARS_MAX]

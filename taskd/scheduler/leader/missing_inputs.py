@@ -1,0 +1,47 @@
+"""A task whose inputs are missing waits instead of failing, as long as another scheduler may still have them.
+
+A worker only reports that no scheduler that answers has some results or files. The leader knows whether all have been
+heard. Until then the attempt counts as returned, so the status lists it, and it is tried again after growing pauses.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import INPUTS_MISSING, NO_INPUTS, Outcome, decode_report, encode, error_info
+from taskd.core.tasks.task import Task
+from taskd.errors import short_list
+from taskd.protocol.messages import AttemptEnded
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.disk.nodes import AWAY_MAX_S
+from taskd.scheduler.replication.standby_tracker import StandbyTracker
+
+NAMED_MAX = 3
+
+
+def judge_missing_inputs(
+    task: Task, ended: AttemptEnded, context: LeaderContext, standbys: StandbyTracker, now: float
+) -> AttemptEnded:
+    """The end to record for an attempt that could not start. It changes only if the attempt's inputs were missing.
+
+    The attempt counts as returned if a scheduler is away, or has joined since it was handed out. Otherwise it fails.
+    """
+    report = decode_report(ended.report)
+    if report.error is None or report.error.type != INPUTS_MISSING:
+        return ended
+    message = report.error.message
+    attempt = task.record.attempts[-1]
+    # Even with a shared database, each scheduler has files of its own.
+    away = context.common.nodes.recently_seen(context.utc(now), but=(context.term.node_id, *standbys.in_sync))
+    if away:
+        names = short_list([row.name for row in away], NAMED_MAX)
+        wait = (
+            f"The task waits for {names}, which may have them, until that scheduler has been offline for "
+            f"{AWAY_MAX_S / 86_400:.0f} days. To give up sooner: taskd node forget {away[0].name}"
+        )
+    elif attempt.term != context.term or attempt.lsn <= standbys.last_joined_lsn or not standbys.has_all_commits(now):
+        wait = "Another scheduler may have just supplied them, so the task is tried again"
+    else:
+        return replace(ended, report=encode(replace(report, error=error_info(NO_INPUTS, message))))
+    error = error_info(INPUTS_MISSING, f"{message}. {wait}")
+    return replace(ended, outcome=Outcome.RETURNED, report=encode(replace(report, error=error)))

@@ -1,0 +1,206 @@
+"""The rules that keep a task from a worker that has capacity. PlacementRule lists them, and
+`PlacementRules.rule_against` applies them.
+
+Placement asks once for each scheduling class, but these rules differ between tasks of one scheduling class. So a task
+that a rule stops moves to a side queue (tasks/ready_queue.py), where it does not hold up the tasks behind it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import Enum
+
+from taskd.core.tasks.checkpoints import resume_state
+from taskd.core.tasks.class_queue import History, Restriction
+from taskd.core.tasks.retry import is_failure
+from taskd.core.tasks.spec import SUCCEEDED, Outcome
+from taskd.core.tasks.task import Task
+from taskd.scheduler.leader.adoption import has_just_come, may_still_run
+from taskd.scheduler.leader.avoidance import avoided_by
+from taskd.scheduler.leader.breakers import Breakers
+from taskd.scheduler.leader.download_ahead import DownloadsAhead
+from taskd.scheduler.leader.memory_needs import MemoryNeeds
+from taskd.scheduler.leader.parents import Parents
+from taskd.scheduler.leader.reservation import Reservations
+from taskd.scheduler.leader.returns import Returns
+from taskd.scheduler.leader.task_cache import TaskCache
+from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+
+
+class PlacementRule(Enum):
+    """A rule that keeps a task from a worker. The values are the reasons that `explain` reports."""
+
+    STATE = "StateElsewhere"  # Another worker alone has the newest state of this task with `resume`.
+    RETURN = "MayStillRun"  # The worker has just come back, and so may the one with its command (adoption.py).
+    AVOIDANCE = "FailedThere"  # This task has just gone wrong there (avoidance.py).
+    FAILURES = "WorkerExcluded"  # The breaker of its work is open after failures (breakers.py).
+    OBSTACLE = "CannotStart"  # The breaker is open because the worker could not start or serve such a task.
+    MISS = "NoProgram"  # The worker lacks the task's program (returns.py).
+    MEMORY = "Memory"  # The memory that the task is expected to need is not free (memory_needs.py).
+    DELIVERIES = "Deliveries"  # Too many results of its owner have not left the worker yet.
+    RESERVATION = "WorkerReserved"  # The worker is being emptied for a larger task (reservation.py).
+
+
+class PlacementRules:
+    """The state of the rules during one term."""
+
+    def __init__(self, task_cache: TaskCache, registry: WorkerRegistry) -> None:
+        self._queue = task_cache.queue
+        self._registry = registry
+        self.parents = Parents(task_cache)
+        self.breakers = Breakers(task_cache, registry)
+        self.returns = Returns(task_cache, registry, self.breakers)
+        self.memory = MemoryNeeds(registry, task_cache.array_counts)
+        self.reservations = Reservations(task_cache.queue, registry, self.parents, self.memory, self._barred_workers)
+        self.downloads = DownloadsAhead(task_cache)
+        self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity from which a rule kept a task away
+        self.now_utc = 0.0  # the time of the last round or tick
+
+    def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
+        """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's scheduling
+        class."""
+        if rule := self._barred_workers(task, (worker,)).get(worker.node_id):
+            return rule
+        if not self.memory.fits(task, worker) and not self._has_only_parents(task, worker):
+            return PlacementRule.MEMORY
+        if self.reservations.blocks(task, worker, limit):
+            return PlacementRule.RESERVATION
+        return None
+
+    def _barred_workers(self, task: Task, workers: Iterable[KnownWorker]) -> dict[int, PlacementRule]:
+        """Which of these workers would not get the task even if they were empty, and why, by node id. The result may
+        name other workers too."""
+        if (awaited := self.awaited_by(task)) is not None:
+            barred = {worker.node_id: PlacementRule.STATE for worker in self._registry if worker is not awaited}
+        else:
+            barred = self._not_preferred(task)
+        for node_id in self.breakers.paused(task):
+            if barred.get(node_id) is not PlacementRule.MISS:
+                barred[node_id] = PlacementRule.OBSTACLE
+        for node_id in self.memory.too_small_workers(task, barred):
+            barred[node_id] = PlacementRule.MEMORY
+        if may_still_run(task, self._registry, self.now_utc):
+            barred |= {it.node_id: PlacementRule.RETURN for it in self._registry if has_just_come(it, self.now_utc)}
+        if task.spec.returns_files:
+            for worker in workers:
+                if worker.is_at_delivery_bound(task.spec.owner):
+                    barred[worker.node_id] = PlacementRule.DELIVERIES
+        return barred
+
+    def awaited_by(self, task: Task) -> KnownWorker | None:
+        """The connected worker that alone has the newest state of a task, if there is one and it could run the task."""
+        if not task.spec.resumes:
+            return None
+        assert task.scheduling_class is not None
+        node_id = resume_state(task.id, task.spec, task.record).only_on
+        worker = self._registry.get(node_id) if node_id else None
+        if worker is None or not worker.is_connected or not worker.could_run_later(task.scheduling_class):
+            return None
+        return None if node_id in self.memory.too_small_workers(task, {}) else worker
+
+    def _not_preferred(self, task: Task) -> dict[int, PlacementRule]:
+        """The workers that this task should keep away from if it has a choice, each with the rule, by node id.
+
+        The rules are, strongest first: the worker lacks the program, its breaker is open, or the task has just failed
+        there. Each applies only if it leaves the task some worker to wait for, however busy that worker is.
+        """
+        barred: dict[int, PlacementRule] = {}
+        lacking = self.returns.missed_by(task)
+        if lacking and self._has_other_worker(task, lacking):
+            barred = dict.fromkeys(self.returns.without_program(task), PlacementRule.MISS)
+        failing = self.breakers.failing(task)
+        if failing and (self._has_other_worker(task, lacking | failing) or self.breakers.awaits_worker(task)):
+            barred = dict.fromkeys(failing, PlacementRule.FAILURES) | barred
+        avoided = avoided_by(task, self.now_utc)
+        if avoided and self._has_other_worker(task, lacking | failing | avoided):
+            barred = dict.fromkeys(avoided, PlacementRule.AVOIDANCE) | barred
+        return barred
+
+    def _has_only_parents(self, task: Task, worker: KnownWorker) -> bool:
+        """Whether a running task has submitted this task, and only such parent tasks use memory on this worker.
+
+        The task may then start although memory is short, because the parents may be waiting for their children.
+        """
+        ancestors = self.parents.ancestors(task)
+        if not ancestors:
+            return False
+        parents = {*ancestors, *self.parents.running_on(worker)}
+        return all(other in parents or not self.memory.need(other, worker) for other in worker.in_slots)
+
+    def _has_other_worker(self, task: Task, node_ids: frozenset[int]) -> bool:
+        """Whether any available worker outside `node_ids` could run this task."""
+        assert task.scheduling_class is not None
+        others = (worker for worker in self._registry if worker.node_id not in node_ids)
+        return any(worker.may_take and worker.could_run(task.scheduling_class) for worker in others)
+
+    # -- Side queues ---------------------------------------------------------------------------------------------------
+
+    def restriction_of(self, task: Task) -> Restriction | None:
+        """What makes the rules treat this task differently from others of its scheduling class; None if nothing does.
+        The breakers of calls make no difference, because a class has one owner and one type."""
+        entry = task.spec.entry
+        estimate = self.memory.estimate(task)
+        array = b""
+        if entry is not None and (estimate or entry.array in self.breakers.tripped_works):
+            array = entry.array
+        history = self._history_of(task)
+        if not (array or history or estimate or task.spec.parent):
+            return None
+        ancestor_workers = frozenset(ancestor.record.attempts[-1].worker for ancestor in self.parents.ancestors(task))
+        return Restriction(array, history, ancestor_workers, estimate > 0, task.record.memory_bytes.bit_length())
+
+    def _history_of(self, task: Task) -> History | None:
+        """The workers that a task avoids or waits for because of its own earlier attempts; None if there are none."""
+        if (awaited := self.awaited_by(task)) is not None:
+            return History(frozenset(), paused=self.breakers.paused(task), awaited=awaited.node_id)
+        if not task.record.attempts:
+            return None
+        avoided = avoided_by(task, self.now_utc)
+        if task.id not in self.breakers.tripped_works:
+            return History(avoided) if avoided else None
+        return History(avoided, self.returns.missed_by(task), self.breakers.paused(task), self.breakers.failing(task))
+
+    # -- When rules change ---------------------------------------------------------------------------------------------
+
+    def on_ended(self, task: Task, now: float) -> None:
+        """Report the outcome of the task's last attempt to the circuit breakers."""
+        if task.state is SUCCEEDED:
+            self.breakers.on_success(task, now)
+        elif is_failure(task.record.attempts[-1].outcome) and not task.record.cancel_wanted:
+            self.breakers.on_failure(task, self.returns.missed_by(task), now)
+        elif task.record.attempts[-1].outcome is Outcome.PREEMPTED:
+            self.breakers.on_given_back(task)
+
+    def review(self, now_utc: float) -> None:
+        """End outdated reservations. If a reservation or a breaker has changed, let placement retry the workers kept
+        free.
+
+        Called before and after each round of placement.
+        """
+        self.now_utc = now_utc
+        self.reservations.release_outdated()
+        if self.reservations.has_changed or self.breakers.has_changed:
+            self.reservations.has_changed = False
+            self.breakers.has_changed = False
+            self._offer_again()
+
+    def tick(self, now: float, now_utc: float) -> None:
+        """Review the rules once a second, because rules also end with time, or when another worker leaves."""
+        self.now_utc = now_utc
+        self.breakers.tick(now)
+        self.memory.tick(now_utc)
+        self.downloads.tick()
+        self.returns.tick(now, now_utc)
+        for worker, reservation in self.reservations.by_worker.items():
+            reservation.tick(now_utc, keeps_tasks_away=worker.node_id in self.kept_free)
+        for side_queue in self._queue.side_queues():
+            if side_queue.restriction is not None and side_queue.restriction.history is not None:
+                for task in side_queue.in_memory():
+                    if self._history_of(task) != side_queue.restriction.history:
+                        self._queue.move(task, None)
+        self._offer_again()
+
+    def _offer_again(self) -> None:
+        """Let the next round of placement try again the workers from which a rule has kept a task away."""
+        self._registry.with_new_capacity.update(self.kept_free)
+        self.kept_free.clear()

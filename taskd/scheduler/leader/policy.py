@@ -1,0 +1,256 @@
+"""Which tasks go next: the settings of queues, limits that tasks name, and a fair share for each owner.
+
+Usage is never stored. It follows from the open attempts: `count_attempt` runs when a worker gets an attempt and when
+the attempt ends. So the numbers are correct at once after a change of leaders and during a merge.
+
+A *cap* is anything that can stop tasks although workers have room: a queue's settings, a named limit, or `user_max`,
+the most that one user may hold of a resource.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from math import inf
+
+import msgspec
+from msgspec import Struct
+
+from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, TaskSpec, to_thousandths
+from taskd.core.tasks.task import Task
+from taskd.errors import InvalidRequest
+from taskd.protocol.messages import MetadataRow
+from taskd.scheduler.leader.queue_rates import RateLimits
+
+
+class QueueSettings(Struct, frozen=True, omit_defaults=True):
+    """What administrators have set for a queue."""
+
+    at_once: int | None = None  # the most tasks that run at the same time; None: no limit
+    paused: bool = False
+    priority: int = 0  # higher first, before everything else
+    rate: float | None = None  # the most tasks that are handed out in a second; None: no limit
+
+    @property
+    def may_stop_tasks(self) -> bool:
+        return self.paused or self.at_once is not None or self.rate is not None
+
+
+NORMAL = QueueSettings()
+_decode = msgspec.json.Decoder(QueueSettings).decode
+
+
+class SchedulingPolicy:
+    """What open attempts use, and which tasks may start next to them."""
+
+    def __init__(self) -> None:
+        self.is_fair = True  # whether the owner who uses least goes first
+        self.user_max: dict[str, int] = {}  # by resource, in thousandths
+        self._has_preemption = False
+        self._open_attempts: dict[str, Counter[SchedulingClass]] = {}  # the open attempts, by owner
+        self.queues: dict[str, QueueSettings] = {}
+        self.rates = RateLimits()
+        self._in_use: Counter[Cap] = Counter()
+        # Changes that `_apply_pending_counts` has not applied yet.
+        self._pending_counts: dict[SchedulingClass, int] = {}
+        self._released_classes: dict[SchedulingClass, None] = {}
+        # The resources that all workers offer together; empty if they must be counted again.
+        self.totals: dict[str, int] = {}
+        self.worker_count = 0  # the connected workers, when the totals were last counted
+        self._usage_by_owner: dict[str, Counter[str]] = {}
+        self._exclusive_attempts = Counter[str]()  # the open attempts of exclusive tasks, by owner
+
+    def configure(self, settings: SchedulerSettings) -> None:
+        self.is_fair = settings.fair_share
+        self.user_max = {name: to_thousandths(amount) for name, amount in settings.user_max.items()}
+        self._has_preemption = settings.preemption and settings.fair_share
+
+    def load(self, rows: Iterable[MetadataRow], now: float) -> None:
+        """Replace the settings of all queues."""
+        self.queues = {row.name: _decode(row.value) for row in rows}
+        self.rates.set_rates({name: queue.rate for name, queue in self.queues.items() if queue.rate}, now)
+
+    # -- What is in use ------------------------------------------------------------------------------------------------
+
+    def count_attempt(self, scheduling_class: SchedulingClass, sign: int) -> None:
+        """Count an attempt that a worker got (`sign` 1), or that has left its worker (-1)."""
+        # Every task passes here twice, so the sums are updated later, when they are read.
+        self._pending_counts[scheduling_class] = self._pending_counts.get(scheduling_class, 0) + sign
+        if sign < 0:
+            self._released_classes[scheduling_class] = None
+
+    def count_delivery(self, scheduling_class: SchedulingClass, sign: int) -> None:
+        """As `count`, for an attempt that only delivers its files. It holds its queue and limits, and no resources."""
+        self._count_caps(scheduling_class, sign)
+        self._released_classes[scheduling_class] = None
+
+    def _count_caps(self, scheduling_class: SchedulingClass, count: int) -> None:
+        """Add `count` open attempts, which may be negative, to the queue and the limits of this class."""
+        for cap in scheduling_class.caps:
+            self._in_use[cap] += count
+            if not self._in_use[cap]:
+                del self._in_use[cap]
+
+    def take_freed(self) -> set[Cap]:
+        """The queues and limits that have lost an open attempt since the last call of this method."""
+        freed = {cap for scheduling_class in self._released_classes for cap in scheduling_class.caps}
+        if self.user_max:
+            freed.update(("user", scheduling_class.owner) for scheduling_class in self._released_classes)
+        self._released_classes.clear()
+        return freed
+
+    @property
+    def in_use(self) -> Counter[Cap]:
+        """How many attempts are open, of each queue and limit."""
+        self._apply_pending_counts()
+        return self._in_use
+
+    def _apply_pending_counts(self) -> None:
+        """Apply the changes that `count` has collected to the usage of each cap and each owner."""
+        if not self._pending_counts:
+            return
+        uncounted = self._pending_counts
+        self._pending_counts = {}
+        for scheduling_class, count in uncounted.items():
+            self._count_caps(scheduling_class, count)
+            used = self._usage_by_owner.setdefault(scheduling_class.owner, Counter())
+            _add_usage(used, scheduling_class, count)
+            classes = self._open_attempts.setdefault(scheduling_class.owner, Counter())
+            classes[scheduling_class] += count
+            if not classes[scheduling_class]:
+                del classes[scheduling_class]
+            if scheduling_class.is_exclusive:
+                self._exclusive_attempts[scheduling_class.owner] += count
+            if not classes:
+                del self._open_attempts[scheduling_class.owner]
+                del self._usage_by_owner[scheduling_class.owner]
+                del self._exclusive_attempts[scheduling_class.owner]
+
+    @property
+    def by_owner(self) -> dict[str, Counter[str]]:
+        """What the open attempts of each owner take: slots, and resources."""
+        self._apply_pending_counts()
+        return self._usage_by_owner
+
+    def share(self, owner: str) -> float:
+        """The largest fraction of any resource, of the slots or of the workers, that this owner's open attempts use.
+        Dominant resource fairness calls this the dominant share."""
+        used = self.by_owner.get(owner)
+        return 0.0 if used is None else self._dominant_share(used, self._exclusive_attempts[owner])
+
+    def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
+        """As `share`, if so many more attempts of these classes were open. Classes of other owners are ignored."""
+        used = Counter(self.by_owner.get(owner))
+        whole_workers = self._exclusive_attempts[owner]
+        for scheduling_class, count in changes.items():
+            if scheduling_class.owner == owner:
+                _add_usage(used, scheduling_class, count)
+                if scheduling_class.is_exclusive:
+                    whole_workers += count
+        return self._dominant_share(used, whole_workers)
+
+    def _dominant_share(self, used: Counter[str], whole_workers: int) -> float:
+        """The largest fraction of the cluster that this usage takes: of any resource, or of the workers held
+        exclusively."""
+        share = max((used[name] / total for name, total in self.totals.items() if total), default=0.0)
+        return max(share, whole_workers / self.worker_count) if whole_workers and self.worker_count else share
+
+    # -- What may start ------------------------------------------------------------------------------------------------
+
+    def is_capped(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether a queue or limit may stop these tasks. They are never prefetched, so each counted attempt runs."""
+        if self.user_max and self.counts_for_user(scheduling_class):
+            return True
+        return bool(scheduling_class.limits) or self.queues.get(scheduling_class.queue, NORMAL).may_stop_tasks
+
+    def counts_for_user(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether these tasks count towards `user_max`."""
+        return any(self._amount_for_user_max(scheduling_class, name) for name in self.user_max)
+
+    def share_a_cap(self, one: SchedulingClass, other: SchedulingClass) -> bool:
+        """Whether the start of a task of one class may stop the other class."""
+        are_related = one.owner == other.owner or not set(one.caps).isdisjoint(other.caps)
+        return are_related and self.is_capped(one) and self.is_capped(other)
+
+    def stopped_by(self, scheduling_class: SchedulingClass) -> Cap | None:
+        """The queue or limit that stops tasks of this class now, if any."""
+        if not (scheduling_class.limits or self.queues or self.user_max):
+            return None
+        settings = self.queues.get(scheduling_class.queue, NORMAL)
+        cap = ("queue", scheduling_class.queue)
+        if settings.paused or (settings.at_once is not None and self.in_use[cap] >= settings.at_once):
+            return cap
+        if self.rates.is_stopped(scheduling_class.queue):
+            return ("rate", scheduling_class.queue)
+        if self.user_max and self.beyond_user_max(scheduling_class):
+            return ("user", scheduling_class.owner)
+        return next(
+            (("limit", name) for name, most in scheduling_class.limits if self.in_use["limit", name] >= most), None
+        )
+
+    def is_at_limit(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether one more such task would exceed one of its limits, or the `at_once` of its queue."""
+        at_once = self.queues.get(scheduling_class.queue, NORMAL).at_once
+        is_queue_full = at_once is not None and self.in_use["queue", scheduling_class.queue] >= at_once
+        return is_queue_full or any(self.in_use["limit", name] >= most for name, most in scheduling_class.limits)
+
+    def beyond_user_max(self, scheduling_class: SchedulingClass, *, even_alone: bool = False) -> str:
+        """The resource of which its owner would hold too much with one more such task; empty if there is none."""
+        self._apply_pending_counts()
+        held = () if even_alone else self._open_attempts.get(scheduling_class.owner, Counter()).items()
+        for name, most in self.user_max.items():
+            wanted = self._amount_for_user_max(scheduling_class, name)
+            if wanted and wanted + sum(count * self._amount_for_user_max(other, name) for other, count in held) > most:
+                return name
+        return ""
+
+    def is_too_large(self, scheduling_class: SchedulingClass, capacity: Mapping[str, int]) -> bool:
+        """Whether an exclusive task would take more than `user_max` allows on a worker of this size."""
+        if scheduling_class.may_give_way and self._has_preemption:
+            return False  # A task that can be preempted is exempt from `user_max`.
+        return any(capacity.get(name, 0) > self.user_max.get(name, inf) for name in ("cpus", "gpus"))
+
+    def check_user_max(self, spec: TaskSpec) -> None:
+        """Raises InvalidRequest for a task that could never start."""
+        if name := self.beyond_user_max(SchedulingClass(spec), even_alone=True):
+            raise InvalidRequest(f"the task asks for too much: {self.user_max_text(name)}")
+
+    def user_max_text(self, name: str) -> str:
+        """The setting for this resource, in words."""
+        most = self.user_max[name] // THOUSANDTHS_PER_UNIT
+        exception = ", apart from tasks that can give way (--resume)" if self._has_preemption else ""
+        return f"one user may hold at most {most} {name} (user_max){exception}"
+
+    def _amount_for_user_max(self, scheduling_class: SchedulingClass, name: str) -> int:
+        """How much of a resource counts towards `user_max` for such a task."""
+        if scheduling_class.is_notify or (scheduling_class.may_give_way and self._has_preemption):
+            return 0
+        amounts = {"slots": THOUSANDTHS_PER_UNIT, "cpus": THOUSANDTHS_PER_UNIT, **dict(scheduling_class.needs)}
+        amount = amounts.get(name, 0)
+        if scheduling_class.is_exclusive and name in ("cpus", "gpus"):  # Its worker is not chosen yet.
+            return max(amount, min(self.user_max[name], self.totals.get(name, 0)))
+        return amount
+
+    def priority(self, scheduling_class: SchedulingClass) -> int:
+        """The priority of the queue of this class."""
+        return self.queues.get(scheduling_class.queue, NORMAL).priority
+
+    def has_higher_priority(self, task: Task, other: Task) -> bool:
+        """Whether a task goes before another, whatever their ages and the shares of their owners are."""
+        spec = task.spec
+        if spec.queue != other.spec.queue:
+            lead = self.queues.get(spec.queue, NORMAL).priority - self.queues.get(other.spec.queue, NORMAL).priority
+            if lead:
+                return lead > 0
+        if self.is_fair and spec.owner != other.spec.owner:
+            return False
+        return spec.priority > other.spec.priority
+
+
+def _add_usage(used: Counter[str], scheduling_class: SchedulingClass, count: int) -> None:
+    """Add the slots and resources of `count` tasks of this class to `used`."""
+    used["slots"] += count
+    for name, amount in scheduling_class.needs:
+        used[name] += count * amount

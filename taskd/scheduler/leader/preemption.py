@@ -1,0 +1,268 @@
+"""Tasks that can resume give way: to an owner who has less, and when their worker's hours end (decision 0120).
+
+The decision to stop an attempt is in its row, so the next leader carries it out too. Times are UTC seconds.
+
+To *give way* is to be stopped and queued again. The tasks that are stopped for a waiting task are its *victims*. Their
+worker gets a *pinned* reservation, so that the freed room goes to that task.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from math import ceil, inf
+
+from taskd.core.effects import Log
+from taskd.core.tasks.class_queue import ClassQueue, Rank, rank_of
+from taskd.core.tasks.ready_queue import ReadyQueue
+from taskd.core.tasks.scheduling_class import SchedulingClass
+from taskd.core.tasks.spec import RUNNING, THOUSANDTHS_PER_UNIT
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import AttemptKey, Preempt, id_text
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.leader.placement_rules import PlacementRules
+from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+
+SEARCHED_TASKS_MAX = 256  # A search ends with the worker that reaches this number, and the next begins elsewhere.
+
+
+class Preemption:
+    """Chooses the attempts to stop, and tells their workers."""
+
+    def __init__(
+        self, context: LeaderContext, queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules
+    ) -> None:
+        self._context = context
+        self._queue = queue
+        self._registry = registry
+        self._policy = registry.policy
+        self._rules = rules
+        self._stopping: list[Task] = []
+        self._stops_sent: set[AttemptKey] = set()
+        # A search takes milliseconds, so a tick makes only one. Owners take turns, and so do their class queues.
+        self._search_count = 0
+        self._last_search: dict[str | ClassQueue, int] = {}
+
+    def tick(self, now_utc: float) -> None:
+        """Stop the tasks that have to give way. Called once a second, while the leader hands out tasks."""
+        resuming = self._resuming_tasks()
+        self._stopping = [task for tasks in resuming.values() for task in tasks if task.stopped_because]
+        self._rules.reservations.unpin_idle()
+        stoppable = {
+            worker: [it for it in tasks if self._may_be_stopped(it, now_utc)] for worker, tasks in resuming.items()
+        }
+        for worker, tasks in stoppable.items():
+            if worker.offer.closed_by == "hours":
+                self._mark_for_stop(tasks, f"it gave way, because the hours of {worker.name} were over")
+        if stoppable and self._context.settings.preemption and self._policy.is_fair:
+            self._make_room(stoppable, now_utc)
+        self._send_stops()
+
+    def _resuming_tasks(self) -> dict[KnownWorker, list[Task]]:
+        """The tasks that hold a slot and could resume after a stop, for each connected worker that has any."""
+        resuming = {}
+        for worker in self._registry:
+            if not worker.is_connected:
+                continue
+            tasks = [task for task in worker.at_work if _class_of(task).may_give_way]
+            if tasks:
+                resuming[worker] = tasks
+        return resuming
+
+    def on_registered(self, worker: KnownWorker) -> None:
+        """Have the stop requests for this worker sent again, because they may have been lost with its last
+        connection."""
+        self._stops_sent.difference_update(task.key for task in worker.assigned.values())
+
+    def why_not_yet(self, task: Task, holders: Sequence[Task], now_utc: float) -> str:
+        """Explain why the running tasks `holders` do not give way to this task: preemption is off, or they are too
+        young.
+
+        Empty if neither is the reason. Whether they would free enough is not checked.
+        """
+        if not self._policy.is_fair or task.scheduling_class is None or task.needs_whole_machine:
+            return ""
+        self._registry.count_totals()
+        resuming = [it for it in holders if _class_of(it).may_give_way][:SEARCHED_TASKS_MAX]
+        allowed = [it for it in resuming if self._is_fair(task, [it])]
+        if not allowed or any(it.stopped_because for it in allowed):
+            return ""
+        if not self._context.settings.preemption:
+            return "their tasks do not give way, because the setting [scheduler] preemption is off"
+        left_s = min(map(self._exempt_until_utc, allowed)) - now_utc
+        return f"their tasks may give way, in {ceil(left_s / 60)} min at the earliest" if left_s > 0 else ""
+
+    def _may_be_stopped(self, task: Task, now_utc: float) -> bool:
+        """Whether a task's own program is running, is not being stopped already, and is no longer exempt."""
+        is_in_phase = task.progress is not None and bool(task.progress.phase)
+        is_program_running = task.state is RUNNING and not is_in_phase
+        return is_program_running and not task.stopped_because and now_utc >= self._exempt_until_utc(task)
+
+    def _exempt_until_utc(self, task: Task) -> float:
+        """Until when a running task is exempt from preemption.
+
+        The time doubles after each stop, so that a program that saves rarely still reaches its next save.
+        """
+        stops = sum(1 for attempt in task.record.attempts if attempt.stopped_because)
+        return task.changed_s + self._context.settings.preemption_exempt_s * 2.0**stops
+
+    def _mark_for_stop(self, tasks: list[Task], reason: str) -> None:
+        """Record in the rows of these tasks that they must give way. `_send_stops` sends the requests."""
+        for task in tasks:
+            task.record.attempts[-1].stopped_because = reason
+            self._context.outbox.amend(task)
+            self._context.outbox.after_durable(
+                Log("info", "task preempted", {"task": id_text(task.id), "reason": reason})
+            )
+        self._stopping += tasks
+
+    def _send_stops(self) -> None:
+        """Send Preempt for each attempt that must give way, unless it was already sent."""
+        workers = {task.key: task.record.attempts[-1].worker for task in self._stopping if task.key is not None}
+        for key, node_id in workers.items():
+            if key not in self._stops_sent:
+                self._context.outbox.send(node_id, Preempt(self._context.term, key))
+        self._stops_sent = set(workers)
+
+    # -- For a task that waits -----------------------------------------------------------------------------------------
+
+    def _make_room(self, stoppable: dict[KnownWorker, list[Task]], now_utc: float) -> None:
+        """Make room for one starved task, on the worker where that takes the fewest victims, and reserve that
+        worker."""
+        self._registry.count_totals()
+        class_queue = self._next_to_search(now_utc)
+        task = class_queue.first() if class_queue is not None else None
+        if class_queue is None or task is None:
+            return
+        reservations = self._rules.reservations
+        workers = list(reservations.pinnable(task, stoppable))
+        self._context.common.random.shuffle(workers)
+        choices: dict[KnownWorker, list[Task]] = {}
+        searched = 0
+        # Workers where tasks already give way sort last, and so are popped first.
+        workers.sort(key=lambda worker: any(other.stopped_because for other in worker.at_work))
+        while workers and searched < SEARCHED_TASKS_MAX:
+            worker = workers.pop()
+            searched += worker.slots_taken
+            if (victims := self._victims(task, worker, stoppable[worker])) is not None:
+                choices[worker] = victims
+        if choices:
+            best = min(choices, key=lambda worker: (len(choices[worker]), worker.node_id))
+            reservations.pin(class_queue, best)
+            self._mark_for_stop(choices[best], f"it gave way to a task of {task.spec.owner}")
+
+    def _next_to_search(self, now_utc: float) -> ClassQueue | None:
+        """The starved class queue for which to make room next: round robin over owners, then over their queues."""
+        starved = self._starved(now_utc)
+        last: dict[ClassQueue | str, int] = {}  # the number of the last search for each class queue and each owner
+        for class_queue in starved:
+            for key in (class_queue, class_queue.scheduling_class.owner):
+                last[key] = self._last_search.get(key, 0)
+
+        def turn_of(class_queue: ClassQueue) -> tuple[int, int, Rank]:
+            return last[class_queue.scheduling_class.owner], last[class_queue], rank_of(starved[class_queue])
+
+        chosen = min(starved, key=turn_of, default=None)
+        if chosen is not None:
+            self._search_count += 1
+            last[chosen] = self._search_count
+            last[chosen.scheduling_class.owner] = self._search_count
+        self._last_search = last
+        return chosen
+
+    def _starved(self, now_utc: float) -> dict[ClassQueue, Task]:
+        """The class queues that deserve a preemption, each with its first task.
+
+        That task has waited for long, lacks nothing but capacity, and its owner has a smaller share than another owner.
+        """
+        greatest_share = max(map(self._policy.share, self._policy.by_owner), default=0.0)
+        starved = {}
+        for class_queue in self._queue.stuck:
+            task = class_queue.first()
+            if task is None or task.needs_whole_machine:
+                continue
+            if now_utc - task.changed_s < self._context.settings.preemption_wait_s:
+                continue
+            another_owner_has_more = self._policy.share(task.spec.owner) < greatest_share
+            if another_owner_has_more and self._rules.reservations.lacks_only_room(class_queue):
+                starved[class_queue] = task
+        return starved
+
+    def _victims(self, task: Task, worker: KnownWorker, stoppable: list[Task]) -> list[Task] | None:
+        """The attempts to stop on this worker, so that the task fits. None if there is no such choice.
+
+        The largest go first, which gives the fewest if one resource is short. The list is empty if enough is being
+        stopped already, or if only a reservation is in the way.
+        """
+        allowed = [candidate for candidate in stoppable if self._is_fair(task, [candidate])]
+        staying = [other for other in worker.at_work if not other.stopped_because]
+        is_stopping_any = len(staying) < len(worker.at_work)
+        if not allowed and not is_stopping_any:
+            return None
+        shortfall = self._shortfall(task, worker, staying)
+        held_by = {candidate: self._amounts(candidate, worker) for candidate in allowed}
+
+        def order(candidate: Task) -> tuple[float, float]:
+            """A sort key, greatest for the best victim: how much of the shortfall it frees, then its start time."""
+            usefulness = sum(min(1.0, held_by[candidate][name] / amount) for name, amount in shortfall.items())
+            return usefulness, candidate.changed_s  # The youngest attempt has the least work to lose.
+
+        victims: list[Task] = []
+        freed = Counter[str]()
+        for candidate in sorted(allowed, key=order, reverse=True):
+            frees_something_needed = bool(held_by[candidate] & (shortfall - freed))
+            if frees_something_needed and self._is_fair(task, [*victims, candidate]):
+                victims.append(candidate)
+                freed += held_by[candidate]
+        for victim in victims[::-1]:  # A later choice can make an earlier one needless.
+            if shortfall <= freed - held_by[victim]:
+                victims.remove(victim)
+                freed -= held_by[victim]
+        return victims if shortfall <= freed else None
+
+    def _shortfall(self, task: Task, worker: KnownWorker, others: list[Task]) -> Counter[str]:
+        """What the task would lack next to these others. Empty if it would start."""
+        wanted = self._amounts(task, worker)
+        taken = sum((self._amounts(other, worker) for other in worker.one_for_each_slot(others)), Counter[str]())
+        offered = {**worker.offer.capacity, "slots": worker.offer.slots}
+        return +Counter({name: amount + taken[name] - offered.get(name, 0) for name, amount in wanted.items()})
+
+    def _amounts(self, task: Task, worker: KnownWorker) -> Counter[str]:
+        """The slots and resources that a task takes on this worker, with the estimate of its memory."""
+        amounts = Counter(worker.amounts(_class_of(task)))
+        amounts["slots"] = worker.offer.slots if task.needs_whole_machine else 1
+        amounts["memory"] = amounts["memory"] or THOUSANDTHS_PER_UNIT * self._rules.memory.need(task, worker)
+        return +amounts
+
+    def _is_fair(self, task: Task, victims: Sequence[Task]) -> bool:
+        """Whether the last of these victims may be stopped for the task, together with the others.
+
+        The victim's queue must not have a higher priority. Its owner must have a greater share than the task's owner
+        now, and no smaller share afterwards.
+        """
+        victim = victims[-1]
+        if self._policy.priority(_class_of(victim)) > self._policy.priority(_class_of(task)):
+            return False
+        giver = victim.spec.owner
+        taker = task.spec.owner
+        total_memory = self._policy.totals.get("memory") or inf
+        memory_share = THOUSANDTHS_PER_UNIT * self._rules.memory.estimate(task) / total_memory
+        taker_share_after = max(self._share(taker, plus=[task]), memory_share)
+        # Without the first condition, owners with equal shares could take a lesser resource from each other in turns.
+        return (
+            self._share(giver) > self._share(taker)
+            and taker_share_after < 1
+            and taker_share_after <= self._share(giver, without=victims)
+        )
+
+    def _share(self, owner: str, plus: Sequence[Task] = (), without: Sequence[Task] = ()) -> float:
+        """An owner's share if the tasks `plus` ran and the tasks `without` did not, after all preemptions in
+        progress."""
+        changes = Counter(map(_class_of, (*plus, *self._rules.reservations.pinned_holders())))
+        changes.subtract(map(_class_of, (*without, *self._stopping)))
+        return self._policy.share_after(owner, changes)
+
+
+def _class_of(task: Task) -> SchedulingClass:
+    assert task.scheduling_class is not None
+    return task.scheduling_class

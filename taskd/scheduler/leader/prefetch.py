@@ -1,0 +1,78 @@
+"""When a task may wait at a busy worker, and when it is taken back (decision 0010).
+
+Short tasks are sent ahead, so that no slot is idle while a result travels. `load_max` in worker_registry.py says how
+many. A worker starts its tasks in the order of their arrival, and "short" is only a guess. Two rules keep that from
+delaying more urgent tasks: a task is never sent ahead behind one that it outranks, and no task waits at a worker for
+more than a second. Times are UTC seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from taskd.core.tasks.spec import ASSIGNED
+from taskd.core.tasks.task import Task
+from taskd.scheduler.leader.placement_rules import PlacementRules
+from taskd.scheduler.leader.policy import SchedulingPolicy
+from taskd.scheduler.leader.worker_registry import KnownWorker, is_short
+
+RECALL_WAITED_S = 1.0  # The longest wait at a worker.
+RECALL_TASK_S_MIN = 0.02  # Shorter tasks are not moved to idle workers, because they finish sooner than that would.
+
+
+def may_prefetch(task: Task, worker: KnownWorker, rules: PlacementRules, policy: SchedulingPolicy) -> bool:
+    """Whether a short task may wait at this worker, behind the last task that the worker has got."""
+    if abs(rules.now_utc - worker.advanced_utc) >= RECALL_WAITED_S:
+        return False  # The tasks there are not short, whatever was expected.
+    last = next(reversed(worker.assigned.values()))
+    assert last.scheduling_class is not None
+    if not is_short(last.scheduling_class) or policy.has_higher_priority(task, last):
+        return False
+    return rules.breakers.may_prefetch(task, worker)
+
+
+def prefetched(worker: KnownWorker) -> list[Task]:
+    """The tasks that may be waiting at a worker for a slot or a resource, and that have not been recalled."""
+    if worker.slots_taken <= worker.offer.slots and not worker.is_overcommitted:
+        return []
+    return [task for task in worker.not_begun if not task.is_recalled]
+
+
+def patience_s(task: Task, now_utc: float) -> float:
+    """How much longer a prefetched task may wait at its worker."""
+    waited_s = abs(now_utc - task.record.attempts[-1].dispatched_utc)  # The clock may have been set back.
+    return RECALL_WAITED_S - waited_s
+
+
+def misplaced(workers: Iterable[KnownWorker], rules: PlacementRules) -> Iterator[tuple[KnownWorker, list[Task]]]:
+    """Tasks that wait at one worker while another could start them at once."""
+    idle: list[KnownWorker] = []
+    idle_slots = 0
+    crowded: list[tuple[KnownWorker, int]] = []
+    for worker in workers:
+        if worker.may_take:
+            free = worker.offer.slots - worker.slots_taken
+            if free > 0:
+                idle.append(worker)
+                idle_slots += free
+            elif free < 0:
+                crowded.append((worker, -free))
+    for worker, excess in crowded:
+        if not idle_slots:
+            return
+        beyond_slots = worker.in_slots[-excess:]
+        waiting = [task for task in beyond_slots if task.state is ASSIGNED and not task.is_recalled]
+        tasks = [task for task in waiting if _is_sooner_elsewhere(task, idle, rules)]
+        tasks = tasks[-idle_slots:]
+        idle_slots -= len(tasks)
+        if tasks:
+            yield worker, tasks
+
+
+def _is_sooner_elsewhere(task: Task, idle: list[KnownWorker], rules: PlacementRules) -> bool:
+    """Whether an idle worker could start this waiting task now, and the task is long enough to be worth moving."""
+    scheduling_class = task.scheduling_class
+    assert scheduling_class is not None
+    if (scheduling_class.mean_s or 0.0) < RECALL_TASK_S_MIN:
+        return False
+    return any(worker.could_start(scheduling_class) and rules.rule_against(task, worker) is None for worker in idle)

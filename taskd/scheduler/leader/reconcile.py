@@ -1,0 +1,137 @@
+"""Reconciles the attempts that workers hold with the leader's rows. Some attempts come from unknown leaders.
+
+Unknown work is never discarded: an attempt waits until the rows of its leader have been merged. After that, an attempt
+that is not the open attempt of its task is cancelled, unless adoption.py lets it go on.
+"""
+
+from __future__ import annotations
+
+from taskd.core.effects import Forged
+from taskd.core.tasks.arrays import is_entry
+from taskd.core.tasks.spec import TaskState
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import AttemptKey, TaskRow
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.leader.adoption import Adoption
+from taskd.scheduler.leader.lifecycle import TaskLifecycle
+from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+
+
+class Reconciler:
+    """Applies the decisions of other leaders to this leader's tasks and workers."""
+
+    def __init__(self, context: LeaderContext, lifecycle: TaskLifecycle, registry: WorkerRegistry) -> None:
+        self._context = context
+        self._outbox = context.outbox
+        self._lifecycle = lifecycle
+        self.tasks = lifecycle.tasks  # the tasks that are in memory
+        self._registry = registry
+        self._adoption = Adoption(context, lifecycle, registry.policy)
+
+    # -- Attempts that a worker holds ----------------------------------------------------------------------------------
+
+    def reconcile_attempts(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> list[AttemptKey]:
+        """Return the unwanted attempts among those that a worker holds. An attempt of a queued task becomes its open
+        attempt. Attempts whose rows are missing are kept in `worker.foreign_attempts`. Attempts without a valid
+        signature are ignored."""
+        unwanted = []
+        forged = []
+        worker.foreign_attempts = {}
+        keys = dict.fromkeys(held)
+        genuine = set(
+            self._context.common.signer.verified_keys(
+                key for key in keys if self._lifecycle.task_of_open_attempt(key) is None
+            )
+        )
+        for key in keys:
+            if worker.is_connected and key in worker.adoptable:
+                self._adoption.on_command_found(worker, key, now)
+            if self._lifecycle.task_of_open_attempt(key) is not None:
+                if self.tasks[key.task_id].state is TaskState.CANCELLING:
+                    unwanted.append(key)
+            elif key not in genuine:
+                forged.append(key)
+            elif self._outbox.version_vector.covers(key.commit_id):
+                unwanted.append(key)
+            else:
+                task = self.tasks.get(key.task_id)
+                if task is not None and task.attempt(key) is not None:
+                    unwanted.append(key)  # The attempt was given up in the merge with its leader.
+                elif task is not None and task.state is TaskState.QUEUED and not task.record.cancel_wanted:
+                    self._lifecycle.adopt_attempt(task, key, worker.node_id, self._context.utc(now))
+                    worker.assign(task)
+                else:
+                    worker.foreign_attempts[key] = None
+        if forged:
+            self._outbox.after_durable(Forged(worker.node_id, "Register", forged[0], len(forged)))
+        return unwanted
+
+    # -- Rows that another scheduler gives us --------------------------------------------------------------------------
+
+    def row_in_memory(self, task_id: bytes) -> TaskRow | None:
+        """A task as a row, if it is in memory."""
+        task = self.tasks.get(task_id)
+        return task.row(self._outbox.commit_id) if task is not None else None
+
+    def adopt(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
+        """Apply `row`, the result of a merge. `mine` is the task's row before the merge, if it had one."""
+        now_utc = self._context.utc(now)
+        if mine is not None:
+            if row.job_number != mine.job_number:  # An update would leave the spec as it is.
+                self._outbox.write_received_rows([row.at(self._outbox.commit_id)])
+            self._lifecycle.task_cache.load_back(mine)
+            if mine.finished_s and is_entry(mine.id):
+                self._lifecycle.task_cache.array_counts.remove_entry(mine.id, TaskState(mine.state))
+        before = self._release_from_worker(row.id)
+        key_before = before.key if before is not None else None
+        progress = before.progress if before is not None else None
+        task = self._lifecycle.adopt(row, is_new=mine is None, now_utc=now_utc)
+        if task.key is not None:
+            self._assign_or_lose(task, task.key, now_utc, was_open_here=task.key == key_before)
+        elif task.spec.type == "command" and task.record.attempts:
+            self._adopt_if_still_running(task, key_before, now)
+        if progress is not None and key_before is not None and task.key == key_before:
+            task.progress = progress
+            if progress.is_delivery:
+                self._registry.get_or_add(task.record.attempts[-1].worker).begin_delivery(task)
+
+    def forget_purged(self, row: TaskRow) -> None:
+        """Forget a task that another scheduler has purged after our last change of it."""
+        self._lifecycle.task_cache.load_back(row)
+        task = self._release_from_worker(row.id)
+        if task is not None:
+            self._lifecycle.task_cache.remove(task)
+            self._lifecycle.report_to_dependencies(task)
+
+    def _adopt_if_still_running(self, task: Task, key_before: AttemptKey | None, now: float) -> None:
+        """Reopen a command that the other leader has declared lost, if its worker is connected to us and still has it.
+
+        `key_before` is the attempt that was open here before the merge.
+        """
+        attempt = task.record.attempts[-1]
+        key = attempt.key(task.id)
+        worker = self._registry.get(attempt.worker)
+        if worker is None or not worker.is_connected:
+            return
+        has_waited_for_its_row = key in worker.foreign_attempts and key in worker.adoptable
+        if key == key_before or has_waited_for_its_row:
+            self._adoption.on_command_found(worker, key, now)
+
+    def _release_from_worker(self, task_id: bytes) -> Task | None:
+        """Release a task from its worker, and return the task. None if it is not in memory."""
+        task = self.tasks.get(task_id)
+        if task is not None and task.key is not None:
+            self._registry.get_or_add(task.record.attempts[-1].worker).release(task)
+        return task
+
+    def _assign_or_lose(self, task: Task, key: AttemptKey, now_utc: float, *, was_open_here: bool) -> None:
+        """Count the open attempt of a merged task at its worker, or declare it lost if the worker does not have it.
+
+        An attempt that `was_open_here` before the merge is not lost, because it may still be on its way to the worker.
+        """
+        worker = self._registry.get_or_add(task.record.attempts[-1].worker)
+        worker.assign(task)
+        if worker.is_connected and key not in worker.foreign_attempts and not was_open_here:
+            # The worker has reported all its attempts, and this attempt was not among them.
+            worker.release(task)
+            self._lifecycle.lose_attempt(task, "its worker has lost it", "worker_forgot", now_utc)

@@ -1,0 +1,295 @@
+"""What follows when a worker returns a task that it cannot start (docs/decisions/0095-every-wait-shows-progress.md).
+
+The return opens a circuit breaker (breakers.py). This module decides whose fault it is, and what the status lists. A
+worker that lacks the program gets no trials while another worker might have it. A missing directory, secret or user is
+a fault that somebody will repair, so that worker keeps getting trials. If all workers lack a name, it is a typing
+error, and the task fails (docs/decisions/0107-what-one-machine-lacks.md).
+
+All of this is in the leader's memory, and times are monotonic unless their names end in `_utc`.
+
+A *miss* is a worker's lack of a program, directory, secret or user that a task names. A *search* collects the misses of
+one task or array. A *streak* is a series of returns by one worker, for the status. breakers.py explains *work*,
+*obstacle* and *trial*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.core.tasks.retry import is_failure
+from taskd.core.tasks.spec import (
+    INPUTS_MISSING,
+    MISSES,
+    NOT_MOUNTED,
+    PROGRAM_NOT_FOUND,
+    QUEUED,
+    RUNNING,
+    SUCCEEDED,
+    ErrorInfo,
+    Outcome,
+    decode_report,
+)
+from taskd.core.tasks.task import Task
+from taskd.core.tasks.work import WorkKey
+from taskd.errors import short_list
+from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded
+from taskd.scheduler.leader.avoidance import AVOID_S
+from taskd.scheduler.leader.breaker_state import PAUSE_S_MAX
+from taskd.scheduler.leader.breakers import KEPT_S, NOBODY, Breakers
+from taskd.scheduler.leader.task_cache import TaskCache
+from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+
+MISSES_MAX = 10  # A name that so many workers lack, and that none has found, is a typing error.
+AWAITED_S = 600.0  # A worker that is away may have what the others lack. It gets this long, which covers a reboot.
+RUNS_S = 5.0  # A worker has reported any phase of an attempt this long after its start.
+STREAK_GAP_S = 1.5 * PAUSE_S_MAX  # A streak of returns is over after this time without another one.
+NAMED_MAX = 3  # The most workers that one message lists by name.
+_OK = Outcome.OK  # Looked up once, because that is slow.
+
+
+class _Search(Struct):
+    """Where the names in one task, or in all entries of an array, were looked for."""
+
+    used_at: float
+    misses: dict[int, ErrorInfo] = {}  # the error of each worker that lacks something, by node id
+    is_found: bool = False  # Some worker has had everything.
+    is_hopeless: bool = False  # The name counts as missing everywhere, until a worker finds it.
+
+
+class Streak(Struct):
+    """Returns of one owner's tasks by one worker, without a long gap."""
+
+    since_utc: float
+    first_at: float
+    last_at: float
+    task: bytes  # the task that was returned last
+    reason: str  # may name files of the task, so it is only for users who may read the task
+    is_proven: bool = False  # True: the worker lacks something, and no typing error can explain that.
+
+
+class Returns:
+    """The returns during one term."""
+
+    def __init__(self, task_cache: TaskCache, registry: WorkerRegistry, breakers: Breakers) -> None:
+        self._task_cache = task_cache
+        self._registry = registry
+        self._breakers = breakers
+        self._searches: dict[WorkKey, _Search] = {}  # by `Breakers.obstacle_key`
+        self.streaks: dict[tuple[int, str], Streak] = {}  # by node id and owner
+        self._now = 0.0  # the time of the last tick
+        self._now_utc = 0.0
+        self._began_utc = 0.0  # the time of the first tick
+
+    # -- Results -------------------------------------------------------------------------------------------------------
+
+    def on_ended(self, task: Task, ended: AttemptEnded, now: float, now_utc: float) -> AttemptEnded:
+        """Note the end of a task's open attempt, and return the end to record. That differs if the worker lacks
+        something that another worker may have."""
+        if ended.outcome == _OK:
+            self._on_run(task, now, now_utc)
+            return ended
+        outcome = Outcome(ended.outcome)
+        report = decode_report(ended.report)
+        error = report.error or ErrorInfo("")
+        if outcome is Outcome.RETURNED:
+            self._on_return(task, error, now, now_utc)
+        elif outcome is Outcome.SPAWN_FAILED and error.type in MISSES:
+            return replace(ended, outcome=self._judge_miss(task, error, now, now_utc))
+        elif outcome is Outcome.SPAWN_FAILED:
+            self._on_no_obstacle(task)  # The task fails by its own fault.
+        elif report.is_unavailable:
+            self._on_unavailable(task, error, now, now_utc)
+        elif is_failure(outcome):
+            self._on_run(task, now, now_utc)
+        return ended
+
+    def _on_return(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
+        """Pause the task's work on the worker that has returned it, and extend that worker's streak."""
+        self._breakers.on_obstacle(task, now)
+        if any(attempt.outcome is Outcome.RETURNED for attempt in task.record.attempts):
+            # The task was returned before, so it may be the cause. It gets a breaker of its own, because as the
+            # oldest task it would otherwise take every trial of its work.
+            self._breakers.track_separately(task, now)
+            self._breakers.on_obstacle(task, now)
+        streak = self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
+        streak.is_proven |= error.type in (NOT_MOUNTED, INPUTS_MISSING)
+
+    def _on_unavailable(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
+        """Pause a task on the worker whose service was unavailable. The first time, pause its whole work there too.
+
+        From then on the task has a breaker of its own. The cause may be its input, so its later attempts must not take
+        the trials of the work.
+        """
+        if self._breakers.obstacle_key(task) != task.id:
+            self._breakers.on_obstacle(task, now)
+            self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
+            self._breakers.track_separately(task, now)
+        self._breakers.on_obstacle(task, now)
+
+    def _judge_miss(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> Outcome:
+        """Record a miss, and return the attempt's outcome: SPAWN_FAILED for a typing error, otherwise RETURNED."""
+        node_id = task.record.attempts[-1].worker
+        if task.spec.entry is None:
+            self._breakers.track_separately(task, now)
+        key = self._breakers.obstacle_key(task)
+        search = self._searches.setdefault(key, _Search(now))
+        search.used_at = now
+        search.misses[node_id] = error
+        have_all_missed = not any(self._yet_to_try(task, search))
+        if search.is_hopeless or self._is_typing_error(task, search, have_all_missed):
+            self._searches[key] = _Search(now, is_hopeless=True)
+            self._breakers.forget_obstacles(task)
+            return Outcome.SPAWN_FAILED
+        self._breakers.on_obstacle(task, now)
+        if error.type != PROGRAM_NOT_FOUND and self._is_found(task, search):
+            self._extend_streak(task, node_id, error, now, now_utc).is_proven = True
+        elif have_all_missed or self.awaited_text(task):
+            self._extend_streak(task, node_id, error, now, now_utc)
+        return Outcome.RETURNED
+
+    def _extend_streak(self, task: Task, node_id: int, error: ErrorInfo, now: float, now_utc: float) -> Streak:
+        """Add a return to the streak of this worker and the task's owner, and return the streak.
+
+        If the attempt was idle before it was returned, the streak is dated back by that time.
+        """
+        idle_s = task.progress.idle_s if task.progress is not None else 0
+        first = Streak(now_utc - idle_s, now - idle_s, now, task.id, error.message)
+        streak = self.streaks.setdefault((node_id, task.spec.owner), first)
+        streak.first_at = min(streak.first_at, first.first_at)
+        streak.last_at = now
+        streak.task = task.id
+        streak.reason = ". ".join(filter(None, (error.message, self.awaited_text(task))))
+        return streak
+
+    def _yet_to_try(self, task: Task, search: _Search) -> Iterator[KnownWorker]:
+        """Yield the workers that may fit this task, and that have not reported a miss.
+
+        Closed and drained workers are included, because they will take tasks again. So are workers that have just left.
+        """
+        assert task.scheduling_class is not None
+        for worker in self._registry:
+            # The worker has not registered with this leader yet.
+            is_offer_unknown = not worker.is_connected and worker.offer == NOTHING_OFFERED
+            # The row of a worker that has not stopped may be a day old.
+            seen_utc = self._began_utc if is_offer_unknown and not worker.has_stopped else worker.seen_utc
+            is_expected = worker.is_connected or self._now_utc <= seen_utc + AWAITED_S
+            may_fit = is_offer_unknown or worker.could_run_later(task.scheduling_class)
+            if is_expected and may_fit and worker.node_id not in search.misses:
+                yield worker
+
+    def awaited_text(self, task: Task) -> str:
+        """A sentence that names the workers that are drained or away, if all others lack something that this task
+        names. Otherwise empty."""
+        search = self._search_of(task)
+        if search is None or not search.misses:
+            return ""
+        workers = list(self._yet_to_try(task, search))
+        is_any_available = any(worker.is_connected and worker.drain_reason is None for worker in workers)
+        if is_any_available or not workers:
+            return ""
+        names = [f"{worker.name} ({'drained' if worker.is_connected else 'away'})" for worker in workers]
+        return f"Only {short_list(names, NAMED_MAX)} may have what it needs"
+
+    def _is_typing_error(self, task: Task, search: _Search, have_all_missed: bool) -> bool:
+        """Whether enough workers have missed a name, and no worker has found it or is about to."""
+        if self._is_found(task, search):
+            return False
+        if not have_all_missed and len(search.misses) < MISSES_MAX:
+            return False
+        others = (worker for worker in self._registry if worker.node_id not in search.misses)
+        return not any(self._search_of(other) is search for worker in others for other in worker.assigned.values())
+
+    def _is_found(self, task: Task, search: _Search) -> bool:
+        """Whether some worker has had everything that this task names, or has run a similar entry of its array
+        successfully."""
+        if search.is_found:
+            return True
+        if task.spec.entry is None or self._breakers.has_own_needs(task):
+            return False
+        tally = self._task_cache.array_counts.get(task.spec.entry.array)
+        return tally is not None and tally.counts[SUCCEEDED] > 0
+
+    def _on_run(self, task: Task, now: float, now_utc: float) -> None:
+        """Note that a worker has started the task's program.
+
+        That rules out a typing error, so the status now lists the workers that lack its directory, secret or user.
+        """
+        self._on_no_obstacle(task)
+        search = self._search_of(task)
+        if search is None:
+            return
+        if not search.is_found:
+            for node_id, error in search.misses.items():
+                if node_id != task.record.attempts[-1].worker and error.type != PROGRAM_NOT_FOUND:
+                    self._extend_streak(task, node_id, error, now, now_utc).is_proven = True
+        search.is_found = True
+        search.is_hopeless = False
+
+    def _on_no_obstacle(self, task: Task) -> None:
+        """If the task's last attempt was a trial that could start, forget its worker's streak and miss."""
+        if self._breakers.on_no_obstacle(task):
+            node_id = task.record.attempts[-1].worker
+            self.streaks.pop((node_id, task.spec.owner), None)
+            if (search := self._search_of(task)) is not None:
+                search.misses.pop(node_id, None)
+
+    def tick(self, now: float, now_utc: float) -> None:
+        """End the pauses of workers that run the task now, and forget what is over."""
+        self._now = now
+        self._now_utc = now_utc
+        self._began_utc = self._began_utc or now_utc
+        if self._searches or self._breakers.tripped_works:
+            for worker in self._registry:
+                for task in worker.assigned.values():
+                    if _has_run_for_a_while(task, now_utc):
+                        self._on_run(task, now, now_utc)
+        for key, search in list(self._searches.items()):
+            is_open_array = isinstance(key, bytes) and self._task_cache.array_counts.get(key) is not None
+            if now >= search.used_at + KEPT_S and not is_open_array:
+                del self._searches[key]
+        self.streaks = {key: streak for key, streak in self.streaks.items() if self._is_ongoing(streak, *key)}
+
+    def _is_ongoing(self, streak: Streak, node_id: int, owner: str) -> bool:
+        """Whether a streak continues: its last return is recent, or another return is to be expected.
+
+        Another one is expected while the task still avoids this worker, or while an attempt of the owner is idle there.
+        """
+        worker = self._registry.get(node_id)
+        if worker is None or not worker.is_connected:
+            return False
+        returned = self._task_cache.tasks.get(streak.task)
+        is_waiting = streak.is_proven and returned is not None and returned.state is QUEUED
+        ends_at = streak.last_at + STREAK_GAP_S
+        if is_waiting:
+            ends_at += AVOID_S
+        if self._now < ends_at:
+            return True
+        reports = (task.progress for task in worker.assigned.values() if task.spec.owner == owner)
+        return any(progress.idle_s for progress in reports if progress is not None)
+
+    # -- Placement -----------------------------------------------------------------------------------------------------
+
+    def missed_by(self, task: Task) -> frozenset[int]:
+        """The workers that lack something that this task names, and that are not due for a trial."""
+        search = self._search_of(task)
+        if search is None:
+            return NOBODY
+        return self.without_program(task) | self._breakers.paused(task).intersection(search.misses)
+
+    def without_program(self, task: Task) -> frozenset[int]:
+        """The workers that lack the program of this task."""
+        search = self._search_of(task)
+        if search is None:
+            return NOBODY
+        return frozenset(node_id for node_id, error in search.misses.items() if error.type == PROGRAM_NOT_FOUND)
+
+    def _search_of(self, task: Task) -> _Search | None:
+        return self._searches.get(self._breakers.obstacle_key(task)) if self._searches else None
+
+
+def _has_run_for_a_while(task: Task, now_utc: float) -> bool:
+    is_in_setup = task.progress is not None and task.progress.is_setup
+    return task.state is RUNNING and not is_in_setup and now_utc - task.changed_s >= RUNS_S

@@ -1,0 +1,178 @@
+"""Starts the runs of schedules. The shell makes the tasks of a run, because that takes the checks of the API. They come
+back as Submitted and are written with the watermark of the schedule in one commit. So a leader that dies before that
+leaves nothing behind, and the next one starts the same run.
+
+Each schedule has two *watermarks*, stored times that only grow: "ran" is its last run that started, and "dealt" its
+last run that either started or was left out.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+from taskd.core.deadlines import Deadlines
+from taskd.core.effects import AnnounceNode, StartRun
+from taskd.core.tasks.schedule import MISSED, OVERLAPS, Schedule, ScheduledRun, decode_schedule, watermark_name
+from taskd.protocol.messages import MetadataRow
+from taskd.scheduler.context import LeaderContext
+
+# A run that is later than this counts as missed. Shorter delays are normal: a change of leaders takes seconds.
+MISSED_S = 60.0
+AGAIN_S = 10.0  # The time between two tries to submit a run, for example while the cluster is full.
+REASON_CHARS_MAX = 500
+AT_ONCE = 5  # Schedules that are handled in one turn. Finding the next time of a rare cron pattern takes milliseconds.
+STUCK_S = 15.0  # A run that could not be submitted for this long is reported as a problem.
+
+Key = tuple[str, str]  # owner and name
+
+
+class StuckSchedule(Struct, frozen=True):
+    """A schedule that does not run, although no user has paused it."""
+
+    owner: str
+    name: str
+    reason: str
+
+
+class Schedules:
+    """The timers of all schedules during one term."""
+
+    def __init__(self, context: LeaderContext) -> None:
+        self._context = context
+        self._metadata = context.common.metadata
+        self._next_cron_time = context.common.next_after
+        self._by_key: dict[Key, tuple[MetadataRow, Schedule]] = {}
+        self._version = -1  # the version of the metadata from which the schedules were loaded
+        self._due: Deadlines[Key] = Deadlines()  # when each schedule is due next, UTC
+        self._asked_utc: dict[Key, float] = {}  # when the shell was first asked for a run that is still not submitted
+
+    def next_due_utc(self) -> float | None:
+        """When the next run is due, UTC."""
+        return self._due.next()
+
+    def stuck(self, now_utc: float) -> list[StuckSchedule]:
+        """The stuck schedules, which a user must fix, sorted by owner and name."""
+        reasons = {key: self._why_stuck(key, now_utc) for key in sorted(self._by_key)}
+        return [StuckSchedule(*key, reason) for key, reason in reasons.items() if reason]
+
+    def _why_stuck(self, key: Key, now_utc: float) -> str:
+        """Why a schedule does not run although it should, for users. Empty if nothing is wrong."""
+        row, schedule = self._by_key[key]
+        if schedule.paused_because:
+            return f"it was paused, because {schedule.paused_because}"
+        if schedule.paused:
+            return ""
+        watermark = self._metadata.row(("mark", row.owner, watermark_name("dealt", row)))
+        if schedule.is_in_future(watermark.number if watermark is not None else 0.0, now_utc):
+            which = f"{row.name} --owner {row.owner}"
+            repair = f"taskd schedule pause {which}; taskd schedule resume {which}"
+            return f"its last run is in the future. If the clocks are right now: {repair}"
+        if now_utc > self._asked_utc.get(key, now_utc) + STUCK_S:
+            return "its run is due, but its tasks are not accepted at the moment"
+        reason = watermark.value.decode() if watermark is not None else ""
+        return "" if reason in ("", MISSED, OVERLAPS) else f"its last run failed to start: {reason}"
+
+    def _reload(self, now_utc: float) -> None:
+        """Reload the schedules, which a client or a merge has changed."""
+        self._version = self._metadata.version
+        rows = {(row.owner, row.name): row for row in self._metadata.of("schedule")}
+        for key in self._by_key.keys() - rows.keys():
+            del self._by_key[key]
+            self._due.clear(key)
+            self._asked_utc.pop(key, None)
+        for key, row in rows.items():
+            if key not in self._by_key or self._by_key[key][0] is not row:
+                self._by_key[key] = row, decode_schedule(row.value)
+                self._due.set(key, now_utc)  # `end_turn` then computes the real time.
+
+    def _set_timer(self, key: Key) -> None:
+        """Set the timer to the first run that has neither started nor been left out."""
+        row, schedule = self._by_key[key]
+        after_utc = max(schedule.since_utc, self._metadata.watermark(row.owner, watermark_name("dealt", row)))
+        due_utc = None if schedule.paused else schedule.next_after(after_utc, self._next_cron_time)
+        if due_utc is None:
+            self._due.clear(key)
+        else:
+            self._due.set(key, due_utc)
+
+    def end_turn(self, now: float) -> None:
+        """Reload the schedules if they have changed, and start the runs that are due."""
+        now_utc = self._context.utc(now)
+        if self._version != self._metadata.version:
+            self._reload(now_utc)
+        for key in self._due.pop_due(now_utc, AT_ONCE):
+            # Compute the time again, because a merge may show that another leader has handled this run.
+            self._set_timer(key)
+            first_utc = self._due.get(key)
+            if first_utc is not None and first_utc <= now_utc:
+                self._start_run(key, first_utc, now)
+            else:
+                self._asked_utc.pop(key, None)
+
+    def _start_run(self, key: Key, at_utc: float, now: float) -> None:
+        """Ask the shell to submit the run that was due at `at_utc`. The request is repeated until it is answered.
+
+        Of several missed runs only the last one starts, or none if the schedule says so.
+        """
+        row, schedule = self._by_key[key]
+        now_utc = self._context.utc(now)
+        if at_utc < now_utc - MISSED_S:
+            at_utc = self._last_run_utc(now_utc, at_utc, schedule)
+        ran_utc = self._metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_utc
+        run = ScheduledRun(*key, row.commit_id, at_utc, ran_utc)
+        if schedule.missed == "none" and at_utc < now_utc - MISSED_S:
+            self.leave_out(run, "skipped", MISSED, now)
+        else:
+            self._due.set(key, now_utc + AGAIN_S)
+            self._asked_utc.setdefault(key, now_utc)
+            self._context.outbox.after_durable(StartRun(run))  # The tasks of the last run are on the disk by then.
+
+    def _last_run_utc(self, now_utc: float, low_utc: float, schedule: Schedule) -> float:
+        """The time of the last run that is not after `now_utc`, by bisection. An earlier run was at `low_utc`."""
+        high_utc = now_utc
+        while (next_utc := schedule.next_after(low_utc, self._next_cron_time)) is not None and next_utc <= now_utc:
+            middle_utc = schedule.next_after((next_utc + high_utc) / 2, self._next_cron_time)
+            if middle_utc is not None and middle_utc <= now_utc:
+                low_utc = middle_utc
+            else:
+                low_utc = next_utc
+                high_utc = (next_utc + high_utc) / 2
+        return low_utc
+
+    # -- The outcome of a run ------------------------------------------------------------------------------------------
+
+    def should_start(self, run: ScheduledRun) -> bool:
+        """Whether a run is still to be started: its schedule may have changed, or the run was started already."""
+        known = self._by_key.get((run.owner, run.name))
+        is_current = known is not None and known[0].commit_id == run.commit_id
+        return is_current and not (
+            run.is_due and self._metadata.watermark(run.owner, watermark_name("dealt", run)) >= run.at_utc
+        )
+
+    def on_started(self, run: ScheduledRun, now: float) -> None:
+        """Record that a run has started, in the same commit as its tasks."""
+        self._metadata.raise_watermark(run.owner, watermark_name("ran", run), run.at_utc, self._context.utc(now))
+        if run.is_due:
+            self._mark_dealt(run, now)
+
+    def leave_out(self, run: ScheduledRun, kind: Literal["skipped", "failed"], reason: str, now: float) -> None:
+        """Record and announce that a run was skipped or could not be submitted, unless the run is outdated."""
+        if self.should_start(run):
+            self._mark_dealt(run, now, reason)
+            node_id = self._context.common.node.node_id
+            text = f"{run.name} of {run.owner}: {reason}"
+            self._context.outbox.after_durable(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
+
+    def _mark_dealt(self, run: ScheduledRun, now: float, reason: str = "") -> None:
+        """Raise the "dealt" watermark to this run, and set the timer for the next.
+
+        `reason` says why a run was left out.
+        """
+        value = reason[:REASON_CHARS_MAX].encode()
+        self._metadata.raise_watermark(
+            run.owner, watermark_name("dealt", run), run.at_utc, self._context.utc(now), value
+        )
+        self._asked_utc.pop((run.owner, run.name), None)
+        self._set_timer((run.owner, run.name))

@@ -1,0 +1,283 @@
+"""Finds work that makes no progress although no error was reported. These queries change nothing. They read the heads
+of class queues and the open attempts, never a whole backlog. Times are UTC seconds.
+
+A *parent* is a running task that has submitted other tasks, its *children*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+from msgspec import Struct
+
+from taskd.core.tasks.class_queue import ClassQueue
+from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
+from taskd.core.tasks.spec import RUNNING
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import IDLE_S_MAX
+from taskd.scheduler.leader.breaker_state import PAUSE_S_MAX
+from taskd.scheduler.leader.leader import Leader
+from taskd.scheduler.leader.worker_registry import KnownWorker
+from taskd.util.formats.natural_order import natural_key
+
+STALLED_S = 15.0
+QUIET_S = 5.0  # After a task has ended, the next task gets this long to start and to be reported.
+CLASS_QUEUES_MAX = 32  # Class queues that are compared with each free worker: oldest first, parked queues last.
+IDLE_RESERVATION_S = 600.0
+RETURNING_S = PAUSE_S_MAX  # Returns during a shorter time are ordinary, for example when the leader changes.
+
+
+class Deadlock(Struct, frozen=True):
+    """Child tasks cannot start, because their running parents hold all the capacity that the children could use. The
+    leader cannot see whether a parent really waits. A parent that only computes ends by itself."""
+
+    task: bytes  # the child that has waited longest
+    owner: str
+    since_utc: float  # when that child became ready
+    parents: tuple[bytes, ...]  # the running tasks that block the child
+    workers: tuple[str, ...]  # the workers that run these parents
+    cap: Cap | None = None  # the queue or limit that the parents fill; None if they hold slots or resources
+
+
+class StalledTask(Struct, frozen=True):
+    """A task that gets nowhere on one worker."""
+
+    task: bytes
+    owner: str
+    since_utc: float
+    node_id: int
+    worker: str
+    # not_sent: the leader does not hand it out, although the worker has capacity and no rule explains that.
+    # not_begun: the worker has the task and capacity, and reports nothing about it.
+    # idle: its phase makes no progress. store_full: its results wait for room. returned: the worker keeps returning it.
+    symptom: Literal["not_sent", "not_begun", "idle", "store_full", "returned"]
+    detail: str = ""  # what the worker has reported; only for users who may read the task
+
+
+class IdleReservation(Struct, frozen=True):
+    """A reservation keeps slots of a worker idle, while other tasks wait for them."""
+
+    task: bytes  # the id of the task that holds the reservation
+    owner: str
+    since_utc: float
+    node_id: int
+    idle_slots: int
+
+
+# -- Deadlocks ---------------------------------------------------------------------------------------------------------
+
+
+def find_deadlocks(leader: Leader) -> list[Deadlock]:
+    """For each owner, the deadlock of the child that has waited longest. The oldest deadlock comes first."""
+    parents = _waiting_parents(leader)
+    if not parents:
+        return []
+    children = _waiting_children(leader, parents)
+    by_owner: dict[str, Deadlock] = {}
+    for child in sorted(children.values(), key=lambda task: task.changed_s):
+        if child.spec.owner not in by_owner and (deadlock := _deadlock_of(leader, child, parents)):
+            by_owner[child.spec.owner] = deadlock
+    return list(by_owner.values())
+
+
+def _waiting_children(leader: Leader, parents: dict[bytes, Task]) -> dict[SchedulingClass, Task]:
+    """For each scheduling class, one child of these parents that waits in the queue or at a worker."""
+    children: dict[SchedulingClass, Task] = {}
+    for class_queue in leader.task_cache.queue.class_queues():
+        child = class_queue.first() if class_queue.scheduling_class.has_parent else None
+        if child is not None and not _is_child(child, parents):
+            child = next((task for task in class_queue.in_memory() if _is_child(task, parents)), None)
+        if child is not None:
+            children.setdefault(class_queue.scheduling_class, child)
+    for worker in leader.registry:
+        for task in worker.not_begun:
+            if _is_child(task, parents) and task.scheduling_class is not None:
+                children.setdefault(task.scheduling_class, task)
+    return children
+
+
+def deadlock_of(leader: Leader, task: Task) -> Deadlock | None:
+    """The deadlock that keeps this ready or assigned task from starting, if any does."""
+    return _deadlock_of(leader, task, _waiting_parents(leader)) if task.spec.parent else None
+
+
+def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
+    """The parents that may be blocked, by id: they have unfinished children, and no descendant that is doing work."""
+    parents = {task.id: task for worker in leader.registry for task in leader.rules.parents.running_on(worker)}
+    if not parents:
+        return parents
+    running = (task for worker in leader.registry for task in worker.assigned.values() if task.state is RUNNING)
+    at_work = [task for task in running if task.id not in parents]
+    while at_work:
+        task = at_work.pop()
+        if _is_child(task, parents):
+            at_work.append(parents.pop(task.spec.parent))
+    return parents
+
+
+def _is_child(task: Task, parents: dict[bytes, Task]) -> bool:
+    """Whether the task names one of these parents, and has the same owner."""
+    parent = parents.get(task.spec.parent)
+    return parent is not None and parent.spec.owner == task.spec.owner
+
+
+def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Deadlock | None:
+    """The deadlock of this child, if these waiting parents fill its queue or limit, or all suitable workers."""
+    settings = leader.policy.queues.get(child.spec.queue)
+    if not _is_child(child, parents) or (settings is not None and settings.paused):
+        return None
+    assert child.scheduling_class is not None
+    in_the_way = _holding_the_limit(leader, child.scheduling_class, parents)
+    cap = leader.policy.stopped_by(child.scheduling_class) if in_the_way else None
+    in_the_way = in_the_way or _holding_the_workers(leader, child.scheduling_class, parents)
+    if not in_the_way:
+        return None
+    workers = sorted({leader.registry.name_of(task.record.attempts[-1].worker) for task in in_the_way}, key=natural_key)
+    return Deadlock(
+        child.id, child.spec.owner, child.changed_s, tuple(task.id for task in in_the_way), tuple(workers), cap
+    )
+
+
+def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
+    """The parents that fill the queue, limit or `user_max` which stops this scheduling class.
+
+    Empty if nothing stops the class, or if any other task holds a part of the limit, because that task will free it.
+    """
+    cap = leader.policy.stopped_by(scheduling_class)
+    if cap is None:
+        return []
+    kind, name = cap
+    if kind == "user":
+        own = (task for worker in leader.registry for task in worker.at_work if task.spec.owner == name)
+        counted = [
+            task for task in own if task.scheduling_class and leader.policy.counts_for_user(task.scheduling_class)
+        ]
+        return counted if all(task.id in parents for task in counted) else []
+    holders = [
+        task for task in parents.values() if task.scheduling_class is not None and cap in task.scheduling_class.caps
+    ]
+    return holders if len(holders) == leader.policy.in_use[cap] else []
+
+
+def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
+    """The parents that run on the workers that could run this scheduling class. Empty if a task of the class fits next
+    to the parents on any of these workers."""
+    holders: list[Task] = []
+    for worker in leader.registry:
+        if worker.may_take and worker.could_run(scheduling_class):
+            parents_there = [task for task in worker.assigned.values() if task.id in parents]
+            if not worker.short_of(scheduling_class, parents_there):
+                return []
+            holders += parents_there
+    return holders
+
+
+# -- Tasks that get nowhere --------------------------------------------------------------------------------------------
+
+
+def stalled_tasks(leader: Leader, now_utc: float) -> list[StalledTask]:
+    """For each worker and owner, at most one task that gets nowhere."""
+    workers = [worker for worker in leader.registry if worker.may_take] if leader.is_handing_out else []
+    found = (
+        *_not_handed_out(leader, workers, now_utc),
+        *_not_started(workers, now_utc),
+        *_returned_repeatedly(leader),
+        *_without_progress(leader, now_utc),
+    )
+    return list({(stalled.node_id, stalled.owner): stalled for stalled in found}.values())
+
+
+def _without_progress(leader: Leader, now_utc: float) -> Iterator[StalledTask]:
+    """Yield the attempts whose setup or upload of results has made no progress for IDLE_S_MAX."""
+    for worker in leader.registry:
+        if not worker.is_connected:
+            continue
+        for task in worker.assigned.values():
+            progress = task.progress
+            if progress is not None and progress.idle_s >= IDLE_S_MAX:
+                since_utc = now_utc - progress.idle_s
+                yield StalledTask(
+                    task.id,
+                    task.spec.owner,
+                    since_utc,
+                    worker.node_id,
+                    worker.name,
+                    "store_full" if progress.is_store_full else "idle",
+                    f"the worker {progress.text}",
+                )
+
+
+def _returned_repeatedly(leader: Leader) -> Iterator[StalledTask]:
+    """Yield a task for each worker that keeps returning an owner's tasks, or is known to lack something that they
+    need."""
+    for (node_id, owner), streak in leader.rules.returns.streaks.items():
+        if streak.is_proven or streak.last_at - streak.first_at >= RETURNING_S:
+            name = leader.registry.name_of(node_id)
+            yield StalledTask(streak.task, owner, streak.since_utc, node_id, name, "returned", streak.reason)
+
+
+def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
+    """Yield tasks that have been queued for long, although a worker has room and no rule or limit stops them."""
+    # Placement will ask these workers in a moment in any case.
+    pending = leader.registry.with_new_capacity.keys() | leader.rules.kept_free.keys()
+    free = [worker for worker in workers if worker.slots_taken < worker.offer.slots and worker.node_id not in pending]
+    if not free:
+        return
+    for class_queue, task in _overdue_heads(leader, now_utc):
+        for worker in [worker for worker in free if worker.could_start(class_queue.scheduling_class)]:
+            if leader.rules.rule_against(task, worker) is None:
+                free.remove(worker)
+                yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, "not_sent")
+
+
+class _QueueHead(NamedTuple):
+    class_queue: ClassQueue
+    task: Task
+
+
+def _overdue_heads(leader: Leader, now_utc: float) -> Iterator[_QueueHead]:
+    """Yield the first task of each class queue, if it has waited for STALLED_S and no limit stops it."""
+    queue = leader.task_cache.queue
+    heads = [_QueueHead(each, task) for each in queue.class_queues() if (task := each.first()) is not None]
+    heads.sort(key=lambda head: (head.class_queue.parked_by is not None, head.task.changed_s))
+    for head in heads[:CLASS_QUEUES_MAX]:
+        scheduling_class = head.class_queue.scheduling_class
+        if now_utc - head.task.changed_s < STALLED_S or head.class_queue in queue.fresh:
+            continue
+        if queue.is_kept_back(scheduling_class) or leader.policy.stopped_by(scheduling_class) is not None:
+            continue
+        if head.class_queue.parked_by is not None and leader.registry.with_new_capacity:
+            continue  # An attempt has just ended, or a worker has just arrived.
+        yield head
+
+
+def _not_started(workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
+    """Yield tasks that a worker received long ago and has room for, but has not started."""
+    for worker in workers:
+        if now_utc - max(worker.reported_utc, worker.seen_utc) < QUIET_S:
+            continue
+        if worker.foreign_attempts:
+            continue  # Attempts of another leader may fill the slots. They are a problem of their own.
+        # The oldest assigned task, because a worker starts tasks in order.
+        task = next(iter(worker.not_begun), None)
+        if task is None or now_utc - task.changed_s < STALLED_S:
+            continue
+        assert task.scheduling_class is not None
+        if not worker.short_of(task.scheduling_class, worker.begun) and not worker.may_lack_cpus:
+            yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, "not_begun")
+
+
+# -- Reservations that keep slots idle ---------------------------------------------------------------------------------
+
+
+def idle_reservations(leader: Leader, now_utc: float) -> Iterator[IdleReservation]:
+    """The reservations that have kept waiting tasks from free slots for IDLE_RESERVATION_S."""
+    for worker, reservation in leader.rules.reservations.by_worker.items():
+        holder = reservation.holder
+        since_utc = reservation.idle_since_utc
+        if holder is None or since_utc is None:
+            continue
+        idle_slots = worker.offer.slots - worker.slots_taken
+        if idle_slots > 0 and now_utc - since_utc >= IDLE_RESERVATION_S:
+            yield IdleReservation(holder.id, holder.spec.owner, since_utc, worker.node_id, idle_slots)

@@ -1,0 +1,250 @@
+"""Where the leader's unfinished tasks are: in memory (in the ready queue or the timers), or only on disk.
+
+If many tasks wait for a worker or for their time, most of them are only on disk. They are read when it is their turn,
+or when a client or a worker refers to them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from taskd.core.effects import ReadRows
+from taskd.core.events import RowsRead
+from taskd.core.tasks.arrays import array_prefix_of, is_entry
+from taskd.core.tasks.backlog import ID_BYTES, TIMED_ID_BYTES, Backlog, due_of
+from taskd.core.tasks.class_queue import ClassQueue
+from taskd.core.tasks.counts import Counts
+from taskd.core.tasks.packed_set import PackedSet
+from taskd.core.tasks.ready_queue import PAGE_TASKS, ReadyQueue
+from taskd.core.tasks.spec import (
+    OPEN,
+    QUEUED,
+    RETRYING,
+    SCHEDULED,
+    SUCCEEDED,
+    WAITING,
+    TaskSpec,
+    TaskState,
+    decode_spec,
+)
+from taskd.core.tasks.task import Task
+from taskd.core.tasks.timers import Due, TaskTimers
+from taskd.protocol.messages import TaskRow
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.leader.array_counts import ArrayCounts
+
+PAGES_AT_ONCE = 4  # Page reads in progress at the same time. Further class queues wait for the next read.
+
+_DELAYED = (SCHEDULED, RETRYING)
+_WAITS = frozenset({QUEUED, WAITING, OPEN, *_DELAYED})
+
+
+class TaskCache:
+    """All unfinished tasks. `window` bounds the waiting tasks in memory: those of each scheduling class, those that
+    wait for their time, and those that wait for other tasks."""
+
+    def __init__(self, context: LeaderContext) -> None:
+        window = context.settings.window
+        self.tasks: dict[bytes, Task] = {}  # only the tasks in memory
+        self.counts = Counts()  # counts all unfinished tasks, including tasks that are only on disk
+        self.queue = ReadyQueue(window)
+        self.timers = TaskTimers(window)
+        self.array_counts = ArrayCounts()
+        self._window = window
+        self._waiting: dict[bytes, None] = {}  # tasks in memory that wait for other tasks
+        self._waiting_on_disk = PackedSet(ID_BYTES)
+        self._context = context
+        self._is_evicting = False
+        self._page_read_count = 0  # page reads in progress
+
+    def __len__(self) -> int:
+        """How many tasks are unfinished."""
+        return self.counts.total
+
+    def load(self, backlog: Backlog) -> list[Task]:
+        """Load unfinished tasks from the store. Returns the tasks that are in memory now."""
+        tasks = [Task.from_row(row) for row in backlog.rows]
+        for task in tasks:
+            self.add(task)
+        for ready in backlog.ready:
+            spec = decode_spec(ready.spec)
+            self.queue.load(spec, ready.timed_ids)
+            self._count_on_disk(QUEUED, spec, ready.timed_ids)
+        for delayed in backlog.delayed:
+            self.timers.load(Due.READY, delayed.timed_ids)
+            self._count_on_disk(TaskState(delayed.state), decode_spec(delayed.spec), delayed.timed_ids)
+        self.timers.load(Due.TOO_LATE, backlog.deadlines)
+        for dependent in backlog.dependents:
+            if dependent.state == WAITING:
+                self._waiting_on_disk.add(dependent.id)
+        for waiting in backlog.waiting:
+            self.counts.add(WAITING, decode_spec(waiting.spec), waiting.count)
+        return tasks
+
+    def _count_on_disk(self, state: TaskState, spec: TaskSpec, timed_ids: bytes) -> None:
+        """Count tasks that are only on disk. The tasks of one call are either all array entries, or all ordinary
+        tasks."""
+        self.counts.add(state, spec, len(timed_ids) // TIMED_ID_BYTES)
+        if is_entry(due_of(timed_ids[:TIMED_ID_BYTES])[1]):
+            for start in range(0, len(timed_ids), TIMED_ID_BYTES):
+                self.array_counts.add_entry(due_of(timed_ids[start : start + TIMED_ID_BYTES])[1], state)
+
+    # -- In memory -----------------------------------------------------------------------------------------------------
+
+    def add(self, task: Task) -> None:
+        """Add an unfinished task to the memory, and to the ready queue or the timers."""
+        self.tasks[task.id] = task
+        self.counts.add(task.state, task.spec)
+        if task.spec.entry is not None and is_entry(task.id):
+            self.array_counts.add_entry(task.id, task.state)
+        elif task.spec.array is not None:
+            self.array_counts.unfinished_prefixes.add(array_prefix_of(task.id))
+        self._index(task)
+        if task.key is not None:
+            task.scheduling_class = self.queue.class_of(task.spec)
+
+    def _index(self, task: Task) -> None:
+        """Add a task to the structure in which tasks of its state wait."""
+        if task.state is QUEUED:
+            self.queue.push(task)
+        elif task.state in _DELAYED:
+            self.timers.set(Due.READY, task.id, task.record.due_utc)
+        elif task.state is WAITING:
+            self._waiting[task.id] = None
+        elif task.state is OPEN:
+            self.array_counts.open(task)
+        self._set_deadline(task)
+
+    def _set_deadline(self, task: Task) -> None:
+        """Set the deadline of a task that has not started. That includes a task that a worker gave back."""
+        deadline_utc = task.spec.deadline_utc
+        if deadline_utc and not task.record.may_have_begun:
+            self.timers.load_back(Due.TOO_LATE, task.id, deadline_utc)  # The task may have been only on disk.
+            self.timers.set(Due.TOO_LATE, task.id, deadline_utc)
+
+    def _unindex(self, task: Task) -> None:
+        """Remove a task from the timers and from the tasks that wait for dependencies."""
+        if task.state in _DELAYED:
+            self.timers.clear(Due.READY, task.id)
+        elif task.state is WAITING:
+            del self._waiting[task.id]
+        if task.spec.deadline_utc:
+            self.timers.clear(Due.TOO_LATE, task.id)
+
+    def remove(self, task: Task) -> None:
+        """Forget a task."""
+        if task.spec.entry is not None and is_entry(task.id):
+            self.array_counts.remove_entry(task.id, task.state)
+        elif task.spec.array is not None:
+            self.array_counts.close(task)
+        if task.state is QUEUED:
+            self.queue.remove(task)
+        self._unindex(task)
+        del self.tasks[task.id]
+        self.counts.add(task.state, task.spec, -1)
+
+    def move(self, task: Task, state: TaskState, now_utc: float) -> None:
+        """Change a task's state, and with it where the task waits. It leaves the memory when it has ended."""
+        before = task.state
+        if before in _WAITS:
+            if before is QUEUED and task.key is None:  # Placement has already removed a task with an attempt.
+                self.queue.remove(task)
+            self._unindex(task)
+        task.move(state, now_utc)
+        if state < SUCCEEDED:
+            counts = self.counts.of(task.spec.queue)
+            counts[before] -= 1
+            counts[state] += 1
+        else:
+            self.counts.add(before, task.spec, -1)
+            del self.tasks[task.id]
+        if task.spec.entry is not None and is_entry(task.id):
+            self.array_counts.move(task.id, before, state)
+        if state in _WAITS:
+            self._index(task)
+
+    def isolate(self, task: Task) -> None:
+        """Give a call a process of its own from now on, and count it under the scheduling class that results.
+
+        Its attempt must still be open, and already released from its worker.
+        """
+        self.counts.add(task.state, task.spec, -1)
+        task.isolate()
+        self.counts.add(task.state, task.spec)
+
+    # -- Only on disk --------------------------------------------------------------------------------------------------
+
+    def end_turn(self, now: float) -> None:
+        """At the end of a turn: evict tasks that are not needed soon, and read the tasks whose turn is near."""
+        is_crowded = bool(self.queue.to_evict) or self.timers.is_crowded or len(self._waiting) > self._window
+        if is_crowded and not self._is_evicting:
+            self._is_evicting = True
+            self._context.after_commit(self._evict)
+        # The number of reads is bounded, however many class queues there are.
+        while self.queue.to_refill and self._page_read_count < PAGES_AT_ONCE:
+            pages = self.queue.next_pages(PAGE_TASKS)
+            if pages:  # Otherwise the next tasks of those class queues were still in memory.
+                self._page_read_count += 1
+                task_ids = [task_id for _, page in pages for _, task_id in map(due_of, page)]
+                self._read(task_ids, partial(self._on_pages_read, pages))
+        if self.timers.has_far and (due := self.timers.take_far(self._context.utc(now))):
+            self._read(sorted({task_id for _, task_id in due}), partial(self._on_due_tasks_read, due))
+
+    def _read(self, ids: list[bytes], then: Callable[[RowsRead, float], None]) -> None:
+        self._context.read(lambda call: ReadRows(call, ids), then)
+
+    def _evict(self, now: float) -> None:
+        """Evict tasks that are durable and whose turn is far off."""
+        self._is_evicting = False
+        for task in self.queue.evict(self._is_durable):
+            self.timers.evict(task.id)
+            del self.tasks[task.id]
+        for task_id in self.timers.pop_far(self._is_durable):
+            del self.tasks[task_id]
+        if len(self._waiting) > self._window:
+            for task_id in [task_id for task_id in self._waiting if self._is_durable(task_id)][self._window // 2 :]:
+                self.timers.evict(task_id)
+                self._waiting_on_disk.add(task_id)
+                del self._waiting[task_id], self.tasks[task_id]
+
+    def _is_durable(self, task_id: bytes) -> bool:
+        return task_id not in self._context.outbox
+
+    def load_back(self, row: TaskRow) -> None:
+        """Load a task into memory from its row, if the task is only on disk."""
+        if row.id in self.tasks or row.state >= SUCCEEDED:
+            return
+        task = Task.from_row(row)
+        if task.state is QUEUED:
+            was_on_disk = self.queue.load_back(task.spec, task.id)
+        elif task.state is WAITING:
+            was_on_disk = self._waiting_on_disk.discard(task.id)
+        else:
+            was_on_disk = task.state in _DELAYED and self.timers.load_back(Due.READY, task.id, task.record.due_utc)
+        if was_on_disk:
+            self.tasks[task.id] = task
+            self._index(task)
+
+    def decode_uncached(self, row: TaskRow) -> Task:
+        """Decode a task that is only on disk, without adding it to the cache."""
+        task = Task.from_row(row)
+        task.scheduling_class = self.queue.class_of(task.spec)
+        return task
+
+    def _on_pages_read(self, pages: list[tuple[ClassQueue, list[bytes]]], event: RowsRead, now: float) -> None:
+        """Put the tasks that were read from disk into memory, and into the heads of their class queues."""
+        self._page_read_count -= 1
+        tasks = {row.id: Task.from_row(row) for row in event.rows}
+        for class_queue, page in pages:
+            found = [tasks[task_id] for _, task_id in map(due_of, page) if task_id in tasks]
+            for task in self.queue.on_page_read(class_queue, page, found):
+                self.tasks[task.id] = task
+                self._set_deadline(task)
+
+    def _on_due_tasks_read(self, due: list[tuple[Due, bytes]], event: RowsRead, now: float) -> None:
+        """Load tasks that were read because their timers are due."""
+        for row in event.rows:
+            self.load_back(row)
+        for kind, task_id in due:
+            self.timers.finish_read(kind, task_id)

@@ -1,0 +1,130 @@
+"""Stores the rows of workers, and forgets workers that stay away.
+
+An operator may forget a node that is away. A worker is forgotten automatically after a week away. If too many workers
+are away, the longest absent are forgotten earlier, because one worker key can register any number of ids.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from taskd.core import events as ev
+from taskd.core.effects import AnnounceNode, Reply
+from taskd.errors import Conflict, NotFound, TaskdError
+from taskd.protocol import messages as msg
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.disk.nodes import AWAY_MAX_S
+from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+
+PRUNE_S = 3600.0
+SEEN_S = 86_400.0  # How often the row of a connected worker is written again.
+AWAY_KEPT_MAX = 2000
+# How many absent workers are tolerated beyond the limit. Then the longest absent are forgotten together.
+AWAY_SURPLUS = 500
+
+
+class WorkerExpiry:
+    """Keeps the stored rows of workers and the registry in step."""
+
+    def __init__(self, context: LeaderContext, registry: WorkerRegistry) -> None:
+        self._context = context
+        self._registry = registry
+        self._nodes = context.common.nodes
+        self._connected = context.common.connected
+        self._outbox = context.outbox
+
+    def remember(self, worker: KnownWorker, now: float) -> None:
+        """Write the row of a worker, and forget absent workers if there are far too many."""
+        self._write(worker)
+        if len(self._registry) > len(self._connected) + AWAY_KEPT_MAX + AWAY_SURPLUS:
+            self.prune(now)
+
+    def _write(self, worker: KnownWorker) -> None:
+        info = worker.info
+        roles: tuple[msg.Role, ...] = info.roles if info is not None else ("worker",)
+        row = msg.NodeRow(
+            worker.node_id,
+            worker.name,
+            roles,
+            worker.drain_reason,
+            worker.seen_utc,
+            worker.has_stopped,
+            worker.excused_until_utc,
+        )
+        self._nodes.write_worker(row, is_connected=info is not None)
+
+    # -- Forgetting ----------------------------------------------------------------------------------------------------
+
+    def on_forget_requested(self, event: ev.ForgetRequested, now: float) -> None:
+        """Forget a node that is away, a scheduler too."""
+        problem = self._why_kept(event.node_id)
+        if problem is None:
+            self._forget([event.node_id], now)
+        self._outbox.after_durable(Reply(event.call, problem))
+
+    def _why_kept(self, node_id: int) -> TaskdError | None:
+        """The error that explains why this node cannot be forgotten; None if it can."""
+        worker = self._registry.get(node_id)
+        row = self._nodes.get(node_id)
+        if worker is None and (row is None or not row.roles):
+            return NotFound(f"no node has the id {node_id}")
+        if node_id == self._context.term.node_id or node_id in self._connected:
+            return Conflict("the node is connected: stop taskd there first")
+        if worker is not None and (count := len(worker.assigned) + len(worker.foreign_attempts)):
+            return Conflict(
+                f"the node still has {count} unfinished tasks: try again when they are declared lost, or cancel them"
+            )
+        return None
+
+    def _forget(self, node_ids: list[int], now: float) -> None:
+        self._nodes.forget(node_ids, self._context.utc(now))
+        for node_id in node_ids:
+            self._registry.remove(node_id)
+            self._outbox.after_durable(AnnounceNode("node.forgotten", node_id, ""))
+
+    def drop_former_workers(self, present: Iterable[msg.NodeInfo]) -> None:
+        """Stop waiting for the workers of nodes that have come back as schedulers only."""
+        for node in present:
+            worker = self._registry.get(node.node_id)
+            if worker is None or "worker" in node.roles:
+                continue
+            if not worker.assigned and not worker.foreign_attempts:
+                self._registry.remove(node.node_id)
+
+    def prune(self, now: float) -> None:
+        """Forget the workers that have been away for too long or are too many, and refresh the rows of connected
+        ones."""
+        now_utc = self._context.utc(now)
+        away: list[KnownWorker] = []
+        for worker in self._registry:
+            if worker.is_connected:
+                if worker.seen_utc < now_utc - SEEN_S:
+                    worker.seen_utc = now_utc
+                    self._write(worker)
+            elif self._why_kept(worker.node_id) is None:
+                away.append(worker)
+        # A scheduler that is away may have the only copy of some tasks.
+        away = [worker for worker in away if not self._nodes.is_scheduler(worker.node_id)]
+        # Drained workers are kept longest.
+        away.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_utc))
+        surplus = max(0, len(away) - AWAY_KEPT_MAX)
+        expired = [worker.node_id for worker in away[:surplus]]
+        for worker in away[surplus:]:
+            if worker.drain_reason is None and worker.seen_utc < now_utc - AWAY_MAX_S:
+                expired.append(worker.node_id)
+        self._forget(expired, now)
+
+    def on_row_merged(self, node_id: int) -> None:
+        """Update the registry after a merge has changed or removed the row of this node.
+
+        If the other leader has forgotten a worker that is connected or has tasks here, its row is written again.
+        """
+        row = self._nodes.get(node_id)
+        worker = self._registry.get(node_id)
+        if row is not None and "worker" in row.roles:
+            self._registry.load_row(row)
+        elif worker is not None and (row is None or not row.roles):
+            if self._why_kept(node_id) is None:
+                self._registry.remove(node_id)
+            else:
+                self._write(worker)

@@ -1,0 +1,492 @@
+"""The leader's view of workers: which are connected, what they run, and how much capacity is free.
+
+A worker's *offer* lists its slots, resources, labels and handlers. A *closed* worker offers no slots at the moment, and
+*withheld* GPUs exist but are not on offer. A *delivery* is an attempt whose command has ended, and whose result files
+are still being uploaded. *Concurrent* calls of an async handler each take only *parts* of a slot.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from itertools import islice
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, matches
+from taskd.core.tasks.deliveries import owners_at_bound
+from taskd.core.tasks.scheduling_class import Needs, SchedulingClass
+from taskd.core.tasks.slots import parts_by_type, slots_for
+from taskd.core.tasks.spec import ASSIGNED, NOTIFY, NOTIFYING_MAX, THOUSANDTHS_PER_UNIT, WHOLE_MACHINE
+from taskd.core.tasks.task import Task
+from taskd.core.tasks.worker_refusals import refused_by
+from taskd.protocol.messages import ATTEMPTS_MAX, NOTHING_OFFERED, AttemptKey, NodeInfo, NodeRow, Offer, Usage
+from taskd.scheduler.leader.policy import SchedulingPolicy
+
+# A longer task gains nothing from prefetching, because sending it takes about a millisecond.
+PREFETCH_TASK_S_MAX = 1.0
+
+SCHEMAS_BYTES_MAX = 1 << 20  # Total size of the schemas of one worker's handlers.
+
+
+def bounded(offer: Offer) -> Offer:
+    """An offer with each type once. Schemas beyond the limit are left out: then only the worker checks params."""
+    handlers = []
+    size = 0
+    for handler in {handler.type: handler for handler in offer.handlers}.values():
+        size += len(handler.schema)
+        handlers.append(handler if size <= SCHEMAS_BYTES_MAX else replace(handler, schema=b"{}"))
+    return replace(offer, handlers=tuple(handlers))
+
+
+class KnownWorker:
+    """One worker: what it offers and which attempts it was given and has not finished."""
+
+    def __init__(self, node_id: int, name: str, registry: WorkerRegistry) -> None:
+        self.node_id = node_id
+        self.name = name
+        self.info: NodeInfo | None = None
+        self.is_connected = False  # whether the worker has registered on a connection that is still open
+        self.drain_reason: str | None = None  # why the worker is drained; None if it may get tasks
+        self.offer = NOTHING_OFFERED
+        # Whether the offer has changed since placement last checked the scheduling classes that no worker could run.
+        self.has_new_offer = False
+        self.types: frozenset[str] = frozenset()
+        self.refused_kinds = 0  # the kinds of tasks that it refuses (see tasks/worker_refusals.py)
+        self.assigned: dict[bytes, Task] = {}  # the tasks that the worker has, in the order in which it got them
+        self.deliveries: dict[bytes, Task] = {}  # those whose command has ended. They take no slot and no resources.
+        self.notifying = 0  # how many of the assigned tasks have the type `notify`
+        self.slot_parts: dict[str, int] = {}  # by type of a concurrent handler: the parts of a slot for one call
+        self._concurrent_calls = 0  # how many of the assigned tasks share slots
+        self._concurrent_parts = 0
+        self.foreign_attempts: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
+        self.adoptable: frozenset[AttemptKey] = frozenset()  # from its last Register
+        self.used: dict[str, int] = {}
+        self.runs_sent = 0  # Run messages sent since the worker registered
+        self.seen_utc = 0.0  # when the worker was last connected
+        self.reported_utc = 0.0  # when the worker last reported the end of attempts
+        self.advanced_utc = 0.0  # when a task last took a free slot there, or left a slot
+        self.last_end_utc = 0.0  # when the last attempt that has run there ended, by the worker's clock
+        self.sole_task: Task | None = None  # an assigned task that needs the whole machine
+        self.has_stopped = False  # whether the worker disconnected in an orderly way
+        self.excused_until_utc = 0.0  # from the last offer, which a later leader does not know
+        self.usage: Usage | None = None  # the measured usage of the worker's machine; only for display
+        self._cpus_per_slot = 0  # one slot's share of the cpus; a task that asks for no cpus takes this amount
+        self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that the worker had when its cpus last shrank
+        self._registry = registry
+        self._with_new_capacity = registry.with_new_capacity
+        self._policy = registry.policy
+
+    def on_registered(self, info: NodeInfo, offer: Offer, now_utc: float) -> None:
+        """Note that the worker has registered, on a new or an existing connection."""
+        self.info = info
+        self.name = info.name
+        self.is_connected = True
+        self.runs_sent = 0
+        self.seen_utc = now_utc
+        self.has_stopped = False
+        self.set_offer(offer)
+
+    def on_disconnected(self, now_utc: float, *, has_stopped: bool) -> None:
+        """Note that the connection has closed. The worker's attempts stay counted until they are declared lost."""
+        self.is_connected = False
+        self.seen_utc = now_utc
+        self.has_stopped = has_stopped
+        self.usage = None
+        self._policy.totals = {}
+
+    def drain(self, reason: str | None) -> None:
+        """Give the worker no new tasks, for this reason. None resumes the worker."""
+        self.drain_reason = reason
+        self._with_new_capacity[self.node_id] = self
+
+    def set_offer(self, offer: Offer) -> None:
+        """Apply a new offer. The worker's attempts are counted again, because a slot's share may have changed."""
+        cpus_before = self.offer.capacity.get("cpus", 0)
+        share_before = self._cpus_per_slot
+        offer = bounded(offer)
+        self.offer = offer
+        self.excused_until_utc = offer.excused_until_utc
+        self.has_new_offer = True
+        self._policy.totals = {}
+        self._with_new_capacity[self.node_id] = self
+        self.refused_kinds = refused_by(offer.labels, trusts_workers=self._registry.trusts_workers)
+        self.types = frozenset(offer.types) | {handler.type for handler in offer.handlers}
+        if not offer.closed:  # The tasks of a closed worker keep their share.
+            self._cpus_per_slot = offer.capacity.get("cpus", 0) // max(offer.slots, 1)
+        if self._cpus_per_slot < share_before or offer.capacity.get("cpus", 0) < cpus_before:
+            self._with_more_cpus = set(self.assigned)
+        self.used.clear()
+        self.slot_parts = parts_by_type(offer)
+        self._concurrent_calls = 0
+        self._concurrent_parts = 0
+        for task in self.without_deliveries():
+            assert task.scheduling_class is not None
+            self._count_resources(task.scheduling_class, 1)
+
+    def could_run(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether the worker could run tasks of this class when it is idle and open."""
+        offer = self.offer
+        if not self._accepts(scheduling_class):
+            return False
+        if not offer.slots and not offer.closed:
+            return False
+        if offer.withheld_because and self._lacks_withheld_gpus(scheduling_class):
+            return False
+        for name, amount in scheduling_class.needs:
+            if offer.capacity.get(name, 0) < amount:
+                return False
+        if not scheduling_class.constraints:
+            return True
+        return all(matches(constraint, offer.labels) for constraint in scheduling_class.constraints)
+
+    def could_run_later(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether the worker could run tasks of this class once its withheld GPUs are on offer again.
+
+        Rules that would give up work use this instead of `could_run`, because the GPUs are only missing for a while.
+        """
+        offer = self.offer
+        if not offer.withheld_because:
+            return self.could_run(scheduling_class)
+        if not self._accepts(scheduling_class):
+            return False
+        # After a boot without a driver, the labels of the GPUs are still unknown.
+        unknown = {GPU_MODEL_LABEL, GPU_MEMORY_LABEL} - offer.labels.keys()
+        constraints = [constraint for constraint in scheduling_class.constraints if constraint.key not in unknown]
+        has_enough = all(offer.full_capacity.get(name, 0) >= amount for name, amount in scheduling_class.needs)
+        return has_enough and all(matches(constraint, offer.labels) for constraint in constraints)
+
+    def _accepts(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether the worker runs this type, and neither its own settings nor `user_max` forbid these tasks."""
+        if scheduling_class.type not in self.types:
+            return False
+        if scheduling_class.kinds & self.refused_kinds:
+            return False
+        return not (scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class))
+
+    def _lacks_withheld_gpus(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether too few GPUs are left for such a task while some are withheld."""
+        if scheduling_class.is_exclusive and self.offer.usable_gpus <= 0:
+            return True  # Such a task expects the GPUs of its worker, and would silently compute without them.
+        return self.offer.usable_gpus < dict(scheduling_class.needs).get("gpus", 0)
+
+    def is_too_large_for(self, exclusive: SchedulingClass) -> bool:
+        """Whether an exclusive task, which takes this whole worker, would hold more than one user may (`user_max`)."""
+        return self._policy.is_too_large(exclusive, self.offer.full_capacity)
+
+    @property
+    def may_take(self) -> bool:
+        """Whether the worker may be given any tasks."""
+        return self.is_connected and self.drain_reason is None and not self.offer.closed
+
+    @property
+    def slot_cpus(self) -> int:
+        """The cpus of a task that asks for none, in thousandths; 0 until the worker has offered slots."""
+        return self._cpus_per_slot
+
+    @property
+    def slots_taken(self) -> int:
+        """How many slots the assigned tasks use or wait for."""
+        taken = len(self.assigned) - len(self.deliveries) - self.notifying
+        return taken - self._concurrent_calls + slots_for(self._concurrent_parts) if self._concurrent_calls else taken
+
+    def parts_of(self, scheduling_class: SchedulingClass) -> int:
+        """The parts of a shared slot that a task of this class takes; 0 if it takes a whole slot."""
+        return 0 if scheduling_class.needs_own_process else self.slot_parts.get(scheduling_class.type, 0)
+
+    def _fits_held_slots(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether a task of this class is a concurrent call for which a slot is already held."""
+        parts = self.parts_of(scheduling_class)
+        return parts > 0 and slots_for(self._concurrent_parts + parts) == slots_for(self._concurrent_parts)
+
+    def without_deliveries(self) -> Iterator[Task]:
+        """The assigned tasks that run, or are still to run."""
+        return (task for task in self.assigned.values() if task.id not in self.deliveries)
+
+    def entries_of(self, array: bytes) -> list[Task]:
+        """The assigned tasks that are entries of this array."""
+        return [it for it in self.assigned.values() if it.spec.entry is not None and it.spec.entry.array == array]
+
+    def is_at_delivery_bound(self, owner: str) -> bool:
+        """Whether this owner has to wait for results to be stored, before another task with `fetch` starts here."""
+        if not self.deliveries:
+            return False
+        deliveries = ((task.spec.owner, task.progress) for task in self.deliveries.values())
+        return owner in owners_at_bound(deliveries, self.offer.slots)
+
+    @property
+    def in_slots(self) -> list[Task]:
+        """The assigned tasks that use a slot or wait for a slot."""
+        return [task for task in self.without_deliveries() if task.spec.type != NOTIFY]
+
+    @property
+    def at_work(self) -> list[Task]:
+        """The assigned tasks that occupy a slot, without the prefetched tasks that wait behind them."""
+        waiting = max(0, self.slots_taken - self.offer.slots) if self.offer.slots else 0
+        first = islice(self.without_deliveries(), len(self.assigned) - len(self.deliveries) - waiting)
+        return [task for task in first if task.spec.type != NOTIFY]
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory that the worker offers to tasks."""
+        return self.offer.capacity.get("memory", 0) // THOUSANDTHS_PER_UNIT
+
+    @property
+    def not_begun(self) -> list[Task]:
+        """The assigned tasks of which the worker has reported neither a start nor a phase."""
+        return [task for task in self.assigned.values() if task.state is ASSIGNED and task.progress is None]
+
+    @property
+    def begun(self) -> list[Task]:
+        """The tasks of which the worker has reported a start or a phase, apart from deliveries."""
+        return [task for task in self.without_deliveries() if task.state is not ASSIGNED or task.progress is not None]
+
+    @property
+    def may_lack_cpus(self) -> bool:
+        """Whether tasks still run that started before the worker's cpus shrank. They keep more than is counted here."""
+        return any(task.id in self._with_more_cpus for task in self.begun)
+
+    @property
+    def is_overcommitted(self) -> bool:
+        """Whether the worker was given more of some resource than it has, so that tasks wait there."""
+        return any(amount > self.offer.capacity.get(name, 0) for name, amount in self.used.items())
+
+    def could_start(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether a task of this scheduling class would start at once. Only for a worker that may take tasks."""
+        if scheduling_class.is_notify:
+            return self.could_run(scheduling_class) and self.notifying < NOTIFYING_MAX
+        return self.could_run(scheduling_class) and self.load_with(scheduling_class) <= 1
+
+    def load_with(self, scheduling_class: SchedulingClass) -> float:
+        """The load with one more task of this class: the highest used fraction of the slots, or of a resource that the
+        task needs. Above 1 the task would wait at the worker. Only for a class that the worker could run."""
+        used = self.used
+        offer = self.offer
+        if self._concurrent_calls and self._fits_held_slots(scheduling_class):
+            return self.slots_taken / offer.slots
+        load = (self.slots_taken + 1) / offer.slots
+        if scheduling_class.takes_share and self._cpus_per_slot:
+            cpus = (used.get("cpus", 0) + self._cpus_per_slot) / offer.capacity["cpus"]
+            load = cpus if cpus > load else load  # Several times quicker than max(), and every task comes here twice.
+        for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
+            load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
+        return load
+
+    def load_with_both(self, scheduling_class: SchedulingClass, other: SchedulingClass) -> float:
+        """As `load_with`, if a task of the scheduling class `other` were there too."""
+        others = self.amounts(other)
+        load = (self.slots_taken + 2) / self.offer.slots
+        for name, amount in self.amounts(scheduling_class).items():
+            if amount:
+                load = max(load, (self.used.get(name, 0) + amount + others.get(name, 0)) / self.offer.capacity[name])
+        return load
+
+    def short_of(self, scheduling_class: SchedulingClass, tasks: list[Task]) -> list[str]:
+        """What a task of this scheduling class would lack if the worker ran only `tasks`: "slots", or names of
+        resources."""
+        if scheduling_class.is_notify:
+            return []
+        tasks = self.one_for_each_slot(tasks)
+        if len(tasks) >= self.offer.slots:
+            return ["slots"]
+        needed = self.amounts(scheduling_class)
+        total = Counter(needed)
+        for task in tasks:
+            assert task.scheduling_class is not None
+            total.update(self.amounts(task.scheduling_class))
+        return [name for name, amount in needed.items() if amount and total[name] > self.offer.capacity.get(name, 0)]
+
+    def one_for_each_slot(self, tasks: list[Task]) -> list[Task]:
+        """These tasks, without those that take no slot or share the slot of an earlier one."""
+        holders = []
+        shared = 0
+        for task in tasks:
+            assert task.scheduling_class is not None
+            parts = self.parts_of(task.scheduling_class)
+            shares_earlier_slot = parts > 0 and slots_for(shared + parts) == slots_for(shared)
+            if task.spec.type != NOTIFY and not shares_earlier_slot:
+                holders.append(task)
+            shared += parts
+        return holders
+
+    def amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
+        """All resources that a task of this class takes on this worker."""
+        return {"cpus": self._cpus_per_slot, **dict(self.needs_of(scheduling_class))}
+
+    def needs_of(self, scheduling_class: SchedulingClass) -> Needs:
+        """The resources that a task of this class takes on this worker, apart from a slot's share of the cpus."""
+        if not scheduling_class.is_exclusive:
+            return scheduling_class.needs
+        return tuple((dict(scheduling_class.needs) | {"cpus": self.offer.capacity.get("cpus", 0)}).items())
+
+    @property
+    def load_at_least(self) -> float:
+        """A lower bound of `load_with` for any class. Only for a worker that offers slots."""
+        return (self.slots_taken + (0 if self._concurrent_calls else 1)) / self.offer.slots
+
+    def has_room(self, load: float, limit: float) -> bool:
+        """Whether the worker may get a task that brings its load to `load`. `limit` is the `load_max` of the task's
+        class."""
+        return load <= limit and len(self.assigned) < ATTEMPTS_MAX
+
+    def assign(self, task: Task) -> None:
+        """Count an attempt as given to this worker."""
+        assert task.scheduling_class is not None
+        self.assigned[task.id] = task
+        if task.record.memory_bytes == WHOLE_MACHINE:
+            self.sole_task = task
+        self.notifying += task.scheduling_class.is_notify
+        self._count_resources(task.scheduling_class, 1)
+        self._policy.count_attempt(task.scheduling_class, 1)
+
+    def begin_delivery(self, task: Task) -> None:
+        """Free the slot and the resources of an attempt whose command has ended."""
+        if task.id in self.assigned and task.id not in self.deliveries:
+            assert task.scheduling_class is not None
+            self.release(task)
+            self.assigned[task.id] = self.deliveries[task.id] = task
+            task.scheduling_class.has_slow_results = True
+            self._policy.count_delivery(task.scheduling_class, 1)
+
+    def release(self, task: Task) -> None:
+        """Stop counting an attempt for this worker."""
+        if self.assigned.pop(task.id, None) is None:
+            return
+        assert task.scheduling_class is not None
+        self._with_new_capacity[self.node_id] = self
+        if task.id in self.deliveries:
+            del self.deliveries[task.id]
+            self._policy.count_delivery(task.scheduling_class, -1)
+            return
+        if task is self.sole_task:
+            self.sole_task = None
+        task.scheduling_class.has_slow_results = False
+        self.notifying -= task.scheduling_class.is_notify
+        self._count_resources(task.scheduling_class, -1)
+        self._policy.count_attempt(task.scheduling_class, -1)
+
+    def _count_resources(self, scheduling_class: SchedulingClass, sign: int) -> None:
+        """Add (`sign` 1) or remove (-1) the resources of one task in `used`.
+
+        Concurrent calls take CPUs by whole slots.
+        """
+        used = self.used
+        if self.slot_parts and (parts := self.parts_of(scheduling_class)):
+            slots_before = slots_for(self._concurrent_parts)
+            self._concurrent_calls += sign
+            self._concurrent_parts += sign * parts
+            added_slots = slots_for(self._concurrent_parts) - slots_before
+            used["cpus"] = used.get("cpus", 0) + added_slots * self._cpus_per_slot
+        elif scheduling_class.takes_share:
+            used["cpus"] = used.get("cpus", 0) + sign * self._cpus_per_slot
+        for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
+            used[name] = used.get(name, 0) + sign * amount
+
+
+def is_short(scheduling_class: SchedulingClass) -> bool:
+    """Whether tasks of this class are known to be short enough for prefetching.
+
+    A class whose results upload slowly does not qualify, because its tasks would run into the bound on deliveries.
+    """
+    mean_s = scheduling_class.mean_s
+    return mean_s is not None and mean_s <= PREFETCH_TASK_S_MAX and not scheduling_class.has_slow_results
+
+
+def load_max(scheduling_class: SchedulingClass, prefetch_s: float, prefetch_max: int) -> float:
+    """The load up to which a worker may be given tasks of this class. At 1 all tasks start at once. Each further unit
+    lets one task wait behind each running task. About `prefetch_s` of work may wait, so that no slot is idle while
+    results travel. No task waits while the duration is unknown or long, so that no other worker is idle."""
+    mean_s = scheduling_class.mean_s
+    if mean_s is None or not is_short(scheduling_class):
+        return 1
+    if mean_s * prefetch_max > prefetch_s:
+        return 1 + max(int(prefetch_s / mean_s), 1)
+    return 1 + prefetch_max
+
+
+class WorkerRegistry:
+    """All workers that the leader knows, by node id."""
+
+    def __init__(self, policy: SchedulingPolicy | None = None, *, trusts_workers: bool = False) -> None:
+        self.policy = policy or SchedulingPolicy()
+        self.trusts_workers = trusts_workers  # whether workers are believed about who submitted a task
+        self._workers: dict[int, KnownWorker] = {}
+        # Workers that may have gained capacity since the last round.
+        self.with_new_capacity: dict[int, KnownWorker] = {}
+        self._slot_shares: dict[str, int] = {}  # by resource: the smallest share of one slot on any worker
+
+    def __iter__(self) -> Iterator[KnownWorker]:
+        return iter(self._workers.values())
+
+    def __len__(self) -> int:
+        return len(self._workers)
+
+    def get(self, node_id: int) -> KnownWorker | None:
+        return self._workers.get(node_id)
+
+    def name_of(self, node_id: int) -> str:
+        """The name of a worker, or its node id if it was forgotten."""
+        worker = self._workers.get(node_id)
+        return worker.name if worker is not None else str(node_id)
+
+    def get_or_add(self, node_id: int, name: str = "") -> KnownWorker:
+        """The worker with this node id. An unknown worker is added."""
+        worker = self._workers.get(node_id)
+        if worker is None:
+            worker = self._workers[node_id] = KnownWorker(node_id, name or str(node_id), self)
+        return worker
+
+    def count_totals(self) -> None:
+        """Add up what all workers offer. The shares of owners are fractions of these totals."""
+        if not self.policy.totals:
+            totals = Counter({"slots": 0})
+            for worker in self:
+                if worker.is_connected:
+                    totals.update(worker.offer.capacity, slots=worker.offer.slots)
+            self.policy.totals = dict(totals)
+            self.policy.worker_count = sum(worker.is_connected for worker in self)
+            self._count_slot_shares()
+
+    def _count_slot_shares(self) -> None:
+        """For each resource, find the smallest amount per slot on any connected worker that has the resource."""
+        shares = self._slot_shares
+        shares.clear()
+        for offer in (worker.offer for worker in self if worker.is_connected and worker.offer.slots):
+            for name, amount in offer.capacity.items():
+                if amount:
+                    shares[name] = min(amount // offer.slots, shares.get(name, amount))
+
+    def is_large(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether tasks of this class need more of a resource than one slot's share on some worker. Uses the shares
+        from the last `count_totals`."""
+        if scheduling_class.is_exclusive:
+            return True
+        return any(amount > self._slot_shares.get(name, amount) for name, amount in scheduling_class.needs)
+
+    def limit_holders(self) -> dict[str, Counter[str]]:
+        """For each limit, how many open attempts each owner has."""
+        found: dict[str, Counter[str]] = defaultdict(Counter)
+        for worker in self:
+            for task in worker.assigned.values():
+                for name in task.spec.limits:
+                    found[name][task.spec.owner] += 1
+        return found
+
+    def take_with_new_capacity(self) -> list[KnownWorker]:
+        """The workers that may have more capacity than when this was last called."""
+        grown = list(self.with_new_capacity.values())
+        self.with_new_capacity.clear()
+        return grown
+
+    def remove(self, node_id: int) -> None:
+        """Forget a worker that is away and has no tasks."""
+        self._workers.pop(node_id, None)
+        self.with_new_capacity.pop(node_id, None)
+
+    def load_row(self, row: NodeRow) -> None:
+        """Remember a worker from before the restart."""
+        worker = self.get_or_add(row.node_id, row.name)
+        worker.drain(row.drain_reason)  # Another leader may have resumed the worker, so placement must look again.
+        worker.seen_utc = row.seen_utc
+        worker.has_stopped = row.has_stopped
+        worker.excused_until_utc = row.excused_until_utc

@@ -1,0 +1,267 @@
+"""Merges the rows that another scheduler has and we lack, while we claim and while we lead.
+
+A row that was written with knowledge of our row replaces our row. Concurrent rows are merged by merge_rules.py. If we
+lack a task although our version vector covers its acceptance, we have purged the task, and its row is ignored. Pages
+are processed one at a time, so that each page is compared with the result of all earlier pages. Metadata
+is merged as a whole, with the last page (disk/metadata.py).
+
+A row is *unreplicated* if its scheduler's version vector does not cover it, as after an interrupted merge.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from msgspec import Struct
+
+from taskd.core.effects import AnnounceNode, Log, ReadIds, ReadRows, Superseded
+from taskd.core.events import IdsRead, RowsRead
+from taskd.core.tasks.spec import TaskState, decode_record
+from taskd.protocol.messages import CommitId, MetadataKey, MetadataRow, Page, PageTaken, TaskRow, Term
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.disk.version_vector import VersionVector
+from taskd.scheduler.leader.reconcile import Reconciler
+from taskd.scheduler.replication.merge_rules import join
+
+
+class _Source(Struct, eq=False):
+    """Another scheduler that sends us pages."""
+
+    node_id: int
+    term: Term
+    on_done: Callable[[float], None]
+    number: int = 1  # the number of the next expected page
+    metadata: dict[MetadataKey, MetadataRow] = {}  # of the pages so far
+
+
+class Merger:
+    """Receives pages from other schedulers, until each sender's last page is durable."""
+
+    def __init__(
+        self, context: LeaderContext, follow_node: Callable[[int], None], reconciler: Reconciler | None = None
+    ) -> None:
+        self._context = context
+        self._outbox = context.outbox
+        self._follow_node = follow_node  # called with the id of each node whose row a merge has changed
+        # Receives the rows while we lead. None during a claim, when the rows go directly to the disk.
+        self._reconciler = reconciler
+        self._sources: dict[int, _Source] = {}
+        self._pages: deque[tuple[_Source, Page]] = deque()
+        self._is_processing_page = False  # a page is being processed
+        self.leaves_unreplicated = False  # some rows that we took are not covered by a version vector
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether pages of another scheduler are still to come."""
+        return bool(self._sources)
+
+    def expect_pages(self, sender: int, term: Term, on_done: Callable[[float], None]) -> None:
+        """Accept pages of `term` from `sender`, and call `on_done` when the last page is durable."""
+        self._sources[sender] = _Source(sender, term, on_done)
+
+    def forget(self, sender: int) -> None:
+        """Stop expecting pages from `sender`. The rows that were already merged stay."""
+        source = self._sources.pop(sender, None)
+        if source is not None:
+            self.leaves_unreplicated = True
+            self._pages = deque((other, page) for other, page in self._pages if other is not source)
+
+    def on_page(self, sender: int, page: Page, now: float) -> None:
+        """Queue a page that has arrived. An unexpected page is ignored."""
+        source = self._sources.get(sender)
+        if source is not None and (source.term, source.number) == (page.term, page.number):
+            source.number += 1
+            self._pages.append((source, page))
+            self._process_next_page(now)
+
+    def _process_next_page(self, now: float) -> None:
+        """Start on the next queued page, unless one is in progress: read our own rows of its tasks, then merge."""
+        if self._is_processing_page or not self._pages:
+            return
+        self._is_processing_page = True
+        source, page = self._pages.popleft()
+        ids = [row.id for row in page.rows]
+        in_memory = self._reconciler.tasks if self._reconciler is not None else ()
+        self._context.read_rows(ids, partial(self._merge_page, source, page), now, but=in_memory)
+
+    def _merge_page(self, source: _Source, page: Page, found: dict[bytes, TaskRow], now: float) -> None:
+        """Merge the rows of a page with our own, which are in memory or in `found`. Then apply the sender's purges."""
+        if self._is_given_up(source):
+            self._drop_page(now)
+            return
+        theirs = VersionVector(page.version_vector)
+        reconciler = self._reconciler
+        for row in page.rows:
+            in_memory = reconciler.row_in_memory(row.id) if reconciler is not None else None
+            self._merge(row, in_memory or found.get(row.id), theirs, now)
+        source.metadata.update((row.key, row) for row in page.metadata)
+        if reconciler is None and page.rows:
+            if any(not theirs.covers(row.commit_id) for row in page.rows):
+                self.leaves_unreplicated = True  # These rows were already unreplicated at the sender.
+            if self.leaves_unreplicated or not page.is_last:
+                self._outbox.expect_unreplicated(has_unreplicated=True)
+        if page.present is not None:
+            self._follow_purges(source, page, now)
+        else:
+            self._finish_page(source, page, now)
+
+    def _is_given_up(self, source: _Source) -> bool:
+        """Whether the sender has disconnected since this page arrived. The sender may have started a new stream."""
+        return self._sources.get(source.node_id) is not source
+
+    def _drop_page(self, now: float) -> None:
+        """Skip a page of a sender that we gave up. Its rows must not be written now: the tasks may be in memory."""
+        self._is_processing_page = False
+        self._process_next_page(now)
+
+    def _follow_purges(self, source: _Source, page: Page, now: float) -> None:
+        """Purge the tasks that the sender has purged, and then finish the page.
+
+        The page lists all ids that the sender has in a range. If it once had one of our tasks in that range, and does
+        not list it, it has purged that task.
+        """
+        outbox = self._outbox
+        reconciler = self._reconciler
+        present = frozenset(page.present or ())
+        theirs = VersionVector(page.version_vector)
+        after: bytes | None = page.after  # where to continue; None at the end of the range
+
+        def read_own_ids(now: float) -> None:
+            assert after is not None
+            start = after
+            self._context.read(lambda call: ReadIds(call, start), on_own_ids)
+
+        def on_own_ids(event: IdsRead, now: float) -> None:
+            """Pick out our ids in the page's range that the sender does not list."""
+            nonlocal after
+            ids = [task_id for task_id in event.ids if not page.until or task_id <= page.until]
+            after = event.after if len(ids) == len(event.ids) else None
+            read_unlisted_rows([task_id for task_id in ids if task_id not in present])
+
+        def read_unlisted_rows(missing: list[bytes]) -> None:
+            self._context.read(lambda call: ReadRows(call, missing), purge_unlisted)
+
+        def purge_unlisted(event: RowsRead, now: float) -> None:
+            """Purge the rows that the sender has purged.
+
+            Then read changed rows again, or continue with the next ids.
+            """
+            if self._is_given_up(source):
+                self._drop_page(now)
+                return
+            changed: list[bytes] = []  # tasks that changed during the read
+            for row in event.rows:
+                if not _was_purged(row, theirs):
+                    continue
+                if outbox.is_outdated(row.id, row):
+                    changed.append(row.id)
+                    continue
+                if reconciler is not None:
+                    reconciler.forget_purged(row)
+                outbox.purge([row.id])
+            if changed:
+                self._context.after_commit(lambda now: read_unlisted_rows(changed))
+            elif after is not None:
+                read_own_ids(now)
+            else:
+                # Even if we had none of the purged tasks: other schedulers may have missed the purge.
+                outbox.remember_purge(outbox.commit_id)
+                self._finish_page(source, page, now)
+
+        self._context.after_commit(read_own_ids)  # Commit our changes first, because reads see only durable rows.
+
+    def _finish_page(self, source: _Source, page: Page, now: float) -> None:
+        """Acknowledge a page that has been merged, and continue with the next page."""
+        if page.is_last:
+            self._merge_metadata(source.metadata, VersionVector(page.version_vector))
+            self._outbox.advance_version_vector(page.version_vector)
+        self._outbox.send(source.node_id, PageTaken(page.term, page.number))
+        if page.is_last:
+            self._context.after_commit(partial(self._on_last_page_durable, source))
+        self._is_processing_page = False
+        self._process_next_page(now)
+
+    def _merge_metadata(self, rows: dict[MetadataKey, MetadataRow], theirs: VersionVector) -> None:
+        """Merge the sender's metadata. Announce the settings that were overwritten, and report the changed nodes."""
+        common = self._context.common
+        nodes_before = dict(common.nodes)
+        for lost in common.metadata.merge(rows, theirs):
+            what = f"{lost.kind} {lost.name}"
+            self._outbox.after_durable(
+                AnnounceNode("setting.replaced", lost.commit_id.term.node_id, what, owner=lost.owner)
+            )
+        for node_id in nodes_before | dict(common.nodes):
+            if nodes_before.get(node_id) != common.nodes.get(node_id):
+                self._follow_node(node_id)
+
+    def _on_last_page_durable(self, source: _Source, now: float) -> None:
+        """Report that the merge with this sender is complete, unless we have given it up meanwhile."""
+        if self._sources.get(source.node_id) is source:
+            del self._sources[source.node_id]
+            source.on_done(now)
+
+    # -- One row -------------------------------------------------------------------------------------------------------
+
+    def _merge(self, row: TaskRow, mine: TaskRow | None, theirs: VersionVector, now: float) -> None:
+        """Merge the sender's `row` with our row of the same task, by the rules at the top of this module."""
+        if mine is None:
+            accepted = decode_record(row.record).accepted
+            if accepted is None or not self._outbox.version_vector.covers(accepted):
+                self._write(row, None, now)
+            elif not self._outbox.version_vector.covers(row.commit_id):
+                self._outbox.repeat_purge(row.id)  # A standby may have taken this change from the other leader.
+        elif mine.commit_id == row.commit_id or self._outbox.version_vector.covers(row.commit_id):
+            pass  # Our row already includes their change.
+        elif self._reconciler is None and theirs.covers(mine.commit_id):
+            self._write(row, mine, now)
+        else:
+            # Written even if the content equals our row's, because all stores must end up with the same row.
+            joined = join(mine, row, self._outbox.commit_id)
+            if (
+                mine.finished_s
+                and row.finished_s
+                and _deciding_commit(mine) == _deciding_commit(joined) != _deciding_commit(row)
+            ):
+                self._announce_superseded(
+                    row, mine
+                )  # Our result wins. Notify clients that saw the other leader's result.
+            self._write(joined, mine, now)
+
+    def _write(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
+        """Store the result of a merge in place of `mine`. If that replaces the task's result, notify the clients."""
+        if mine is not None and mine.state >= TaskState.SUCCEEDED and _deciding_commit(mine) != _deciding_commit(row):
+            self._announce_superseded(mine, row)
+        if self._reconciler is not None:
+            self._reconciler.adopt(row, mine, now)
+        else:
+            self._outbox.write_received_rows([row])
+
+    def _announce_superseded(self, loser: TaskRow, winner: TaskRow) -> None:
+        before = TaskState(loser.state)
+        after = TaskState(winner.state)
+        self._outbox.after_durable(Superseded(loser.id, before, after))
+        fields: dict[str, object] = {"task": loser.id.hex(), "before": before.word, "after": after.word}
+        self._outbox.after_durable(Log("warning", "a result was superseded by a result from another leader", fields))
+
+
+def _was_purged(row: TaskRow, theirs: VersionVector) -> bool:
+    """Whether a scheduler that lacks this task has purged it.
+
+    This is the case if its version vector covers the task's last change. For an unfinished task, covering the
+    acceptance and all attempts is enough: the task has ended on that scheduler, and our only later change made the task
+    ready.
+    """
+    if theirs.covers(row.commit_id):
+        return True
+    if row.state >= TaskState.SUCCEEDED:
+        return False
+    record = decode_record(row.record)
+    if record.accepted is None or not theirs.covers(record.accepted):
+        return False
+    return all(theirs.covers(CommitId(attempt.term, attempt.lsn)) for attempt in record.attempts)
+
+
+def _deciding_commit(row: TaskRow) -> CommitId | None:
+    return decode_record(row.record).decided

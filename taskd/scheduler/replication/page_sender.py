@@ -1,0 +1,188 @@
+"""Sends another scheduler (a candidate, a leader or a standby) the rows that it lacks, page by page.
+
+The receiver lacks the rows that its version vector does not cover. These include our unreplicated rows, which may exist
+on no other node. If few rows are missing, RecentChanges knows their ids; otherwise the whole table is scanned. A page
+is sent only when the previous page is durable at the receiver, so that pages do not pile up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import Struct
+
+from taskd.core.batches import batches
+from taskd.core.effects import ReadIds, ReadLacking, ReadRows
+from taskd.core.events import IdsRead, RowsRead
+from taskd.core.tasks.spec import encode
+from taskd.protocol.messages import CommitId, MetadataRow, Page, PageTaken, TaskRow, Term
+from taskd.scheduler.disk.outbox import Outbox
+from taskd.scheduler.disk.reads import ReadEffect, Reads
+from taskd.scheduler.disk.version_vector import VersionVector
+
+PAGE_ROWS = 500
+# Bytes of rows of one kind in one message, unless a single row is larger. Far below the size limit of a frame.
+PAGE_BYTES = 1 << 20
+
+
+class PageSender:
+    """All outgoing streams of pages, one for each receiver."""
+
+    def __init__(self, outbox: Outbox, reads: Reads) -> None:
+        self._outbox = outbox
+        self._reads = reads
+        self._streams: dict[int, _Stream] = {}
+
+    def start(self, receiver: int, term: Term, theirs: VersionVector) -> None:
+        """Start sending `receiver` the rows that it lacks, in answer to its message of `term`.
+
+        If the receiver may have missed a purge, it also gets the ids of all our tasks. All our rows must be durable.
+        """
+        last_purge = self._outbox.last_purge
+        must_send_ids = last_purge is not None and not theirs.covers(last_purge)
+        ours = self._outbox.version_vector
+        ids = None if self._outbox.has_unreplicated else self._outbox.recent_changes.changed_between(theirs, ours)
+        metadata = list(self._outbox.durable_metadata.values())
+        stream = self._streams[receiver] = _Stream(
+            receiver, term, theirs, ours.commit_ids(), metadata, must_send_ids, ids
+        )
+        self._advance(stream)
+
+    def stop(self, receiver: int) -> None:
+        """Stop the stream, because the receiver has disconnected or no longer needs the pages."""
+        self._streams.pop(receiver, None)
+
+    def on_page_taken(self, receiver: int, message: PageTaken) -> None:
+        """Send the next page, because the previous page is durable at the receiver.
+
+        A duplicate acknowledgement is ignored. It can come from an earlier connection, whose pages had the same
+        numbers. Otherwise two reads would be in progress, and the second would overwrite the rows of the first.
+        """
+        stream = self._streams.get(receiver)
+        if stream is None or not stream.is_sent or (stream.term, stream.page_number) != (message.term, message.number):
+            return
+        stream.is_sent = False
+        self._advance(stream)
+
+    def sent_count(self, receiver: int) -> int:
+        """The number of tasks sent to `receiver` so far; 0 if it has no stream."""
+        stream = self._streams.get(receiver)
+        return stream.sent_count if stream is not None else 0
+
+    # -- One stream ----------------------------------------------------------------------------------------------------
+
+    def _advance(self, stream: _Stream) -> None:
+        """Send the next page of a stream, or start the read for it.
+
+        A stream has three parts: the rows of tasks, the ids of all tasks if a purge was missed, and the metadata.
+        """
+        if stream.rows:
+            self._send(stream, stream.take_rows())
+        elif stream.ids:
+            ids = stream.ids[:PAGE_ROWS]
+            stream.ids = stream.ids[PAGE_ROWS:]
+            self._read(stream, lambda call: ReadRows(call, ids), self._on_rows)
+        elif stream.ids is None and stream.cursor is not None:
+            after = stream.cursor
+            version_vector = stream.theirs.commit_ids()
+            self._read(stream, lambda call: ReadLacking(call, version_vector, after), self._on_rows)
+        elif stream.must_send_ids:
+            after = stream.ids_sent_up_to
+            self._read(stream, lambda call: ReadIds(call, after), self._on_ids)
+        else:
+            metadata = stream.take_metadata()
+            self._send(stream, (), metadata=metadata, is_last=not stream.metadata)
+            if not stream.metadata:
+                self._streams.pop(stream.receiver, None)
+
+    def _read(self, stream: _Stream, make: ReadEffect, then: Callable[[_Stream, Any], None]) -> None:
+        """Request a read, and call `then` with the answer unless the stream was stopped or replaced meanwhile."""
+
+        def answered(event: Any, now: float) -> None:
+            if self._streams.get(stream.receiver) is stream:
+                then(stream, event)
+
+        self._reads.request(make, answered)
+
+    def _on_rows(self, stream: _Stream, event: RowsRead) -> None:
+        stream.rows = list(event.rows)
+        stream.cursor = event.after
+        self._advance(stream)
+
+    def _on_ids(self, stream: _Stream, event: IdsRead) -> None:
+        """Send all our ids in one range, so that the receiver can tell which tasks in that range were purged."""
+        after = stream.ids_sent_up_to
+        until = event.ids[-1] if event.after is not None and event.ids else b""  # Empty: no upper bound.
+        stream.ids_sent_up_to = until
+        stream.must_send_ids = event.after is not None
+        self._send(stream, (), present=tuple(event.ids), after=after, until=until)
+
+    def _send(
+        self,
+        stream: _Stream,
+        rows: tuple[TaskRow, ...],
+        *,
+        metadata: tuple[MetadataRow, ...] = (),
+        is_last: bool = False,
+        present: tuple[bytes, ...] | None = None,
+        after: bytes = b"",
+        until: bytes = b"",
+    ) -> None:
+        stream.page_number += 1
+        stream.is_sent = True
+        stream.sent_count += len(rows)
+        page = Page(
+            stream.term,
+            stream.page_number,
+            rows,
+            stream.ours,
+            is_last=is_last,
+            present=present,
+            after=after,
+            until=until,
+            metadata=metadata,
+        )
+        self._outbox.send(stream.receiver, page)
+
+
+class _Stream(Struct, eq=False):
+    """Pages for one receiver."""
+
+    receiver: int
+    term: Term
+    theirs: VersionVector
+    ours: tuple[CommitId, ...]
+    metadata: list[MetadataRow]  # as of `ours`; the rows that are still to be sent, after all tasks
+    must_send_ids: bool
+    ids: list[bytes] | None  # tasks still to be read; None: scan the table
+    page_number: int = 0
+    is_sent: bool = False  # page `page_number` was sent and is not yet acknowledged
+    sent_count: int = 0  # the number of tasks sent
+    rows: list[TaskRow] = []  # rows that were read but not sent yet
+    cursor: bytes | None = b""  # where the table scan continues; None at the end
+    ids_sent_up_to: bytes = b""
+
+    def take_rows(self) -> tuple[TaskRow, ...]:
+        """The rows of the next page."""
+        taken = next(batches(self.rows, task_bytes, PAGE_BYTES, PAGE_ROWS))
+        self.rows = self.rows[len(taken) :]
+        return taken
+
+    def take_metadata(self) -> tuple[MetadataRow, ...]:
+        """The metadata of the next page."""
+        taken = next(batches(self.metadata, encoded_bytes, PAGE_BYTES, PAGE_ROWS), ())
+        self.metadata = self.metadata[len(taken) :]
+        return taken
+
+
+def task_bytes(row: TaskRow) -> int:
+    """A cheap estimate of a row's size.
+
+    It is at least about half the true size, because the spec repeats the columns.
+    """
+    return len(row.spec) + len(row.record)
+
+
+def encoded_bytes(row: MetadataRow) -> int:
+    return len(encode(row))

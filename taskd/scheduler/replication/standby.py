@@ -1,0 +1,229 @@
+"""The standby: follows one leader, and stores and acknowledges each of the leader's commits.
+
+    ATTACHING ──first page──▶ CATCHING_UP ──last page durable──▶ IN_SYNC
+
+Rows arrive in any order, in pages (missed changes) and in commits (current changes). Of two versions of a task, the
+version with the newer commit id wins. The standby's version vector advances only after the last page, because commits
+are missing until then. Rows that arrive earlier are unreplicated rows, which the next leader requests first.
+Metadata is never written earlier than the version vector that covers it: see disk/metadata.py.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from taskd.core.effects import AnnounceRows, Log, Purge, Send
+from taskd.protocol import messages as msg
+from taskd.scheduler.disk.metadata import MetadataTable
+from taskd.scheduler.disk.outbox import Continue, Outbox
+from taskd.scheduler.disk.version_vector import VersionVector
+from taskd.scheduler.replication.page_sender import PageSender
+
+
+class Stage(Enum):
+    """The stage of replication, as the standby sees it."""
+
+    IDLE = "idle"
+    ATTACHING = "attaching"
+    CATCHING_UP = "catching_up"
+    IN_SYNC = "in_sync"
+
+
+class Standby:
+    """Our copy of a leader's tasks."""
+
+    def __init__(self, outbox: Outbox, sender: PageSender, metadata: MetadataTable) -> None:
+        self.stage = Stage.IDLE
+        self.term: msg.Term | None = None  # the term of the leader that we follow
+        self.in_sync_since: float | None = None  # since when we are in sync with the last leader that we followed
+        self._outbox = outbox
+        self._page_sender = sender
+        self._metadata = metadata
+        self._page_number = 1  # the number of the next expected page
+        self._streamed_lsn = 0  # the last commit of the leader's term that arrived completely
+        self._is_in_parts = False  # only a part of the last commit has arrived
+        # Changes that arrive while we catch up. Pages that were read earlier do not include them.
+        self._covered_meanwhile: list[msg.CommitId] = []
+        self._purged_meanwhile: set[bytes] = set()
+        self._metadata_meanwhile: dict[msg.MetadataKey, tuple[int, msg.MetadataRow]] = {}  # each with its lsn
+        self._metadata_of_pages: dict[msg.MetadataKey, msg.MetadataRow] = {}
+        self._metadata_of_parts: list[msg.MetadataRow] = []  # of the commit that has not arrived completely
+        # The commits that came last. The leader streams them while it writes them, so its own disk may lack them.
+        self._unconfirmed: tuple[msg.CommitId, ...] = ()
+
+    def follow(self, term: msg.Term) -> None:
+        """Replicate the leader of `term` from now on. The caller has already added the term to the outbox."""
+        if self.term == term and self.stage is not Stage.IDLE:
+            return
+        self.leave()
+        self.term = term
+        self._attach()
+
+    def _attach(self) -> None:
+        """Start replication afresh. Once our own writes are durable, tell the leader which commits we have."""
+        self.stage = Stage.ATTACHING
+        self.in_sync_since = None
+        self._page_number = 1
+        self._streamed_lsn = 0
+        self._is_in_parts = False
+        self._covered_meanwhile = []
+        self._purged_meanwhile = set()
+        self._metadata_meanwhile = {}
+        self._metadata_of_pages = {}
+        self._metadata_of_parts = []
+        self._unconfirmed = ()
+        term = self.term
+        assert term is not None
+
+        def durable(now: float) -> None:
+            if self.term == term and self.stage is Stage.ATTACHING:
+                attach = msg.Attach(term, self._outbox.version_vector.commit_ids(), self._outbox.has_unreplicated)
+                self._outbox.send(term.node_id, attach)
+                if self._outbox.is_shared:
+                    self.stage = Stage.IN_SYNC
+
+        self._outbox.after_durable(Continue(durable))
+
+    def leave(self) -> None:
+        """Stop following the leader."""
+        if self.term is not None:
+            self._page_sender.stop(self.term.node_id)
+        self.term = None
+        self.stage = Stage.IDLE
+
+    def _is_of_leader(self, sender: int, term: msg.Term) -> bool:
+        return term == self.term and sender == term.node_id
+
+    def leader_commits(self) -> list[msg.CommitId]:
+        """The commits that the leader is known to have on its disk; none unless we are in sync.
+
+        These are our own commits, except those that came last: the leader streams a commit while it is still writing
+        it.
+        """
+        if self.stage is not Stage.IN_SYNC or self.term is None:
+            return []
+        unconfirmed = {commit_id.term: commit_id.lsn for commit_id in self._unconfirmed}
+        commit_ids = [it for it in self._outbox.version_vector.commit_ids() if it.term not in unconfirmed]
+        if self.term in unconfirmed:
+            commit_ids.append(msg.CommitId(self.term, unconfirmed[self.term] - 1))
+        return commit_ids
+
+    def leader_has(self, commit_id: msg.CommitId) -> bool:
+        """Whether the leader is known to have this commit on its disk.
+
+        That is true of all our commits while we are in sync, except those that came last, which it may still be
+        writing.
+        """
+        for last in self._unconfirmed:
+            if last.term == commit_id.term:
+                return self.stage is Stage.IN_SYNC and last.term == self.term and commit_id.lsn < last.lsn
+        return self.stage is Stage.IN_SYNC and self._outbox.version_vector.covers(commit_id)
+
+    def on_leader_idle(self) -> None:
+        """Note that the leader has all its commits on its own disk, as it reports with a hand-over."""
+        self._unconfirmed = ()
+
+    # -- What we have and the leader lacks -----------------------------------------------------------------------------
+
+    def on_wanted(self, sender: int, message: msg.Wanted) -> None:
+        """Start sending the leader the rows that it lacks, at its request."""
+        if self._is_of_leader(sender, message.term):
+            self._page_sender.start(sender, message.term, VersionVector(message.version_vector))
+
+    # -- What the leader has -------------------------------------------------------------------------------------------
+
+    def on_page(self, sender: int, page: msg.Page, now: float) -> None:
+        """Store and acknowledge a page of rows that we missed. With the last page, we are in sync."""
+        if not self._is_of_leader(sender, page.term) or self.stage is Stage.IN_SYNC:
+            return
+        if page.number != self._page_number:
+            return
+        self.stage = Stage.CATCHING_UP
+        self._page_number += 1
+        outbox = self._outbox
+        purged = self._purged_meanwhile
+        outbox.write_received_rows(row for row in page.rows if row.id not in purged)
+        self._metadata_of_pages.update((row.key, row) for row in page.metadata)
+        pages_lsn = VersionVector(page.version_vector).lsn_of(page.term)
+        if page.present is not None:
+            outbox.follow_purge(Purge(page.after, page.until, page.present, page.version_vector))
+            # With each page, because this node may lead before the last one. It must then pass on these purges.
+            outbox.remember_purge(msg.CommitId(page.term, pages_lsn))
+        if not page.is_last:
+            if page.rows:
+                outbox.expect_unreplicated(has_unreplicated=True)
+            self._send_when_durable(msg.PageTaken(page.term, page.number))
+            return
+        self._write_metadata(pages_lsn)
+        outbox.advance_version_vector(page.version_vector)
+        self._streamed_lsn = max(self._streamed_lsn, pages_lsn)
+        outbox.advance_version_vector([*self._covered_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
+        self._covered_meanwhile = []
+        self._purged_meanwhile = set()
+        outbox.expect_unreplicated(has_unreplicated=self._is_in_parts)
+        self.stage = Stage.IN_SYNC
+        self.in_sync_since = now
+        self._send_when_durable(msg.Replicated(page.term, self._streamed_lsn))
+        outbox.after_durable(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
+
+    def _write_metadata(self, pages_lsn: int) -> None:
+        """Replace our metadata with the leader's: that of the pages, plus the commits that were streamed since.
+
+        The pages reflect the commits up to `pages_lsn`. Nothing of ours is lost, because the leader has merged it
+        first.
+        """
+        rows = self._metadata_of_pages
+        for lsn, row in self._metadata_meanwhile.values():
+            if lsn > pages_lsn:
+                row.apply_to(rows)
+        self._metadata.replace_all(rows)
+        self._metadata_of_pages = {}
+        self._metadata_meanwhile = {}
+
+    def on_replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
+        """Store a commit of the leader, or a part of a commit."""
+        if not self._is_of_leader(sender, message.term):
+            return
+        outbox = self._outbox
+        if self._streamed_lsn and message.lsn not in (self._streamed_lsn, self._streamed_lsn + 1):
+            if message.lsn > self._streamed_lsn:
+                # A commit is missing, which cannot happen on an intact connection. Start again, to avoid a gap.
+                outbox.at_once(Log("error", "a commit of the leader is missing", {"lsn": self._streamed_lsn + 1}))
+                self._attach()
+            return
+        if message.rows:
+            outbox.write_received_rows(message.rows)
+            outbox.after_durable(AnnounceRows(list(message.rows)))
+        self._metadata_of_parts += message.metadata
+        commit_id = msg.CommitId(message.term, message.lsn)
+        if message.purged:
+            outbox.purge(list(message.purged))
+            outbox.remember_purge(commit_id)
+            if self.stage is not Stage.IN_SYNC:
+                self._purged_meanwhile.update(message.purged)
+        self._is_in_parts = not message.is_last
+        if self._is_in_parts or (message.rows and self.stage is not Stage.IN_SYNC):
+            outbox.expect_unreplicated(has_unreplicated=True)
+        if not message.is_last:
+            return
+        self._streamed_lsn = message.lsn
+        self._unconfirmed = (*message.version_vector, commit_id)
+        metadata = self._metadata_of_parts
+        self._metadata_of_parts = []
+        if self.stage is Stage.IN_SYNC:
+            self._metadata.apply(metadata)
+            outbox.advance_version_vector(self._unconfirmed)
+            outbox.expect_unreplicated(has_unreplicated=False)
+            self._send_when_durable(msg.Replicated(message.term, message.lsn))
+        else:
+            self._covered_meanwhile += message.version_vector
+            self._metadata_meanwhile.update((row.key, (message.lsn, row)) for row in metadata)
+
+    def _send_when_durable(self, message: msg.PageTaken | msg.Replicated) -> None:
+        """Send `message` when everything so far is durable, unless we follow another leader by then."""
+
+        def durable(now: float) -> None:
+            if self.term == message.term:
+                self._outbox.at_once(Send(message.term.node_id, message))
+
+        self._outbox.after_durable(Continue(durable))

@@ -1,0 +1,394 @@
+"""The leader's standbys: brings each standby up to date, streams every commit to it, and tracks acknowledgements.
+
+    MERGING ──its rows are merged──▶ CATCHING_UP ──its first Replicated after the last page──▶ IN_SYNC
+
+While any standby is in sync, replies wait until a standby has their commit. When the last standby is gone, replies wait
+a moment for it to return. After that they no longer wait, and each reply reports local durability.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from enum import Enum
+from math import inf
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from taskd.core.batches import batches
+from taskd.core.deadlines import earliest
+from taskd.core.effects import AnnounceNode, Commit, Log, Reply
+from taskd.protocol import messages as msg
+from taskd.scheduler.context import LeaderContext
+from taskd.scheduler.disk.version_vector import VersionVector
+from taskd.scheduler.replication.merger import Merger
+from taskd.scheduler.replication.page_sender import PAGE_BYTES, encoded_bytes, task_bytes
+
+PUT_OFF_S = 10.0
+EVERYTHING = 1 << 63  # The lsn that counts as acknowledged by a scheduler that shares our database.
+PART_ROWS = 2000
+
+
+class StandbyStage(Enum):
+    """The stage of replication, as the leader sees it."""
+
+    MERGING = "merging"
+    CATCHING_UP = "catching_up"
+    IN_SYNC = "in_sync"
+    STALLED = "stalled"  # The standby is connected, but has been behind for too long.
+
+
+class StandbyView(Struct, frozen=True):
+    """A standby as the leader sees it. `lag_s`: for how long it has been behind."""
+
+    node_id: int
+    stage: str
+    lag_commits: int
+    lag_s: float
+    given: int = 0  # tasks sent so far, while the standby catches up
+
+
+class _UnconfirmedCommits(Struct):
+    """Commits of other terms. A standby has them once it acknowledges `lsn`."""
+
+    lsn: int
+    commit_ids: Sequence[msg.CommitId]
+
+
+class _Attached(Struct, eq=False):
+    """One attached standby."""
+
+    info: msg.NodeInfo
+    version_vector: VersionVector
+    since: float  # when the standby entered this stage
+    stage: StandbyStage = StandbyStage.MERGING
+    acknowledged: int = 0
+    behind_since: float | None = None
+    may_lead_at: float = 0.0  # no hand-over before this time, even if the standby has been in sync long enough
+    confirmed: VersionVector = field(default_factory=VersionVector)  # the commits that it has acknowledged
+    unconfirmed: deque[_UnconfirmedCommits] = field(default_factory=deque)
+
+
+class StandbyTracker:
+    """All attached standbys of one term. `merged` is called when a standby has sent all rows that we lacked."""
+
+    def __init__(self, context: LeaderContext, merger: Merger, merged: Callable[[float], None]) -> None:
+        self._context = context
+        self._term = context.term
+        self._outbox = context.outbox
+        self._page_sender = context.common.sender
+        self._merger = merger
+        self._nodes = context.common.nodes
+        self._merged = merged
+        self._standbys: dict[int, _Attached] = {}
+        self._expected: set[int] = set()  # standbys expected to follow us since we became leader
+        self._in_flight: Commit | None = None  # the commit `last_lsn`, until it is durable on this node
+        self.last_lsn = 0  # the lsn of the last commit that was streamed
+        self.last_joined_lsn = 0  # the open commit when a scheduler has last attached, or has given us its rows
+        self._progress_at = 0.0  # when a standby last acknowledged a commit, or had nothing to acknowledge
+        self._stop_waiting_at: float | None = None  # From this time on, replies no longer wait for a standby.
+        self._is_replicated = False  # "durability.replicated" was announced, and still applies
+        self._waiting_calls: deque[tuple[int, int]] = deque()  # calls that wait for all standbys, each with an lsn
+
+    def expect(self, node_ids: Iterable[int], now: float) -> None:
+        """Let replies wait a moment for these connected schedulers, which are about to follow us.
+
+        Without the wait, the first commits after a change of leaders would have no copy.
+        """
+        if self._outbox.is_shared:
+            return
+        self._expected = set(node_ids)
+        self._outbox.needs_copy = True
+        self._progress_at = now
+        self._check_copies(now)
+
+    def expect_nobody(self, now: float) -> None:
+        """Other schedulers are known, but none is connected. If that lasts, log that there is no copy."""
+        self._stop_waiting_at = now + self._context.settings.copy_wait_s
+
+    # -- Attached standbys ---------------------------------------------------------------------------------------------
+
+    def attach(self, node: msg.NodeInfo, message: msg.Attach, now: float) -> None:
+        """A scheduler follows us: first merge the rows that we lack, then send the rows that it lacks."""
+        node_id = node.node_id
+        self._page_sender.stop(node_id)
+        self._merger.forget(node_id)
+        self.last_joined_lsn = self._outbox.lsn
+        if self._outbox.is_shared:
+            self._standbys[node_id] = _Attached(node, VersionVector(), now, StandbyStage.IN_SYNC, EVERYTHING)
+            return
+        self._standbys[node_id] = _Attached(node, VersionVector(message.version_vector), now)
+        self._check_copies(now)
+        if all(map(self._outbox.version_vector.covers, message.version_vector)) and not message.has_unreplicated:
+            self._catch_up(node_id, now)
+            return
+        self._merger.expect_pages(node_id, self._term, lambda now: self._on_merged(node_id, now))
+        self._outbox.send(node_id, msg.Wanted(self._term, self._outbox.version_vector.commit_ids()))
+
+    def _on_merged(self, node_id: int, now: float) -> None:
+        """Continue after a standby's rows have been merged: notify the leader, and send the standby what it lacks."""
+        self.last_joined_lsn = self._outbox.lsn
+        self._merged(now)
+        if node_id in self._standbys:
+            self._catch_up(node_id, now)
+
+    def _catch_up(self, node_id: int, now: float) -> None:
+        """Start sending a standby the rows that it lacks. From now on it also receives each new commit."""
+        standby = self._standbys[node_id]
+        standby.stage = StandbyStage.CATCHING_UP
+        standby.since = now
+        standby.unconfirmed.append(_UnconfirmedCommits(0, self._outbox.version_vector.commit_ids()))
+        # Pages do not contain the commit in flight, and that commit was streamed before this standby attached.
+        if self._in_flight is not None:
+            standby.unconfirmed.append(_UnconfirmedCommits(self.last_lsn, self._in_flight.version_vector))
+            for part in _parts(self._term, self._in_flight, self.last_lsn):
+                self._outbox.send(node_id, part)
+        self._page_sender.start(node_id, self._term, standby.version_vector)
+
+    def on_peer_down(self, node_id: int, now: float, *, is_orderly: bool) -> None:
+        """Remove a scheduler that has disconnected, and store how far it had come.
+
+        If it was the last standby and did not leave in an orderly way, replies wait a moment for it to return.
+        """
+        standby = self._standbys.pop(node_id, None)
+        self._expected.discard(node_id)
+        if standby is None:
+            if not self._expected and not self._is_replicated:
+                self._check_copies(now, 0.0)  # No other standby is expected, so stop waiting at once.
+            return
+        self._page_sender.stop(node_id)
+        self._merger.forget(node_id)
+        if standby.stage in (StandbyStage.IN_SYNC, StandbyStage.STALLED):
+            held_until = now if standby.behind_since is None else standby.behind_since
+            self._store_row_of(standby, held_until)
+            self._outbox.at_once(AnnounceNode("standby.gone", node_id, standby.info.name))
+        self._check_copies(now, 0.0 if is_orderly else self._context.settings.lost_standby_wait_s)
+
+    def remember_all(self, now: float) -> None:
+        """Record which standbys are in sync. A scheduler that is out of sync for days is no longer waited for."""
+        for node_id in self.in_sync:
+            self._store_row_of(self._standbys[node_id], now)
+
+    def _store_row_of(self, standby: _Attached, in_sync_at: float) -> None:
+        """Store when a standby was last in sync, and which commits it has acknowledged."""
+        self._nodes.write_scheduler(standby.info, self._context.utc(in_sync_at), standby.confirmed.commit_ids())
+
+    def has_acknowledged(self, node_id: int, commit_id: msg.CommitId) -> bool:
+        """Whether an attached standby has acknowledged a commit, of any term."""
+        standby = self._standbys.get(node_id)
+        return standby is not None and standby.confirmed.covers(commit_id)
+
+    @property
+    def expects_copy(self) -> bool:
+        """Whether a task accepted now will have a copy: a standby is in sync, or is expected early in our term."""
+        if self._outbox.is_shared:
+            return self._outbox.is_store_copied
+        return bool(self.in_sync) or (self._outbox.needs_copy and not self._is_replicated)
+
+    @property
+    def in_sync(self) -> list[int]:
+        """The node ids of the standbys that are in sync, lowest first."""
+        return sorted(node_id for node_id, standby in self._standbys.items() if standby.stage is StandbyStage.IN_SYNC)
+
+    def away(self, now: float) -> list[msg.NodeRow]:
+        """Schedulers that were recently part of the cluster and are not in sync now."""
+        return self._nodes.away(self._context.utc(now), (self._term.node_id, *self.in_sync))
+
+    def has_all_commits(self, now: float) -> bool:
+        """Whether we have everything that any scheduler knows."""
+        return not self._merger.is_busy and not self.away(now)
+
+    def is_caught_up(self, node_id: int) -> bool:
+        """Whether a standby holds everything that was decided so far."""
+        standby = self._standbys.get(node_id)
+        return standby is not None and standby.stage is StandbyStage.IN_SYNC and standby.acknowledged >= self.last_lsn
+
+    def views(self, now: float) -> list[StandbyView]:
+        views = []
+        for node_id, standby in sorted(self._standbys.items()):
+            is_catching_up = standby.stage is StandbyStage.CATCHING_UP
+            lag_commits = 0 if is_catching_up else max(0, self.last_lsn - standby.acknowledged)
+            lag_s = 0.0 if standby.behind_since is None else now - standby.behind_since
+            views.append(
+                StandbyView(node_id, standby.stage.value, lag_commits, lag_s, self._page_sender.sent_count(node_id))
+            )
+        return views
+
+    # -- The stream ----------------------------------------------------------------------------------------------------
+
+    def stream(self, commit: Commit, lsn: int, now: float) -> None:
+        """Send a commit to the standbys, so that they write it while our own disk does."""
+        self._in_flight = commit
+        self.last_lsn = lsn
+        if self._stalls_at == inf:  # No standby was behind until now.
+            self._progress_at = now
+        if self._outbox.is_shared:
+            return
+        receivers = [
+            (node_id, standby)
+            for node_id, standby in self._standbys.items()
+            if standby.stage is not StandbyStage.MERGING
+        ]
+        parts = _parts(self._term, commit, lsn) if receivers else []
+        for node_id, standby in receivers:
+            for part in parts:
+                self._outbox.send(node_id, part)
+            if len(commit.version_vector) > 1:  # The commit also brings merged commits of other terms.
+                standby.unconfirmed.append(_UnconfirmedCommits(lsn, commit.version_vector))
+            if standby.behind_since is None:
+                standby.behind_since = now
+
+    def on_committed(self) -> None:
+        """The commit in flight is durable, so pages that are read from now on contain it."""
+        self._in_flight = None
+
+    def on_replicated(self, sender: int, message: msg.Replicated, now: float) -> None:
+        """A standby has acknowledged the commits up to an lsn. Release the effects that waited for them."""
+        standby = self._standbys.get(sender)
+        if standby is None or message.term != self._term or standby.stage is StandbyStage.MERGING:
+            return
+        standby.acknowledged = max(standby.acknowledged, message.lsn)
+        standby.confirmed.advance(msg.CommitId(self._term, message.lsn))
+        while standby.unconfirmed and standby.unconfirmed[0].lsn <= message.lsn:
+            for commit_id in standby.unconfirmed.popleft().commit_ids:
+                standby.confirmed.advance(commit_id)
+        is_caught_up = standby.acknowledged >= self.last_lsn
+        standby.behind_since = None if is_caught_up else now
+        if standby.stage is StandbyStage.CATCHING_UP or (standby.stage is StandbyStage.STALLED and is_caught_up):
+            is_new = standby.stage is StandbyStage.CATCHING_UP
+            standby.stage = StandbyStage.IN_SYNC
+            standby.since = now
+            self._log("info", "standby in sync", node=standby.info.name, lsn=message.lsn)
+            self._store_row_of(standby, now)
+            if is_new:
+                self._outbox.at_once(AnnounceNode("standby.in_sync", sender, standby.info.name))
+            self._check_copies(now)
+        if standby.stage is not StandbyStage.IN_SYNC:
+            return
+        self._progress_at = now
+        self._outbox.at_once(*self._outbox.on_copied(message.lsn))
+
+    @property
+    def lsn_everywhere(self) -> int:
+        """The last commit that each standby which is in sync has acknowledged."""
+        lsns = (standby.acknowledged for standby in self._standbys.values() if standby.stage is StandbyStage.IN_SYNC)
+        return min(lsns, default=EVERYTHING)
+
+    def await_copies(self, call: int) -> None:
+        """Answer this call when each standby that is in sync has all commits that were streamed so far."""
+        self._waiting_calls.append((call, self.last_lsn))
+
+    def answer_waiting_calls(self, *, is_closing: bool = False) -> None:
+        """Reply to the calls of `await_copies` whose commits have reached the standbys; to all if the term is
+        ending."""
+        while self._waiting_calls:
+            call, lsn = self._waiting_calls[0]
+            if not is_closing and lsn > self.lsn_everywhere:
+                break
+            self._waiting_calls.popleft()
+            self._outbox.at_once(Reply(call, None))
+
+    # -- Durability ----------------------------------------------------------------------------------------------------
+
+    def _check_copies(self, now: float, wait_max_s: float = inf) -> None:
+        """Update whether replies wait for standbys. They wait while a standby is in sync, and a moment longer."""
+        self._outbox.refuses_local = self._context.settings.min_replicas > 0
+        if self._outbox.is_shared:
+            return
+        if self.in_sync:
+            self._stop_waiting_at = None
+            if not self._is_replicated:
+                self._outbox.needs_copy = self._is_replicated = True
+                self._progress_at = now
+                self._announce("durability.replicated", "a standby keeps a copy of everything")
+        elif self._outbox.needs_copy:
+            waited_s = now - self._progress_at if self._outbox.lag else 0.0
+            grace_s = max(0.0, self._context.settings.copy_wait_s - waited_s)
+            self._stop_waiting_at = now + min(grace_s, wait_max_s)
+
+    def tick(self, now: float) -> None:
+        """Mark standbys that are too slow as stalled, and fall back to local durability if the wait for one is over."""
+        if now >= self._stalls_at:
+            self._give_up_stalled(now)
+        if self._stop_waiting_at is not None and now >= self._stop_waiting_at:
+            self._stop_waiting_at = None
+            self._is_replicated = False
+            text = "no standby keeps a copy any more: new tasks are stored only on this machine's disk"
+            self._log("warning", "durability is local", reason=text)
+            self._announce("durability.local", text)
+            self._outbox.at_once(*self._outbox.do_without_copies())
+
+    def _give_up_stalled(self, now: float) -> None:
+        """Stop counting as in sync each standby that has been behind for too long."""
+        for standby in self._standbys.values():
+            if now >= self._stall_deadline(standby):
+                standby.stage = StandbyStage.STALLED
+                standby.since = now
+                self._log("warning", "standby is falling behind", node=standby.info.name)
+                self._outbox.at_once(AnnounceNode("standby.behind", standby.info.node_id, standby.info.name))
+        self._check_copies(now)
+
+    @property
+    def _stalls_at(self) -> float:
+        """The earliest time at which a standby that is in sync, but behind, counts as stalled."""
+        return min(map(self._stall_deadline, self._standbys.values()), default=inf)
+
+    def _stall_deadline(self, standby: _Attached) -> float:
+        """When this standby counts as stalled unless it acknowledges a commit; never if it is up to date or not in
+        sync."""
+        if standby.stage is not StandbyStage.IN_SYNC or standby.behind_since is None:
+            return inf
+        return standby.behind_since + 2 * self._context.settings.copy_wait_s
+
+    def next_deadline(self, now: float) -> float | None:
+        """When tick has something to do, or hand_over_to may change."""
+        lower = [self._hand_over_at(node_id) for node_id in self._standbys if node_id < self._term.node_id]
+        due = [time for time in lower if now < time < inf]
+        return earliest(self._stop_waiting_at, None if self._stalls_at == inf else self._stalls_at, *due)
+
+    # -- Hand-over -----------------------------------------------------------------------------------------------------
+
+    def hand_over_to(self, now: float) -> int | None:
+        """A standby with a lower id than ours that has been in sync long enough to lead, or None."""
+        for node_id in self.in_sync:
+            if node_id < self._term.node_id and now >= self._hand_over_at(node_id):
+                return node_id
+        return None
+
+    def _hand_over_at(self, node_id: int) -> float:
+        """From when this standby may take over. It must have been in sync for a while, longer if it was often lost."""
+        standby = self._standbys[node_id]
+        if standby.stage is not StandbyStage.IN_SYNC:
+            return inf
+        wait_s = self._context.common.flaps.wait_s(node_id, standby.since, self._context.settings.hand_over_after_s)
+        return max(standby.since + wait_s, standby.may_lead_at)
+
+    def postpone_hand_over(self, node_id: int, now: float) -> None:
+        """Postpone the next hand-over to this standby, because a hand-over has failed."""
+        if node_id in self._standbys:
+            self._standbys[node_id].may_lead_at = now + PUT_OFF_S
+
+    def _announce(self, kind: str, detail: str) -> None:
+        self._outbox.at_once(AnnounceNode(kind, self._term.node_id, detail))
+
+    def _log(self, level: str, event: str, **fields: object) -> None:
+        self._outbox.at_once(Log(level, event, fields))
+
+
+def _parts(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
+    """Split a commit into messages that fit into frames. Most commits are one message."""
+    rows = [*commit.inserted, *commit.updated]
+    tasks = list(batches(rows, task_bytes, PAGE_BYTES, PART_ROWS))
+    purged = list(batches(commit.purged, len, PAGE_BYTES, PAGE_BYTES))
+    metadata = list(batches(commit.metadata, encoded_bytes, PAGE_BYTES, PART_ROWS))
+    others = tuple(commit_id for commit_id in commit.version_vector if commit_id.term != term)
+    if max(len(tasks), len(purged), len(metadata)) <= 1 and sum(map(task_bytes, rows)) <= PAGE_BYTES:
+        whole = tuple(rows), tuple(commit.purged)
+        return [msg.Replicate(term, lsn, *whole, others, is_last=True, metadata=tuple(commit.metadata))]
+    empty = msg.Replicate(term, lsn, (), (), (), is_last=False)
+    parts = [replace(empty, rows=part) for part in tasks]
+    parts += [replace(empty, purged=part) for part in purged]
+    parts += [replace(empty, metadata=part) for part in metadata]
+    parts[-1] = replace(parts[-1], version_vector=others, is_last=True)
+    return parts

@@ -1,0 +1,390 @@
+"""The scheduler role of one node: receives all events and messages, and passes each to the part that decides.
+
+election/leadership.py decides which scheduler leads. While this scheduler leads, leader/leader.py decides about tasks.
+While another scheduler leads, replication/standby.py keeps a copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from taskd.core import events as ev
+from taskd.core.deadlines import earliest
+from taskd.core.effects import Commit, Disconnect, Effect, Exit, Log, Reply
+from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.task import Task
+from taskd.errors import NoLeader, Stopping, Unavailable
+from taskd.protocol import messages as msg
+from taskd.scheduler.context import LeaderContext, SchedulerContext
+from taskd.scheduler.disk.outbox import NO_TERM
+from taskd.scheduler.election.election import HEARTBEAT_TIMEOUT_S, JOIN_S
+from taskd.scheduler.election.leadership import Leadership
+from taskd.scheduler.leader.arrays import Progress
+from taskd.scheduler.leader.leader import ON_CLIENT, ON_WORKER, Leader
+from taskd.scheduler.leader.task_cache import TaskCache
+from taskd.scheduler.leader.worker_registry import WorkerRegistry
+from taskd.scheduler.replication.row_checks import first_problem
+from taskd.scheduler.replication.standby import Stage, Standby
+from taskd.scheduler.replication.standby_tracker import StandbyView
+
+ClientRequest = (
+    ev.Submitted
+    | ev.CancelRequested
+    | ev.RequeueRequested
+    | ev.SignalRequested
+    | ev.EnterRequested
+    | ev.DrainRequested
+    | ev.ForgetRequested
+    | ev.MetadataChangeRequested
+)
+
+
+class Scheduler:
+    def __init__(self, common: SchedulerContext, *, is_founder: bool, files_port: int) -> None:
+        self.node = common.node
+        self.outbox = common.outbox
+        self.nodes = common.nodes
+        self.metadata = common.metadata
+        self.ages = common.ages
+        self.signer = common.signer
+        self.stats = common.stats
+        self.flaps = common.flaps
+        self._common = common
+        self._is_founder = is_founder
+        self._standby = Standby(self.outbox, common.sender, common.metadata)
+        self.leadership = Leadership(common, self._standby, files_port)
+        self.election = self.leadership.election
+        self._empty_task_cache = TaskCache(LeaderContext(NO_TERM, common))
+        self._empty_registry = WorkerRegistry()
+
+    # -- Views ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def leader(self) -> Leader | None:
+        """The Leader object while this scheduler leads, otherwise None."""
+        return self.leadership.leader
+
+    @property
+    def leads(self) -> bool:
+        return self.leader is not None
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether we are about to lead."""
+        return self.leadership.claim is not None
+
+    @property
+    def settings(self) -> SchedulerSettings:
+        return self._common.settings
+
+    @property
+    def is_in_sync(self) -> bool:
+        """Whether this scheduler is the leader, or a standby that has all of the leader's commits."""
+        return self.leads or (self._standby.stage is Stage.IN_SYNC and self.election.followed_term is not None)
+
+    @property
+    def task_cache(self) -> TaskCache:
+        """The unfinished tasks; none if we do not lead."""
+        return self.leader.task_cache if self.leader is not None else self._empty_task_cache
+
+    @property
+    def registry(self) -> WorkerRegistry:
+        """The workers; none if we do not lead."""
+        return self.leader.registry if self.leader is not None else self._empty_registry
+
+    def gives_up_utc(self, task: Task) -> float | None:
+        """When a task's open attempt counts as lost if its worker stays disconnected, UTC."""
+        return self.leader.gives_up_utc(task) if self.leader is not None else None
+
+    def standbys(self, now: float) -> list[StandbyView]:
+        return self.leader.standbys.views(now) if self.leader is not None else []
+
+    @property
+    def durability(self) -> str:
+        """The durability of a task that is accepted now: "replicated" or "local"."""
+        if self.outbox.is_shared:
+            is_copied = self.outbox.is_store_copied
+        else:
+            is_copied = self.leader is not None and bool(self.leader.standbys.in_sync)
+        return "replicated" if is_copied else "local"
+
+    @property
+    def lacks_copies(self) -> bool:
+        """Whether tasks are refused because `min_replicas` requires a copy and no standby would keep it."""
+        return self.settings.min_replicas > 0 and self.leader is not None and not self.leader.standbys.expects_copy
+
+    def counts(self) -> dict[tuple[str, str], int]:
+        """How many tasks are unfinished, by state and queue. Tasks of arrays without a row are `to_come`."""
+        found = self.task_cache.counts.as_dict()
+        for _, array in self.task_cache.array_counts.with_array():
+            progress = self.progress(array.id)
+            key = ("to_come", array.spec.queue)
+            if progress is not None and progress.to_come:
+                found[key] = found.get(key, 0) + progress.to_come
+        return found
+
+    def progress(self, array: bytes) -> Progress | None:
+        """The progress of an array. None if the array is not open, or if we do not lead."""
+        return self.leader.arrays.progress(array) if self.leader is not None else None
+
+    def is_provisional(self, commit_id: msg.CommitId) -> bool:
+        """Whether a result that this commit has written may still be superseded: another scheduler is not known to have
+        the commit, and could lead and decide differently."""
+        if self.outbox.is_shared:
+            return False
+        return not all(
+            self._scheduler_has_commit(node_id, commit_id) for node_id in self.nodes.schedulers_without(commit_id)
+        )
+
+    def _scheduler_has_commit(self, node_id: int, commit_id: msg.CommitId) -> bool:
+        """Whether the scheduler `node_id` is known to have a commit, judging by replication instead of its stored row.
+
+        A leader knows this of its standbys, and a standby only of its leader.
+        """
+        if node_id == self.node.node_id:
+            return True
+        if self.leader is not None:
+            return self.leader.standbys.has_acknowledged(node_id, commit_id)
+        followed = self._standby.term
+        return followed is not None and followed.node_id == node_id and self._standby.leader_has(commit_id)
+
+    def is_being_copied(self, commit_id: msg.CommitId) -> bool:
+        """Whether a standby that is in sync has yet to acknowledge this commit. CopiesAwaited waits for that."""
+        leader = self.leader
+        return leader is not None and commit_id.term == leader.term and commit_id.lsn > leader.standbys.lsn_everywhere
+
+    # -- Start-up and configuration ------------------------------------------------------------------------------------
+
+    def on_loaded(self, event: ev.Loaded, now: float) -> None:
+        """Restore the state that the database had at start-up, and start looking for other schedulers.
+
+        A scheduler with an empty database looks for longer before it may lead, because another one may have the tasks.
+        """
+        self.election.greatest_term = event.term
+        self.outbox.load(event.version_vector, event.purged, has_unreplicated=event.has_unreplicated)
+        self.metadata.load(event.metadata)
+        may_lack_tasks = event.is_empty and not self._is_founder
+        if self._common.is_shared:
+            self.election.join(now, HEARTBEAT_TIMEOUT_S)
+        else:
+            self.election.join(now, max(JOIN_S, self.settings.empty_wait_s) if may_lack_tasks else JOIN_S)
+
+    def on_settings_changed(self, event: ev.SettingsChanged, now: float) -> None:
+        self._common.settings = event.settings
+        if self.leader is not None:
+            self.leader.on_settings_changed()
+
+    def on_keys_changed(self, event: ev.KeysChanged, now: float) -> None:
+        """Use the new secrets. A leader sends the new signature of its term to all nodes."""
+        self.signer.set_secrets(event.secrets, event.replaced)
+        if self.leads:
+            self.leadership.broadcast_leading(now)
+
+    # -- Clients and workers -------------------------------------------------------------------------------------------
+
+    def on_client(self, event: ClientRequest, now: float) -> None:
+        """Pass a client's request to the leader, or reject it if this scheduler does not lead or cannot accept tasks.
+
+        The request is deferred while the leader is quiesced, for example during a hand-over.
+        """
+        leadership = self.leadership
+        if leadership.quiesce:
+            if isinstance(event, ev.Submitted):
+                # Answer NoLeader after the wait, so that the caller retries and checks again which of its tasks are
+                # new.
+                leadership.quiesce.defer(lambda now: self.outbox.at_once(Reply(event.call, NoLeader())))
+            else:
+                leadership.quiesce.defer(lambda now: self.on_client(event, now))
+        elif leadership.leader is None:
+            self.outbox.at_once(Reply(event.call, NoLeader()))
+        elif isinstance(event, ev.Submitted) and (refusal := self._submission_refusal()) is not None:
+            self.outbox.at_once(Reply(event.call, refusal))
+        else:
+            ON_CLIENT[type(event)](leadership.leader, event, now)
+
+    def _submission_refusal(self) -> Unavailable | None:
+        if self.leadership.is_stopping:
+            return Stopping()
+        if self.lacks_copies:
+            return Unavailable("no standby keeps a copy, and min_replicas requires one")
+        return None
+
+    def on_copies_awaited(self, event: ev.CopiesAwaited, now: float) -> None:
+        """Reply when the standbys that are in sync have all commits so far; at once if we do not lead."""
+        if self.leader is not None:
+            self.leader.standbys.await_copies(event.call)
+        else:
+            self.outbox.at_once(Reply(event.call, None))
+
+    def on_list_ended(self, event: ev.ListEnded, now: float) -> None:
+        """Release the capacity that was reserved for the remaining parts of a long submission."""
+        if self.leader is not None:
+            self.leader.admission.end_list(event.list_id)
+
+    def on_run_left_out(self, event: ev.RunLeftOut, now: float) -> None:
+        """Record that a run of a schedule was skipped, or could not be submitted."""
+        self.leadership.call_leader(
+            lambda leader, now: leader.schedules.leave_out(event.run, event.kind, event.reason, now), now
+        )
+
+    def on_worker(self, sender: int, message: msg.Message, now: float) -> None:
+        """Pass a message from a registered worker to the leader."""
+        handler = ON_WORKER[type(message)]
+        self.leadership.call_leader(lambda leader, now: handler(leader, sender, message, now), now)
+
+    # -- Replication ---------------------------------------------------------------------------------------------------
+
+    def on_page(self, sender: int, message: msg.Page, now: float) -> None:
+        """Receive rows that we lack, as a candidate, a leader or a standby."""
+        claim = self.leadership.claim
+        leader = self.leader
+        if self._disconnect_if_invalid(sender, message):
+            return
+        if claim is not None and message.term == claim.term:
+            claim.merger.on_page(sender, message, now)
+        elif leader is not None and message.term == leader.term:
+            leader.merger.on_page(sender, message, now)
+        else:
+            self._standby.on_page(sender, message, now)
+            if self._standby.stage is Stage.IN_SYNC:
+                self.election.end_search(now)
+
+    def _disconnect_if_invalid(self, sender: int, message: msg.Page | msg.Replicate) -> bool:
+        """Return whether the message has invalid rows. If so, disconnect the sender, which then has to start again."""
+        problem = first_problem(message.rows, message.metadata)
+        if problem:
+            self.outbox.at_once(Log("error", "rows refused", {"peer": sender, "reason": problem}))
+            self.outbox.at_once(Disconnect(sender, problem))
+        return bool(problem)
+
+    def on_attach(self, sender: int, message: msg.Attach, now: float) -> None:
+        """Accept the sender as a standby, if we lead in the term that it wants to follow."""
+        node = self._common.connected.get(sender)
+        leader = self.leader
+        if leader is not None and node is not None and message.term == leader.term:
+            leader.standbys.attach(node, message, now)
+
+    def on_replicated(self, sender: int, message: msg.Replicated, now: float) -> None:
+        if self.leader is not None:
+            self.leader.standbys.on_replicated(sender, message, now)
+
+    def on_wanted(self, sender: int, message: msg.Wanted, now: float) -> None:
+        """As a standby, send the leader the rows that it lacks."""
+        self._standby.on_wanted(sender, message)
+
+    def on_replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
+        if not self._disconnect_if_invalid(sender, message):
+            self._standby.on_replicate(sender, message, now)
+
+    # -- The disk ------------------------------------------------------------------------------------------------------
+
+    def on_read(self, event: ev.ReadDone, now: float) -> None:
+        self._common.reads.on_answer(event, now)
+
+    def on_read_failed(self, event: ev.ReadFailed, now: float) -> None:
+        """Exit, because a scheduler cannot decide anything without reading its database."""
+        self.outbox.at_once(Exit(1, f"reading the database failed: {event.reason}"))
+
+    def on_space_changed(self, event: ev.SpaceChanged, now: float) -> None:
+        self.outbox.is_disk_low = event.is_low
+
+    def on_committed(self, event: ev.Committed, now: float) -> None:
+        """Release the effects that waited for this commit."""
+        if self.leader is not None:
+            self.leader.standbys.on_committed()
+        self.outbox.at_once(*self.outbox.on_committed(event.seq))
+
+    def on_commit_failed(self, event: ev.CommitFailed, now: float) -> None:
+        """Drop the waiting effects, send errors to their clients, and exit. The next process reads what was written."""
+        error = Stopping("the scheduler could not write to its disk; whether the call took effect is not known")
+        for effect in self.outbox.on_commit_failed():
+            if isinstance(effect, Reply):
+                self.outbox.at_once(Reply(effect.call, error))
+        self.outbox.at_once(Exit(1, f"commit failed: {event.reason}"))
+
+    def on_fenced(self, event: ev.Fenced, now: float) -> None:
+        """Another scheduler has taken the lead of a shared database, so our last commit was not written."""
+        assert event.commit.commit_id is not None
+        self.leadership.obey_term(event.term, now)
+        self.leadership.abandon_term(event.commit.commit_id.term, now)
+        self.outbox.on_fenced(event.commit.seq)
+
+    def on_leader_seen(self, event: ev.LeaderSeen, now: float) -> None:
+        """A shared database shows which scheduler leads, even if we have no connection to that scheduler."""
+        self.outbox.is_store_copied = event.is_copied
+        self.election.on_heartbeat(event.term, now)
+        if event.term is not None:
+            self.leadership.obey_term(event.term, now)
+
+    # -- Turns ---------------------------------------------------------------------------------------------------------
+
+    def end_turn(self, now: float) -> list[Effect]:
+        """Make the decisions that follow from this turn's events, and return the effects that may happen now.
+
+        If a commit is among these effects, a leader streams it to the standbys too.
+        """
+        leadership = self.leadership
+        leadership.advance_election(now)
+        leader = leadership.leader
+        if leader is not None and not leadership.quiesce:
+            leader.end_turn(now)
+        lsn = self.outbox.lsn  # the number of the open commit, before `release` starts the next one
+        released = self.outbox.release()
+        if leader is not None:
+            leader.standbys.answer_waiting_calls()
+            for effect in released:
+                if type(effect) is Commit:
+                    leader.standbys.stream(effect, lsn, now)
+        at_once = self.outbox.take_at_once()
+        leadership.end_turn(at_once + released, now)
+        return at_once + self.outbox.take_at_once() + released  # `leadership.end_turn` may have added effects.
+
+    def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
+        """When on_ticked has something to do, monotonic."""
+        due = [self.leadership.next_deadline(now)]
+        if self.leader is not None:
+            due.append(self.leader.standbys.next_deadline(now))
+            if not self.leadership.quiesce:
+                due.append(self.leader.next_deadline(now, utc_offset_s))
+        return earliest(*due)
+
+    def on_ticked(self, event: ev.Ticked, now: float) -> None:
+        if self.leader is not None:
+            self.leader.standbys.tick(now)
+            if not self.leadership.quiesce:
+                self.leader.tick(now)
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether nothing is left to do after StopRequested."""
+        if self.leader is None:
+            return self.outbox.is_durable
+        return self.outbox.is_idle and not self.leadership.quiesce
+
+
+ON_EVENT: dict[type[ev.Event], Callable[[Scheduler, Any, float], None]] = {
+    ev.Loaded: Scheduler.on_loaded,
+    ev.SettingsChanged: Scheduler.on_settings_changed,
+    ev.KeysChanged: Scheduler.on_keys_changed,
+    **dict.fromkeys(ON_CLIENT, Scheduler.on_client),
+    ev.CopiesAwaited: Scheduler.on_copies_awaited,
+    ev.ListEnded: Scheduler.on_list_ended,
+    ev.RunLeftOut: Scheduler.on_run_left_out,
+    **dict.fromkeys(ev.ReadDone.__subclasses__(), Scheduler.on_read),
+    ev.ReadFailed: Scheduler.on_read_failed,
+    ev.SpaceChanged: Scheduler.on_space_changed,
+    ev.Committed: Scheduler.on_committed,
+    ev.CommitFailed: Scheduler.on_commit_failed,
+    ev.Fenced: Scheduler.on_fenced,
+    ev.LeaderSeen: Scheduler.on_leader_seen,
+    ev.Ticked: Scheduler.on_ticked,
+}
+ON_MESSAGE: dict[type[msg.Message], Callable[[Scheduler, int, Any, float], None]] = {
+    **dict.fromkeys(ON_WORKER, Scheduler.on_worker),
+    msg.Page: Scheduler.on_page,
+    msg.Attach: Scheduler.on_attach,
+    msg.Replicated: Scheduler.on_replicated,
+    msg.Wanted: Scheduler.on_wanted,
+    msg.Replicate: Scheduler.on_replicate,
+}

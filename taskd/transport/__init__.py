@@ -1,0 +1,1 @@
+"""Connections between nodes: mutual TLS, dialing, and the mesh of peers."""

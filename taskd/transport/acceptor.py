@@ -1,0 +1,107 @@
+"""Accepts connections at a limited rate. Connections that the HandshakeLimiter refuses are closed at once.
+
+This file accepts sockets itself, because asyncio's server first makes a transport and a protocol for each socket. In a
+flood the kernel queues waiting connections and then drops them, so they never reach the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import socket
+import struct
+from collections.abc import Callable
+
+from taskd.transport.connection import monotonic, plain_host
+from taskd.transport.token_bucket import TokenBucket
+
+BACKLOG = 1024
+# Connections accepted in one turn of the event loop. Few, because a client that submits tasks meanwhile has to wait for
+# several turns.
+ACCEPTS_A_TURN = 8
+ACCEPTS_PER_S = 4000.0  # Refusing one connection takes about 20 µs.
+ACCEPTS_BURST = 400.0
+PAUSE_S = 0.005  # Pause when ACCEPTS_PER_S is exceeded.
+TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
+# SO_LINGER: closing sends a reset, so that the kernel keeps nothing of the connection.
+_RESET = struct.pack("ii", 1, 0)
+_TROUBLES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+
+
+class Acceptor:
+    """One listening socket.
+
+    `admit` gets the host and port of each connection, and returns whether to accept it. `take` gets the accepted
+    sockets. `trouble` gets the error if this process is out of file descriptors or memory.
+    """
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        admit: Callable[[str, str], bool],
+        take: Callable[[socket.socket], None],
+        trouble: Callable[[OSError], None],
+    ) -> None:
+        listener.setblocking(False)
+        self._listener = listener
+        self._admit = admit
+        self._on_accepted = take
+        self._on_error = trouble
+        self._loop = asyncio.get_running_loop()
+        self._bucket = TokenBucket(ACCEPTS_PER_S, ACCEPTS_BURST, monotonic())
+        self._resume_timer: asyncio.TimerHandle | None = None
+        self._loop.add_reader(listener.fileno(), self._on_readable)
+
+    def close(self) -> None:
+        """Stop listening."""
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
+        if self._listener.fileno() >= 0:
+            self._loop.remove_reader(self._listener.fileno())
+            self._listener.close()
+
+    def _on_readable(self) -> None:
+        """Accept a few waiting connections. Pause if they come too fast, or this process is out of resources."""
+        for _ in range(ACCEPTS_A_TURN):
+            if not self._bucket.take(monotonic()):
+                self._pause(PAUSE_S)
+                return
+            try:
+                accepted, address = self._listener.accept()
+            except (BlockingIOError, InterruptedError):
+                return
+            except OSError as error:  # Usually an error of a connection that is already gone.
+                if error.errno in _TROUBLES:
+                    self._on_error(error)
+                    self._pause(TROUBLE_PAUSE_S)
+                    return
+                continue
+            if self._admit(plain_host(address[0]), str(address[1])):
+                self._on_accepted(accepted)
+            else:
+                reset(accepted)
+
+    def _pause(self, pause_s: float) -> None:
+        self._loop.remove_reader(self._listener.fileno())
+        self._resume_timer = self._loop.call_later(pause_s, self._resume_accepting)
+
+    def _resume_accepting(self) -> None:
+        self._resume_timer = None
+        self._loop.add_reader(self._listener.fileno(), self._on_readable)
+
+
+def reset(connection: socket.socket) -> None:
+    """Close a connection at once, without a reply."""
+    with contextlib.suppress(OSError):
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+    connection.close()
+
+
+def listener(host: str, port: int) -> socket.socket:
+    """A listening socket. Without a host it accepts IPv6 and IPv4 on all addresses, as far as the machine has both.
+    Raises OSError."""
+    if not host and socket.has_dualstack_ipv6():
+        return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=BACKLOG)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    return socket.create_server((host, port), family=family, backlog=BACKLOG)

@@ -1,0 +1,446 @@
+"""One TCP connection to a peer: banner, TLS, hello, then messages in both directions, with one write per turn of the
+event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import time
+from collections.abc import Callable, Sequence
+from typing import Protocol, cast
+
+from taskd.errors import ProtocolError, Refused
+from taskd.protocol.frames import encode
+from taskd.protocol.messages import Goodbye, Message, NodeInfo, Role
+from taskd.protocol.session import Mismatch, PeerSession, Standing, State
+from taskd.transport.dial_errors import DialErrors
+from taskd.transport.handshake_limits import source_of
+from taskd.transport.keyring import KeyRefused, KeyRing, server_name
+from taskd.util.formats.problem import Problem
+
+# Sent in plain text before TLS starts, with the public fingerprints of the accepted keys. The banner exposes clients of
+# other protocols. It is also needed on uvloop, which loses handshake bytes that arrive before `start_tls` is called.
+BANNER = b"taskd1 "
+BANNER_BYTES_MAX = 64
+HANDSHAKE_TIMEOUT_S = 5.0
+CLOSE_S = 1.0
+GOODBYE_CHARS_MAX = 1000
+STEP_S = 0.01  # After this much work on a peer's messages, the rest waits for the next turn of the event loop.
+BUFFERED_BYTES_MAX = 64 << 20  # Unsent data for a slow peer. Beyond this limit the connection is closed.
+BUFFERED_BYTES_HIGH = 1 << 20  # While more data than this is unsent, the bodies of relayed calls wait.
+_UNKNOWN_KEY_NAME = "CALLBACK_FAILED"  # OpenSSL's reason if a client asks for a key that the keyring lacks.
+# The reasons of OpenSSL that point to the cluster key, and their words.
+_KEY_REASONS = {
+    "CERTIFICATE_VERIFY_FAILED": "has another cluster key",
+    "TLSV1_ALERT_UNKNOWN_CA": "does not accept our cluster key",
+    _UNKNOWN_KEY_NAME: "asks for a cluster key that is not ours",
+}
+# Not a sign of another key: the banner or the server name would have shown that.
+_BROKE_OFF = "aborted the handshake"
+
+
+class MeshContext(Protocol):
+    """The mesh as its parts see it: the settings that all connections share, and their callbacks."""
+
+    node: NodeInfo
+    cluster: str
+    port: int
+    heartbeat_s: float
+    peer_timeout_s: float
+    dial_errors: DialErrors
+    standing: Callable[[], Standing]
+
+    @property
+    def ring(self) -> KeyRing: ...
+
+    def connection_open(self, connection: Connection) -> None: ...
+    def connection_received(self, connection: Connection, messages: list[Message]) -> None: ...
+    def connection_lost(self, connection: Connection, reason: str, is_refusal: bool) -> None: ...
+    def new_connection(self) -> Connection: ...
+    def track_half_open(self, connection: Connection) -> None: ...
+    def connection_to(self, target: int | str) -> Connection | None: ...
+    def add_hint(self, node_id: int, addresses: Sequence[str], name: str, until: float) -> None: ...
+
+
+def monotonic() -> float:
+    """Monotonic seconds that include suspend, so that a laptop that wakes up knows that its peers have dropped it."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+class Connection(asyncio.Protocol):
+    """One connection, opened by us or by the peer."""
+
+    def __init__(self, mesh: MeshContext, is_dialled: bool) -> None:
+        self.is_dialled = is_dialled
+        self.address = ""
+        self.host = ""  # IP address of the peer
+        self.session: PeerSession | None = None
+        self.fingerprint = ""  # identifies the cluster key that both sides use
+        self.key_role: Role = "worker"  # the role whose key the peer has proved to have
+        self.files_port = 0  # the peer's file port, if it is a scheduler and has reported one
+        self.newest_fingerprint = ""  # identifies the peer's newest key, if the peer has reported that
+        self.problems: tuple[Problem, ...] = ()  # the problems that the peer has reported
+        self.heard_at = 0.0
+        self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._mesh = mesh
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport | None = None
+        self._early_data = bytearray()  # bytes that arrived before the session could read them
+        self._banner: asyncio.Future[tuple[str, ...]] = self._loop.create_future()
+        self._is_encrypted = False
+        self._has_other_key = False
+        self.blames_key = False  # whether a cluster key is the reason why it was closed
+        self._frames: list[bytes] = []
+        self._flush_is_due = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
+        self._is_paused = False
+        self._drain_waiters: list[asyncio.Future[None]] = []
+        self._is_closed = False
+
+    @property
+    def peer(self) -> NodeInfo | None:
+        """The peer, after a valid hello."""
+        return self.session.peer if self.session is not None else None
+
+    @property
+    def mismatch(self) -> Mismatch | None:
+        """Why the peer was refused, if it seems to be a taskd node."""
+        if self.session is not None:
+            return self.session.mismatch
+        return "other_key" if self._has_other_key else None
+
+    @property
+    def source(self) -> str:
+        """The key under which refusals are counted: the peer's address, and its node id once it has shown a
+        certificate."""
+        source = source_of(self.host)
+        return f"{source} node {self.session.certified_id}" if self.session is not None else source
+
+    # -- Opening -------------------------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Called by the event loop when TCP is connected."""
+        if self._is_encrypted:
+            return
+        self._transport = cast(asyncio.Transport, transport)
+        peer = transport.get_extra_info("peername")
+        self.address = address_text(peer[0], peer[1]) if peer else "?"
+        self.host = plain_host(peer[0]) if peer else ""
+        if not self.is_dialled:
+            self._transport.pause_reading()  # Reading resumes when the TLS handshake starts.
+
+    async def secure(self) -> None:
+        """Exchange the banner, do the TLS handshake, and start the session. Never raises: errors go to the mesh."""
+        assert self._transport is not None
+        if self._is_closed:
+            return
+        try:
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                context, name = await self._exchange_banner(self._transport)
+                if self._is_closed:
+                    return
+                self._is_encrypted = True
+                transport = await self._loop.start_tls(
+                    self._transport,
+                    self,
+                    context,
+                    server_side=not self.is_dialled,
+                    server_hostname=name,
+                    ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
+                )
+            tls = transport.get_extra_info("ssl_object") if transport is not None else None
+            if transport is None or tls is None:  # uvloop returns None if the connection has just closed.
+                raise Refused(_BROKE_OFF)
+            self._transport = transport
+            transport.set_write_buffer_limits(high=BUFFERED_BYTES_HIGH)
+            credentials = self._mesh.ring.credentials_of(tls.context)
+            node_id, roles, self.key_role = credentials.identify(tls.getpeercert(True))
+            self.fingerprint = credentials.fingerprint
+        except TimeoutError:
+            self.close("did not finish the handshake in time", is_refusal=True)
+        except ssl.SSLError as error:
+            self._has_other_key |= error.reason == _UNKNOWN_KEY_NAME
+            self.close(_tls_reason(error), is_refusal=True, blames_key=error.reason in _KEY_REASONS)
+        except (ProtocolError, Refused) as error:
+            self.close(error.message, is_refusal=True, blames_key=isinstance(error, KeyRefused))
+        except OSError:
+            self.close(_BROKE_OFF, is_refusal=True)
+        else:
+            mesh = self._mesh
+            self.session = PeerSession(
+                mesh.node,
+                mesh.cluster,
+                node_id,
+                roles,
+                now=monotonic(),
+                utc=time.time,
+                heartbeat_s=mesh.heartbeat_s,
+                timeout_s=mesh.peer_timeout_s,
+                standing=mesh.standing,
+            )
+            early = bytes(self._early_data)
+            self._early_data = bytearray()
+            self._receive(early)
+
+    async def _exchange_banner(self, transport: asyncio.Transport) -> tuple[ssl.SSLContext, str | None]:
+        """Send or read which keys are accepted. Returns the TLS context and the server name that a client asks for.
+        Raises Refused."""
+        ring = self._mesh.ring
+        if self.is_dialled:
+            offered = await self._banner
+            try:
+                credentials = ring.credentials_to_dial(offered)
+            except Refused:
+                # The handshake will fail, but it shows the scheduler that a node with another key wants to join.
+                self._has_other_key = True
+                credentials = ring.current
+            return credentials.client, server_name(credentials)
+        assert ring.current.server is not None
+        transport.write(BANNER + ",".join(ring.fingerprints).encode() + b"\n")
+        return ring.current.server, None
+
+    # -- Receiving -----------------------------------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        """Pass bytes to the session. Until that exists, buffer them, and before TLS read them as the banner."""
+        if self.session is not None:
+            self._receive(data)
+            return
+        self._early_data += data
+        if not self._is_encrypted:
+            self._receive_plain()
+        elif len(self._early_data) > BUFFERED_BYTES_HIGH:
+            self.close("sent too much before its hello", is_refusal=True)
+
+    def _receive_plain(self) -> None:
+        """Before TLS, accept only the banner. A man in the middle could have added more bytes, which must never be read
+        as if the peer had sent them."""
+        if not self.is_dialled or self._banner.done():
+            self.close("does not wait for its turn, as a real node would", is_refusal=True)
+        elif not (self._early_data.startswith(BANNER) or BANNER.startswith(self._early_data)):
+            self.close("is not a taskd scheduler", is_refusal=True)
+        elif self._early_data.endswith(b"\n"):
+            offered = self._early_data[len(BANNER) : -1].decode(errors="replace").split(",")
+            self._early_data.clear()
+            self._banner.set_result(tuple(offered))
+        elif b"\n" in self._early_data or len(self._early_data) > BANNER_BYTES_MAX:
+            self.close("does not wait for its turn, as a real node would", is_refusal=True)
+
+    def _receive(self, data: bytes) -> None:
+        """Feed decrypted bytes to the session, and pass its news to the mesh: a completed hello, and messages.
+
+        The connection is closed if the peer is refused, breaks the protocol, or says goodbye.
+        """
+        session = self.session
+        assert session is not None
+        was_open = session.state is State.OPEN
+        self.heard_at = monotonic()
+        try:
+            messages = session.receive(data, self.heard_at) if data else []
+        except (ProtocolError, Refused) as error:
+            self._refuse(error.message, is_itself=session.is_itself)
+            return
+        if session.read_pause_s > 0:
+            self._pause_reading(session.read_pause_s)
+        self._send_session_frames()
+        if not was_open and session.peer is not None:
+            self.heard_at = monotonic()
+            if not self.greeted.done():
+                self.greeted.set_result(None)
+            self._mesh.connection_open(self)
+        if messages and not self._is_closed:
+            self._mesh.connection_received(self, messages)
+            if monotonic() - self.heard_at > STEP_S:  # uvloop would read up to 8 MB in this turn.
+                self._pause_reading(0.0)
+        if session.goodbye is not None:
+            self.close(session.goodbye)
+
+    def _refuse(self, reason: str, *, is_itself: bool) -> None:
+        """Close the connection to a peer that the session has rejected."""
+        self._send_session_frames()  # Our hello, if still unsent, lets the peer detect the same mismatch.
+        # Dialling ourselves is not a refusal: a taskd.toml that all machines share also names this machine.
+        is_refusal = not is_itself
+        if is_refusal:  # The peer has shown a key of this cluster, so it may learn the reason.
+            self._queue(encode(Goodbye(f"refused: {reason}"[:GOODBYE_CHARS_MAX])))
+        self._flush()
+        self.close(reason, is_refusal)
+
+    def _pause_reading(self, rest_s: float) -> None:
+        """Stop reading for a while, so that a flood from one peer does not slow down the others."""
+        transport = self._transport
+        if transport is not None and transport.is_reading():
+            transport.pause_reading()
+            self._loop.call_later(rest_s, self._resume_reading)
+
+    def _resume_reading(self) -> None:
+        if not self._is_closed and self._transport is not None:
+            self._transport.resume_reading()
+
+    def _send_session_frames(self) -> None:
+        """Queue the session's own frames, such as hello, ping and pong, and set the timer for its next deadline."""
+        assert self.session is not None
+        for frame in self.session.to_send():
+            self._queue(frame)
+        self._set_timer()
+
+    def _set_timer(self) -> None:
+        """Make sure that the timer fires no later than the session's next deadline."""
+        assert self.session is not None
+        if self._is_closed:
+            return
+        due_at = self.session.next_deadline()
+        if self._timer is not None:
+            if due_at >= self._timer_at:
+                # Keep the timer: it checks the deadline when it fires, which is cheaper than moving it for every
+                # message.
+                return
+            self._timer.cancel()
+        self._timer_at = due_at
+        self._timer = self._loop.call_later(max(0.0, due_at - monotonic()), self._on_timer)
+
+    def _on_timer(self) -> None:
+        """Let the session send a heartbeat that is due, or close the connection if the peer has timed out."""
+        self._timer = None
+        assert self.session is not None
+        try:
+            self.session.on_deadline(monotonic())
+        except ProtocolError as error:
+            self.close(error.message)
+            return
+        self._send_session_frames()
+
+    # -- Sending -------------------------------------------------------------------------------------------------------
+
+    def send(self, message: Message) -> None:
+        """Send a message, together with everything else of this turn. A message that is too large for a frame ends the
+        connection, because the peer must not get later messages without it."""
+        if self._is_closed:
+            return
+        try:
+            frame = encode(message)
+        except ProtocolError as error:
+            self.close(str(error), is_refusal=True)
+        else:
+            self._queue(frame)
+
+    def probe(self) -> int:
+        """Send a ping, and return its number, which `session.last_answered_ping` reaches when the peer replies."""
+        assert self.session is not None
+        number = self.session.probe(monotonic())
+        self._send_session_frames()
+        return number
+
+    def _queue(self, frame: bytes) -> None:
+        self._frames.append(frame)
+        if not self._flush_is_due:
+            self._flush_is_due = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        """Send all queued frames in one write. Close the connection if the peer has fallen too far behind."""
+        self._flush_is_due = False
+        if not self._frames or self._transport is None or self._is_closed:
+            return
+        frames = self._frames
+        self._frames = []
+        data = frames[0] if len(frames) == 1 else b"".join(frames)
+        self._transport.write(data)
+        if self._transport.get_write_buffer_size() > BUFFERED_BYTES_MAX:
+            self.close("reads slower than we send")
+
+    def pause_writing(self) -> None:
+        """Called by the event loop when too much data is unsent."""
+        self._is_paused = True
+
+    def resume_writing(self) -> None:
+        """Called by the event loop when little data is unsent."""
+        self._is_paused = False
+        for waiter in self._drain_waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+        self._drain_waiters.clear()
+
+    async def drained(self) -> None:
+        """Wait until little data is unsent, or the connection is gone."""
+        if self._is_paused and not self._is_closed:
+            waiter = self._loop.create_future()
+            self._drain_waiters.append(waiter)
+            await waiter
+
+    # -- Closing -------------------------------------------------------------------------------------------------------
+
+    def goodbye(self, reason: str, taken_by: str = "", *, is_copy: bool = False) -> None:
+        """Send Goodbye and close the connection.
+
+        `taken_by` names a node that already uses the peer's id, and `is_copy` means that one is a copy of the other's
+        disk.
+        """
+        if self.session is not None and self.session.state is State.OPEN and not self._is_closed:
+            self._queue(encode(Goodbye(reason, taken_by, is_copy)))
+            self._flush()
+        self.close(reason)
+
+    def close(self, reason: str, is_refusal: bool = False, *, blames_key: bool = False) -> None:
+        """Close at once. The mesh is notified once, with the first reason."""
+        if self._is_closed:
+            return
+        # Report the key mismatch, however the scheduler ended the handshake.
+        if self.is_dialled and self.mismatch == "other_key":
+            reason = "has another cluster key"
+            is_refusal = True
+            blames_key = True
+        self._is_closed = True
+        self.blames_key = blames_key
+        if self._timer is not None:
+            self._timer.cancel()
+        self._give_up_banner(reason)
+        self.resume_writing()
+        if self._transport is not None:
+            if self.session is None:
+                self._transport.abort()  # The peer is not identified, so unsent data can be dropped.
+            else:
+                self._transport.close()
+                # A peer that does not read must not keep the connection open.
+                self._loop.call_later(CLOSE_S, self._transport.abort)
+        self._mesh.connection_lost(self, reason, is_refusal)
+        if not self.ended.done():
+            self.ended.set_result(None)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Called by the event loop."""
+        self._give_up_banner("closed the connection")
+        self.close(str(error) if error else "the connection was closed")
+
+    def _give_up_banner(self, reason: str) -> None:
+        """Make a handshake that still waits for the peer's banner fail with this reason."""
+        if not self._banner.done():
+            self._banner.set_exception(Refused(reason))
+            self._banner.exception()  # Mark the exception as retrieved: the future may have no waiter.
+
+
+def _tls_reason(error: ssl.SSLError) -> str:
+    """The reason for a failed handshake, in words."""
+    reason = error.reason or str(error)
+    words: dict[str, str] = {
+        **_KEY_REASONS,
+        "PEER_DID_NOT_RETURN_A_CERTIFICATE": "presents no certificate",
+        "TLSV13_ALERT_CERTIFICATE_REQUIRED": "requires a certificate",
+        "UNSUPPORTED_PROTOCOL": "does not speak TLS 1.3",
+        "WRONG_VERSION_NUMBER": "does not speak TLS",
+        "HTTP_REQUEST": "speaks HTTP and not TLS",
+    }
+    return words.get(reason, f"failed the TLS handshake ({reason})")
+
+
+def plain_host(host: str) -> str:
+    """An IP address, without the prefix that IPv4 gets on an IPv6 socket."""
+    return host.removeprefix("::ffff:")
+
+
+def address_text(host: str, port: int) -> str:
+    """An address as it is written in settings."""
+    host = plain_host(host)
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

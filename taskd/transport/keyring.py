@@ -1,0 +1,251 @@
+"""The cluster key in its file, and also the previous key while it is being replaced.
+
+    taskd-scheduler-key-v1:…
+    previous until 2026-01-31T12:00:00Z taskd-scheduler-key-v1:…
+    replaces 0123456789abcdef:… fedcba9876543210:…
+
+While both keys are accepted, nodes with the new key and nodes with only the old key can connect. The side that accepts
+a connection sends the public fingerprints of its keys in plain text, and the other side takes its first key that is
+among them. For keys that are no longer accepted, the file keeps the fingerprint, so that a daemon that still runs with
+such a key recognises the file of its own cluster. Schedulers also keep the signing secret, because tasks run for weeks,
+and an attempt is signed with the key that was current when it started.
+"""
+
+from __future__ import annotations
+
+import re
+import ssl
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec import Struct
+
+from taskd.errors import ConfigError, Refused
+from taskd.protocol.messages import NodeInfo, Role
+from taskd.transport.tls import Credentials, Key, SchedulerKey, base64_text, parse_base64, parse_key
+from taskd.util.formats.values import format_instant, instant_utc
+from taskd.util.system.private_files import read_private, save_private
+
+_PREVIOUS = "previous until "
+_REPLACES = "replaces "
+_REPLACED = re.compile(r"([0-9a-f]{16})(?::([A-Za-z0-9_-]{43}))?")
+REPLACED_MAX = 8  # Replaced keys that the file remembers. A daemon that misses more key changes needs a restart.
+_SNI = ".taskd"  # The server name in a handshake is a fingerprint and this suffix.
+
+
+class KeyRefused(Refused):
+    """The other node has a cluster key that is not accepted."""
+
+
+class Replaced(Struct, frozen=True):
+    """What is kept of a key that is no longer accepted. Workers have no `signing_secret`."""
+
+    fingerprint: str
+    signing_secret: bytes = b""
+
+    @classmethod
+    def of(cls, key: Key) -> Replaced:
+        """Keep only what is needed of a replaced key: its fingerprint and, for a scheduler key, its signing secret."""
+        return cls(key.fingerprint, key.signing_secret if isinstance(key, SchedulerKey) else b"")
+
+    @property
+    def text(self) -> str:
+        return self.fingerprint + (f":{base64_text(self.signing_secret)}" if self.signing_secret else "")
+
+
+class Keys(Struct, frozen=True):
+    """The content of a key file. `until_utc`: until when the previous key is accepted. `replaced`: earlier keys of
+    this cluster, latest first."""
+
+    current: Key
+    previous: Key | None = None
+    until_utc: float = 0.0
+    replaced: tuple[Replaced, ...] = ()
+
+    @property
+    def role(self) -> Role:
+        """The role that needs such a key. With a scheduler key, a machine can also be a worker."""
+        return "scheduler" if isinstance(self.current, SchedulerKey) else "worker"
+
+    @property
+    def text(self) -> str:
+        """The text of the file. Secret. One line, and one more each for a previous key and for replaced keys."""
+        lines = [self.current.text]
+        if self.previous is not None:
+            lines.append(f"{_PREVIOUS}{format_instant(self.until_utc)} {self.previous.text}")
+        if self.replaced:
+            lines.append(_REPLACES + " ".join(key.text for key in self.replaced))
+        return "\n".join(lines)
+
+    @property
+    def fingerprints(self) -> tuple[str, ...]:
+        """The fingerprints of the current and the previous key, in this order."""
+        return tuple(key.fingerprint for key in (self.current, self.previous) if key is not None)
+
+    @property
+    def lineage(self) -> tuple[str, ...]:
+        """The fingerprints of all known keys of this cluster, the current one first."""
+        return (*self.fingerprints, *(key.fingerprint for key in self.replaced))
+
+    @property
+    def _all(self) -> tuple[Replaced, ...]:
+        """All keys in the form that is kept after they are replaced, the current one first."""
+        return (*(Replaced.of(key) for key in (self.current, self.previous) if key is not None), *self.replaced)
+
+    def followed_by(self, key: Key, until_utc: float | None) -> Keys:
+        """The content after a change to `key`. The current key is accepted until `until_utc`; None: it is no longer
+        accepted."""
+        if until_utc is None:
+            return Keys(key, replaced=self._all[:REPLACED_MAX])
+        # The current key, `_all[0]`, becomes the previous one, and all older keys count as replaced.
+        return Keys(key, self.current, until_utc, self._all[1:][:REPLACED_MAX])
+
+    def without_previous(self) -> Keys:
+        """The same content after the previous key has expired: that key joins the replaced keys."""
+        return Keys(self.current, replaced=self._all[1:][:REPLACED_MAX])
+
+    def valid(self, now_utc: float) -> tuple[Key, ...]:
+        """The keys that are accepted at this time, the current one first."""
+        if self.previous is not None and now_utc < self.until_utc:
+            return (self.current, self.previous)
+        return (self.current,)
+
+    def signing_secrets(self, now_utc: float) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+        """The signing secrets of the accepted keys, and those of the replaced keys. A worker has none."""
+        secrets = tuple(key.signing_secret for key in self._all if key.signing_secret)
+        count = len(self.valid(now_utc))
+        return secrets[:count], secrets[count:]
+
+    def of_workers(self) -> Keys:
+        """The corresponding key file for machines that are only workers."""
+        previous = self.previous
+        old = _of_workers(previous) if previous is not None else None
+        replaced = tuple(Replaced(key.fingerprint) for key in self.replaced)
+        return Keys(_of_workers(self.current), old, self.until_utc, replaced)
+
+    def save(self, path: Path, *, force: bool = False) -> None:
+        """Write the key file. Raises ConfigError if it has other content, unless `force`."""
+        save_private(path, self.text, force)
+
+
+def _of_workers(key: Key) -> Key:
+    return key.worker_key if isinstance(key, SchedulerKey) else key
+
+
+def parse_keys(text: str) -> Keys:
+    """Parse the content of a key file. Raises ConfigError."""
+    lines = [line.strip() for line in text.strip().splitlines() if line.strip()]
+    current = parse_key(lines[0] if lines else "")
+    rest = lines[1:]
+    replaced = _parse_replaced(rest.pop()) if rest and rest[-1].startswith(_REPLACES) else ()
+    if not rest:
+        return Keys(current, replaced=replaced)
+    line, *extra_lines = rest
+    until, _, previous = line.removeprefix(_PREVIOUS).partition(" ")
+    if extra_lines or not line.startswith(_PREVIOUS) or not previous:
+        raise ConfigError(
+            f'after the cluster key there may be a line "{_PREVIOUS}TIME KEY", then one "{_REPLACES}FINGERPRINT …", '
+            "and nothing else"
+        )
+    try:
+        until_utc = instant_utc(until, 0.0)
+    except ValueError as error:
+        raise ConfigError(f"the time until which the previous key is accepted cannot be read: {error}") from None
+    found = parse_key(previous)
+    if isinstance(found, SchedulerKey) != isinstance(current, SchedulerKey):
+        raise ConfigError("the current and the previous key must be of the same kind")
+    return Keys(current, found, until_utc, replaced)
+
+
+def _parse_replaced(line: str) -> tuple[Replaced, ...]:
+    """Parse the line `replaces FINGERPRINT[:SECRET] …` of a key file. Raises ConfigError."""
+    words = line.removeprefix(_REPLACES).split()
+    replaced = []
+    for word in words:
+        if found := _REPLACED.fullmatch(word):
+            fingerprint, signing_secret = found.groups(default="")
+            replaced.append(Replaced(fingerprint, parse_base64(signing_secret)))
+    if len(words) > REPLACED_MAX or len(replaced) < len(words):
+        raise ConfigError(f"after {_REPLACES.strip()!r} there are at most {REPLACED_MAX} fingerprints of earlier keys")
+    return tuple(replaced)
+
+
+def load_keys(path: Path) -> Keys | None:
+    """The keys in a file; None if there is no file. Raises ConfigError, also if other users can read the file."""
+    text = read_private(path, may_be_mounted=True)
+    if text is None:
+        return None
+    try:
+        return parse_keys(text)
+    except ConfigError as error:
+        raise ConfigError(f"{path}: {error.message}") from None
+
+
+class KeyRing:
+    """The TLS contexts of one node, one for each of its keys."""
+
+    def __init__(self, keys: Keys, node: NodeInfo, utc: Callable[[], float] = time.time) -> None:
+        self.keys = keys
+        self._utc = utc
+        both = (keys.current,) if keys.previous is None else (keys.current, keys.previous)
+        self._credentials = tuple(Credentials(key, node) for key in both)
+        for credentials in self._credentials:
+            if credentials.server is not None:
+                credentials.server.sni_callback = self._choose_server
+
+    @property
+    def current(self) -> Credentials:
+        """The context of the current key."""
+        return self._credentials[0]
+
+    @property
+    def _valid(self) -> tuple[Credentials, ...]:
+        """The credentials of the current key, and of the previous key until it expires."""
+        return self._credentials[: len(self.keys.valid(self._utc()))]
+
+    @property
+    def fingerprints(self) -> tuple[str, ...]:
+        """The fingerprints of the accepted keys, the current one first."""
+        return tuple(credentials.fingerprint for credentials in self._valid)
+
+    @property
+    def signing_secrets(self) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+        """The signing secrets of the keys that are accepted now, and those of the replaced keys."""
+        return self.keys.signing_secrets(self._utc())
+
+    @property
+    def ends_in_s(self) -> float | None:
+        """How long the previous key is still accepted. None if no previous key is accepted."""
+        if self.keys.previous is None:
+            return None
+        left_s = self.keys.until_utc - self._utc()
+        return left_s if left_s > 0 else None
+
+    def credentials_to_dial(self, offered: tuple[str, ...]) -> Credentials:
+        """The first of our keys that the other side accepts. Raises KeyRefused."""
+        for credentials in self._valid:
+            if credentials.fingerprint in offered:
+                return credentials
+        raise KeyRefused("has another cluster key")
+
+    def credentials_of(self, context: ssl.SSLContext) -> Credentials:
+        """The key of this context. Raises KeyRefused if it is no longer accepted."""
+        for credentials in self._valid:
+            if context in (credentials.client, credentials.server):
+                return credentials
+        raise KeyRefused("uses an expired cluster key")
+
+    def _choose_server(self, tls: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> int | None:
+        """The SNI callback: switch to the key that the client names. Returns None to go on, or a TLS alert."""
+        for credentials in self._valid:
+            if name == server_name(credentials) and credentials.server is not None:
+                tls.context = credentials.server
+                return None
+        # A client that names no key is not one of our nodes. The handshake fails with any key.
+        return None if name is None else ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
+
+
+def server_name(credentials: Credentials) -> str:
+    """The server name that asks for this key."""
+    return credentials.fingerprint + _SNI

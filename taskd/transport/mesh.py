@@ -1,0 +1,581 @@
+"""All connections of one node: admission of peers, one connection for each pair of nodes, and their messages.
+
+Workers connect to every scheduler that they discover. Of two schedulers, the scheduler with the higher node id
+connects. Discovery gives only hints; certificates prove a node's identity. handshake_limits.py limits unknown clients
+on the listening port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import socket
+from collections import Counter
+from collections.abc import Callable, Coroutine, Sequence
+from math import inf
+from random import Random
+from typing import Any
+
+from msgspec import Struct
+
+from taskd.core.events import Collided, KeysChanged, PeerDown, PeerUp, Received, VersionRefused
+from taskd.errors import ConfigError
+from taskd.protocol import messages as msg
+from taskd.protocol.session import PeerSession, Standing
+from taskd.protocol.versions import VersionRefusal
+from taskd.transport import handshake_limits
+from taskd.transport.acceptor import Acceptor, listener, reset
+from taskd.transport.address_book import AddressBook
+from taskd.transport.connection import Connection, address_text, monotonic
+from taskd.transport.dial_errors import REMEMBERED_S, DialCause, DialErrors
+from taskd.transport.dialing import Dialer, split_address
+from taskd.transport.handshake_limits import HandshakeLimiter, source_of
+from taskd.transport.keyring import KeyRing, Keys
+from taskd.transport.peer_exchange import PeerExchange
+from taskd.transport.refusal_log import RefusalLog
+from taskd.transport.refused_nodes import RefusedNodes
+from taskd.transport.rotation import Rotation
+from taskd.util.formats.problem import Problem
+
+PORT_DEFAULT = 7710
+# Listening on all addresses is safe, because both sides must show a TLS certificate.
+ALL_ADDRESSES = ("", "*", "::", "0.0.0.0")  # noqa: S104
+# Peers connected at the same time. Limited, because one worker key can be used for any number of nodes.
+PEERS_MAX = 4096
+PEERS_PER_HOST_MAX = 1536
+KNOWN_NODES_MAX = 8192  # Nodes that are remembered after they have connected, to count reconnects.
+TWINS_MAX = 4  # A twin is another node with our own node id. This many twins are checked at the same time.
+TWIN_REDIAL_S = 10.0
+FIRST_ANSWERS_S = 5.0  # As long as a handshake may take.
+
+_CALLS = (msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon)
+Log = Callable[..., None]
+MeshEvent = PeerUp | PeerDown | Received | Collided | VersionRefused | KeysChanged
+
+
+class PeerView(Struct, frozen=True):
+    """A connected peer. `clock_offset_s` is the peer's clock minus ours."""
+
+    node: msg.NodeInfo
+    address: str
+    fingerprint: str  # identifies the cluster key that opened the peer's connection
+    round_trip_s: float | None
+    clock_offset_s: float | None
+    files_port: int  # 0: none
+    problems: tuple[Problem, ...] = ()  # the problems that the peer has reported
+    newest_fingerprint: str = ""  # identifies the newest cluster key that the peer has
+
+    @property
+    def node_name(self) -> str:
+        return self.node.name
+
+
+class _LivenessProbe(Struct, frozen=True):
+    """A ping that asks whether the peer of a connection is still alive."""
+
+    connection: Connection
+    ping_number: int
+
+
+class Mesh:
+    """The peers of one node. Events are delivered at once and in order, on the event loop.
+
+    Args:
+        is_expected_back: `stop` sends no Goodbye, so peers wait for this node, unless `leave_for_good` was called.
+        standing: Returns what to report to a node of another version.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: msg.NodeInfo,
+        cluster: str,
+        key: Keys,
+        listen: Sequence[str],
+        join: Sequence[str],
+        heartbeat_s: float,
+        peer_timeout_s: float,
+        redial_max_s: float,
+        random: Random,
+        on_event: Callable[[MeshEvent], None],
+        on_call: Callable[[int, Any, msg.Role], None],
+        log: Log,
+        is_expected_back: bool = False,
+        standing: Callable[[], Standing] = Standing,
+    ) -> None:
+        self.node = node
+        self.cluster = cluster
+        self.rotation = Rotation(key, node, self._connections, on_event, log)
+        self.heartbeat_s = heartbeat_s
+        self.peer_timeout_s = peer_timeout_s
+        self.standing = standing
+        self.reconnects = 0  # reconnects of peers since this process started
+        self.port = 0
+        self.taken_port = 0  # the usual port, if another program has it
+        self.hosts: tuple[str, ...] = ()  # addresses that we listen on; empty: all
+        self._listen = listen
+        self._join = join
+        self._on_event = on_event
+        self._on_call = on_call
+        self._log = log
+        self.handshake_limiter = HandshakeLimiter(monotonic())
+        self.refusals = RefusalLog(log)
+        self.address_book = AddressBook()
+        self.dial_errors = DialErrors()
+        self._refused_nodes = RefusedNodes()
+        self._reported_problems = msg.Problems(())
+        self._dialer = Dialer(self, self.address_book, redial_max_s, random)
+        self._peer_exchange = PeerExchange(self)
+        self._acceptors: list[Acceptor] = []
+        self._half_open: dict[Connection, None] = {}  # oldest first
+        self._open_connections: dict[int, Connection] = {}
+        self.peer_hosts: Counter[str] = Counter()  # number of open connections, by host
+        self._known_nodes: dict[int, None] = {}  # the ids of the nodes that have connected, oldest first
+        self._probes: dict[int, _LivenessProbe] = {}  # by node id
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._twins: set[tuple[str, ...]] = set()  # the addresses of each node that announces our node id
+        self._is_expected_back = is_expected_back
+        self._is_stopping = False
+
+    # -- Starting and stopping -----------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Listen if this node is a scheduler, and connect to the addresses from the settings. Raises ConfigError."""
+        if "scheduler" in self.node.roles:
+            self._start_listening()
+            self._spawn(self._peer_exchange.keep_sending())
+        self.rotation.start()
+        for address in self._join:
+            self._dialer.start(address)
+        for node_id, address in self.address_book.where_met(monotonic()).items():
+            if address not in self._join:  # Also dial schedulers that we knew before the restart.
+                self._dialer.start(node_id)
+
+    async def wait_for_first_answers(self) -> None:
+        """After `start`: wait until each known address has answered or failed once, for at most FIRST_ANSWERS_S."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_ANSWERS_S):
+                await self._dialer.wait_until_tried()
+
+    def _start_listening(self) -> None:
+        """Open the listening sockets. Raises ConfigError if a configured address cannot be used.
+
+        Without a configured address, use the default port, or any free port if that one is taken.
+        """
+        for address in self._listen or ("",):
+            host, port = split_address(address) if address else ("", PORT_DEFAULT)
+            host = "" if host in ALL_ADDRESSES else host
+            try:
+                listening = listener(host, port)
+            except OSError as error:
+                if address:
+                    advice = "; see which program uses it: ss -ltnp" if error.errno == errno.EADDRINUSE else ""
+                    text = f"cannot listen on {address}: {error.strerror}{advice}"
+                    raise ConfigError(text, field="network.listen") from None
+                listening = listener(host, 0)
+                self.taken_port = port
+            if host:
+                self.hosts = (*self.hosts, host)
+            self._acceptors.append(Acceptor(listening, self._admit, self._accept, self._log_accept_error))
+            self.port = self.port or listening.getsockname()[1]  # Peers are told the first port.
+            self._log("info", "listening", address=address_text(*listening.getsockname()[:2]))
+
+    def leave_for_good(self) -> None:
+        """Let `stop` send Goodbye, because this node will not start again at once."""
+        self._is_expected_back = False
+
+    async def stop(self, reason: str) -> None:
+        """Close everything. All peers get a Goodbye, unless this node is expected back."""
+        self._is_stopping = True
+        self.rotation.stop()
+        for acceptor in self._acceptors:
+            acceptor.close()
+        for task in self._tasks:
+            task.cancel()
+        await self._dialer.stop()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for connection in (*self._half_open, *list(self._open_connections.values())):
+            if self._is_expected_back:  # After a Goodbye, the tasks that keep running would go to other workers.
+                connection.close("restarting")
+            else:
+                connection.goodbye(reason)
+        await asyncio.sleep(0)  # Let the transports write.
+
+    @property
+    def ring(self) -> KeyRing:
+        """The accepted keys and their TLS contexts."""
+        return self.rotation.ring
+
+    @property
+    def fingerprint(self) -> str:
+        """Identifies this node's newest cluster key."""
+        return self.ring.keys.current.fingerprint
+
+    def _connections(self) -> list[Connection]:
+        """All connections that use a cluster key, also before their hello."""
+        return [
+            connection for connection in (*self._open_connections.values(), *self._half_open) if connection.fingerprint
+        ]
+
+    # -- Sending and status --------------------------------------------------------------------------------------------
+
+    def send(self, node_id: int, message: msg.Message) -> bool:
+        """Send to a connected peer, together with everything else of this turn. Returns False if it is not
+        connected."""
+        connection = self._open_connections.get(node_id)
+        if connection is None:
+            return False
+        connection.send(message)
+        return True
+
+    def disconnect(self, node_id: int, reason: str) -> None:
+        """Close the connection to a peer that breaks the protocol. It is reconnected like any lost peer."""
+        connection = self._open_connections.get(node_id)
+        if connection is not None:
+            self._log("warning", "peer disconnected", node=node_id, reason=reason)
+            connection.goodbye(reason)
+
+    async def drained(self, node_id: int) -> None:
+        """Wait until little data is unsent for this peer."""
+        connection = self._open_connections.get(node_id)
+        if connection is not None:
+            await connection.drained()
+
+    def peers(self) -> list[PeerView]:
+        """All connected peers."""
+        views = []
+        for connection in self._open_connections.values():
+            session = connection.session
+            assert session is not None
+            assert session.peer is not None
+            views.append(
+                PeerView(
+                    node=session.peer,
+                    address=connection.address,
+                    fingerprint=connection.fingerprint,
+                    round_trip_s=session.round_trip_s,
+                    clock_offset_s=session.clock_offset_s,
+                    files_port=connection.files_port,
+                    problems=connection.problems,
+                    newest_fingerprint=connection.newest_fingerprint or connection.fingerprint,
+                )
+            )
+        return views
+
+    def report_problems(self, problems: tuple[Problem, ...]) -> None:
+        """Send this node's problems and the fingerprint of its key to all schedulers if they have changed, and to
+        schedulers that connect later."""
+        report = msg.Problems(problems, self.fingerprint)
+        if report != self._reported_problems:
+            self._reported_problems = report
+            for connection in self._open_connections.values():
+                self._send_problems(connection)
+
+    def _send_problems(self, connection: Connection) -> None:
+        assert connection.peer is not None
+        if "scheduler" in connection.peer.roles:
+            connection.send(self._reported_problems)
+
+    def problems(self) -> list[Problem]:
+        """Problems about nodes that cannot connect to this node, and schedulers that this node cannot reach."""
+        now = monotonic()
+        return self._refused_nodes.problems(now) + self._peer_exchange.problems(now)
+
+    def silence_s(self) -> float:
+        """The longest time for which a connected peer has sent nothing. 0 without peers."""
+        return max((monotonic() - connection.heard_at for connection in self._open_connections.values()), default=0.0)
+
+    # -- Connecting ----------------------------------------------------------------------------------------------------
+
+    def add_hint(self, node_id: int, addresses: Sequence[str], name: str = "", until: float = inf) -> None:
+        """Record that a scheduler may be at these addresses, according to the announcement `name`. Dial that scheduler,
+        unless it is the side that dials."""
+        if node_id == self.node.node_id or self._is_stopping:
+            return
+        if "scheduler" in self.node.roles and node_id > self.node.node_id:
+            return  # That node connects to us.
+        dropped = self.address_book.add(node_id, name, addresses, until)
+        if dropped is not None:
+            self._dialer.drop(dropped)
+        self._dialer.start(node_id)
+
+    def remove_hint(self, node_id: int, name: str = "") -> None:
+        """An announcement was withdrawn."""
+        self.address_book.remove(node_id, name)
+
+    def add_stranger(self, address: str, cluster: str = "") -> None:
+        """Record that a scheduler of another cluster was announced, to help explain why this node has no leader.
+
+        `cluster` is its cluster's name if it has our key, and empty if it has another key.
+        """
+        cause, problem = DialCause.KEY, "runs a scheduler with another cluster key"
+        if cluster:
+            cause = DialCause.OTHER
+            problem = f"runs a scheduler of the cluster {cluster!r}, and [node] cluster is {self.cluster!r} here"
+        self.dial_errors.record(address, cause, problem, monotonic() + REMEMBERED_S)
+
+    def add_twin(self, addresses: Sequence[str]) -> None:
+        """Another store or process announces itself with our node id. Connect to it, so that both sides notice."""
+        twin = tuple(addresses)
+        if not self._is_stopping and len(self._twins) < TWINS_MAX and twin not in self._twins:
+            self._twins.add(twin)
+            self._spawn(self._keep_dialling_twin(twin))
+
+    async def _keep_dialling_twin(self, addresses: tuple[str, ...]) -> None:
+        """Redial a node that has our own id for as long as it answers, so that both sides keep reporting the clash."""
+        try:
+            while True:
+                began_at = monotonic()
+                await self._dialer.dial_any(addresses, None)
+                if not self._refused_nodes.has_same_id_since(began_at):
+                    return
+                await asyncio.sleep(TWIN_REDIAL_S)
+        finally:
+            self._twins.discard(addresses)
+
+    def new_connection(self) -> Connection:
+        """A connection that is about to be opened."""
+        return Connection(self, is_dialled=True)
+
+    def track_half_open(self, connection: Connection) -> None:
+        """Track an outgoing connection as half-open, from the start of its handshake until its hello."""
+        self._half_open[connection] = None
+
+    def connection_to(self, target: int | str) -> Connection | None:
+        """The open connection to a node, or to an address from the settings."""
+        if isinstance(target, int):
+            return self._open_connections.get(target)
+        return next(
+            (connection for connection in self._open_connections.values() if connection.address == target), None
+        )
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in a background task, which `stop` cancels and awaits."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # -- Accepting -----------------------------------------------------------------------------------------------------
+
+    def _admit(self, host: str, port: str) -> bool:
+        """Whether an incoming connection may start a TLS handshake under the rate limits. A refusal is logged."""
+        now = monotonic()
+        reason = self.handshake_limiter.admit(host, now)
+        if reason:
+            self.refusals.record(source_of(host), f"{host}:{port}", reason, now)
+        return not reason
+
+    def _accept(self, accepted: socket.socket) -> None:
+        if self._is_stopping:
+            reset(accepted)
+        else:
+            self._spawn(self._secure(accepted))
+
+    async def _secure(self, accepted: socket.socket) -> None:
+        """Wrap an accepted socket in a Connection, and run its TLS handshake."""
+        connection = Connection(self, is_dialled=False)
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted)
+        except OSError:
+            accepted.close()
+            return
+        except BaseException:
+            accepted.close()
+            raise
+        self._limit_half_open(connection.host)
+        self._half_open[connection] = None
+        await connection.secure()
+
+    def _limit_half_open(self, host: str) -> None:
+        """Make space for one more connection without a hello. The source with the most such connections loses its
+        oldest, so an attacker only pushes out its own connections."""
+        accepted = [other for other in self._half_open if not other.is_dialled]
+        source = source_of(host)
+        from_source = [other for other in accepted if source_of(other.host) == source]
+        if len(from_source) >= handshake_limits.HALF_OPEN_PER_SOURCE_MAX:
+            from_source[0].close("has too many unfinished connections", is_refusal=True)
+        elif len(accepted) >= handshake_limits.HALF_OPEN_MAX:
+            ((busiest, _),) = Counter(source_of(other.host) for other in accepted).most_common(1)
+            oldest = next(other for other in accepted if source_of(other.host) == busiest)
+            oldest.close("has too many unfinished connections", is_refusal=True)
+
+    def _log_accept_error(self, error: OSError) -> None:
+        """This process cannot accept connections at the moment."""
+        self.refusals.log_throttled(
+            "accept", monotonic(), "error", "no connection can be accepted", reason=error.strerror
+        )
+
+    # -- Reports of connections ----------------------------------------------------------------------------------------
+
+    def connection_open(self, connection: Connection) -> None:
+        """A peer has sent a valid hello. Accept it, unless we already have a working connection to it."""
+        self._half_open.pop(connection, None)
+        node = connection.peer
+        now = monotonic()
+        assert node is not None
+        if not connection.is_dialled:
+            self.handshake_limiter.on_hello(connection.host, now)
+        if not self._may_replace(connection, node, now):
+            return
+        if len(self._open_connections) >= PEERS_MAX or self.peer_hosts[connection.host] >= PEERS_PER_HOST_MAX:
+            connection.goodbye("too many nodes are connected")
+            self.refusals.record(connection.source, connection.address, "too many nodes are connected", now)
+            return
+        if node.node_id in self._known_nodes:
+            self.reconnects += 1
+        self._known_nodes[node.node_id] = None
+        if len(self._known_nodes) > KNOWN_NODES_MAX:
+            del self._known_nodes[next(iter(self._known_nodes))]
+        if connection.is_dialled:
+            self.address_book.on_reached(node.node_id, node.store_id.hex(), connection.address, now)
+        self._open_connections[node.node_id] = connection
+        self.peer_hosts[connection.host] += 1
+        self._peer_exchange.on_peer_up(connection)
+        self._refused_nodes.on_connected(connection.host, node.node_id)
+        # Report only if there is news: a problem, or a newest key other than the one that opened this connection.
+        if self._reported_problems.problems or self._reported_problems.fingerprint not in ("", connection.fingerprint):
+            self._send_problems(connection)
+        self._on_event(PeerUp(node))
+
+    def _may_replace(self, connection: Connection, node: msg.NodeInfo, now: float) -> bool:
+        """Choose between a new connection and an existing one to the same node id, and close the loser.
+
+        Returns whether the new connection stays. It wins only if the old one has been silent for two heartbeats.
+        Otherwise it is a duplicate, or comes from another node with the same id, a restarted process or a copied disk.
+        """
+        old = self._open_connections.get(node.node_id)
+        if old is None or old.peer is None:
+            return True
+        if now - old.heard_at >= 2 * self.heartbeat_s:
+            old.close("replaced by a newer connection")
+            return True
+        if old.peer.store_id != node.store_id:
+            reason = f"node id {node.node_id} is taken by {old.peer.name}: start with another --node-id"
+            connection.goodbye(reason, old.peer.name)
+            self._refused_nodes.record("same_id", connection.host, f"has the same id as {old.peer.name}", now)
+            self.refusals.log_throttled(
+                f"twins of {node.node_id}",
+                now,
+                "error",
+                "two nodes have the same id",
+                node=node.node_id,
+                one=old.peer.name,
+                other=node.name,
+            )
+        elif old.peer.boot == node.boot:
+            connection.goodbye("there is already a connection")
+        else:
+            self._check_restart_or_copy(connection, node, old, now)
+        return False
+
+    def _check_restart_or_copy(self, connection: Connection, node: msg.NodeInfo, old: Connection, now: float) -> None:
+        """Decide whether a second process of a connected node is a restart or runs from a copied disk.
+
+        After a restart the old process is dead, although its data may still arrive. So the old connection gets a ping,
+        and the new process retries in a moment. An answer to the ping proves that the new process is a copy.
+        """
+        probe = self._probes.get(node.node_id)
+        assert old.session is not None
+        if probe is None or probe.connection is not old:
+            self._probes[node.node_id] = _LivenessProbe(old, old.probe())
+        elif old.session.last_answered_ping >= probe.ping_number:
+            reason = f"a copy of the disk of node {node.node_id} is already running at {old.host}: stop one of the two"
+            connection.goodbye(reason, old.peer.name if old.peer is not None else "", is_copy=True)
+            self._refused_nodes.record("same_id", connection.host, f"runs from a copy of the disk of {node.name}", now)
+            self.refusals.log_throttled(
+                f"copies of {node.node_id}",
+                now,
+                "error",
+                "a copy of a node's disk is also running",
+                node=node.node_id,
+                name=node.name,
+                one=old.address,
+                other=connection.address,
+            )
+            return
+        connection.goodbye("an earlier process of this node is connected: checking whether it is still alive")
+
+    def connection_received(self, connection: Connection, messages: list[msg.Message]) -> None:
+        """Dispatch messages: relayed calls go to `on_call`, and messages for the core to `on_event`."""
+        assert connection.peer is not None
+        node_id = connection.peer.node_id
+        if self._open_connections.get(node_id) is not connection:
+            return
+        events: list[msg.Message] = []
+        for message in messages:
+            if isinstance(message, _CALLS):
+                self._on_call(node_id, message, connection.key_role)
+            elif isinstance(message, msg.Schedulers):
+                self._peer_exchange.on_schedulers(connection, message)
+            elif isinstance(message, msg.Problems):
+                connection.problems = tuple(problem.bounded() for problem in message.problems)
+                connection.newest_fingerprint = message.fingerprint
+            else:
+                if isinstance(message, msg.Leading):
+                    connection.files_port = message.files_port
+                events.append(message)
+        if events:
+            self._on_event(Received(node_id, events))
+
+    def connection_lost(self, connection: Connection, reason: str, is_refusal: bool) -> None:
+        """Clean up after a closed connection, and record the reason if it was a refusal.
+
+        The core gets PeerDown if this was the peer's active connection, and Collided if our node id turned out to be
+        taken.
+        """
+        self._half_open.pop(connection, None)
+        session = connection.session
+        if is_refusal:
+            self._record_refusal(connection, reason)
+        node = connection.peer
+        if node is not None and self._open_connections.get(node.node_id) is connection:
+            del self._open_connections[node.node_id]
+            self._probes.pop(node.node_id, None)
+            self._peer_exchange.on_peer_down(node.node_id)
+            self.peer_hosts[connection.host] -= 1
+            if not self.peer_hosts[connection.host]:
+                del self.peer_hosts[connection.host]
+            is_orderly = session is not None and session.goodbye is not None
+            self._on_event(PeerDown(node.node_id, reason, is_orderly))
+
+        # Only accepted from a scheduler, because this report can end a node that is starting.
+        is_believed = session is not None and "scheduler" in session.certified_roles
+        if session is not None and session.taken_by and is_believed and not self._is_stopping:
+            self._on_event(Collided(session.taken_by, connection.address, session.is_copy))
+
+    def _record_refusal(self, connection: Connection, reason: str) -> None:
+        """Log why a connection was refused, and keep the reason for the list of problems."""
+        session = connection.session
+        self.refusals.record(
+            connection.source, connection.address, reason, monotonic(), blames_key=connection.blames_key
+        )
+        if session is not None and session.refusal is not None:
+            self._on_other_version(connection, session, session.refusal)
+        elif connection.mismatch is not None:
+            self._refused_nodes.record(connection.mismatch, connection.host, reason, monotonic())
+        if connection.is_dialled:
+            cause = _dial_cause(connection)
+            self.dial_errors.record(connection.address, cause, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
+
+    def _on_other_version(self, connection: Connection, session: PeerSession, refusal: VersionRefusal) -> None:
+        """Record that a node of our cluster was refused for its protocol version, and tell the core if it leads."""
+        now = monotonic()
+        node_id = session.certified_id
+        is_scheduler = "scheduler" in session.certified_roles
+        self._refused_nodes.record_other_version(node_id, refusal, now)
+        if connection.is_dialled:
+            self.address_book.on_version_refused(node_id, connection.address, now)
+        elif is_scheduler:  # It may lead. As a known address, it gets through even in a flood of handshakes.
+            self.handshake_limiter.on_hello(connection.host, now)
+        if not self._is_stopping:
+            is_newer = refusal.protocol > session.protocol
+            self._on_event(
+                VersionRefused(node_id, refusal.name, is_scheduler, is_newer, refusal.leads, refusal.may_lead)
+            )
+
+
+def _dial_cause(refused: Connection) -> DialCause:
+    if refused.blames_key:
+        return DialCause.KEY
+    return DialCause.VERSION if refused.mismatch == "other_version" else DialCause.OTHER

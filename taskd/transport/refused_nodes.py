@@ -1,0 +1,104 @@
+"""Remembers other taskd nodes that cannot connect to this one, for the list of problems.
+
+Such a node tries again every few seconds, so a node that has stopped trying is forgotten. Port scanners and other
+programs do not count. Times are monotonic.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from msgspec import Struct
+
+from taskd.errors import short_list
+from taskd.protocol import messages as msg
+from taskd.protocol.session import Mismatch
+from taskd.protocol.versions import VersionRefusal
+from taskd.util.formats.problem import Problem
+
+REMEMBERED_S = 45.0  # Longer than the longest pause between two tries (dialing.py).
+# Hosts remembered for each cause. Few, because any machine on the network can claim to have another key.
+REMEMBERED_MAX = 5
+OTHER_VERSIONS_MAX = 1000  # Nodes of other versions have shown a certificate, so more of them are remembered.
+NAMED_MAX = 30
+
+VERSION_ADVICE = "on a machine that has the newest version: taskd node upgrade"
+_ADVICE: dict[Mismatch, str] = {
+    "other_key": "run `taskd key show --role worker` on a scheduler, and `taskd key import --force` on that machine. "
+    "If that machine has a scheduler, write --role scheduler",
+    "other_version": VERSION_ADVICE,
+    "other_cluster": "set the same [node] cluster on both machines, or give each cluster its own key",
+    "same_id": "stop one of the two nodes, and start it with an empty state directory and without --node-id",
+}
+
+
+class _Refusal(Struct, frozen=True):
+    text: str
+    at: float
+
+
+class _OtherVersion(Struct, frozen=True):
+    refusal: VersionRefusal
+    at: float
+
+
+class RefusedNodes:
+    """The last refusal of each host, by cause, and of each node that has another version."""
+
+    def __init__(self) -> None:
+        self._by_cause: dict[Mismatch, dict[str, _Refusal]] = {cause: {} for cause in _ADVICE}
+        self._other_versions: dict[int, _OtherVersion] = {}
+
+    def record(self, cause: Mismatch, host: str, reason: str, now: float) -> None:
+        """Remember a host's latest refusal. Only the newest few hosts are kept for each cause.
+
+        `reason` is the rest of a sentence about the other node, such as "has another cluster key".
+        """
+        by_host = self._by_cause[cause]
+        by_host.pop(host, None)
+        by_host[host] = _Refusal(f"the node at {host} {reason}", now)
+        if len(by_host) > REMEMBERED_MAX:
+            del by_host[next(iter(by_host))]
+
+    def record_other_version(self, node_id: int, refusal: VersionRefusal, now: float) -> None:
+        self._other_versions.pop(node_id, None)
+        self._other_versions[node_id] = _OtherVersion(refusal, now)
+        if len(self._other_versions) > OTHER_VERSIONS_MAX:
+            del self._other_versions[next(iter(self._other_versions))]
+
+    def on_connected(self, host: str, node_id: int) -> None:
+        """Forget the refusals of a host that has connected, because its key and version now match."""
+        self._other_versions.pop(node_id, None)
+        for cause, by_host in self._by_cause.items():
+            if cause != "same_id":  # One of two nodes with the same id always gets its connection.
+                by_host.pop(host, None)
+
+    def has_same_id_since(self, since: float) -> bool:
+        """Whether two nodes with one id were seen since this time."""
+        return any(refusal.at >= since for refusal in self._by_cause["same_id"].values())
+
+    def problems(self, now: float) -> list[Problem]:
+        by_address = [
+            Problem(cause, refusal.text, _ADVICE[cause], subject=host)
+            for cause, by_host in self._by_cause.items()
+            for host, refusal in by_host.items()
+            if now < refusal.at + REMEMBERED_S
+        ]
+        return self._version_problems(now) + by_address
+
+    def _version_problems(self, now: float) -> list[Problem]:
+        """One problem for each version, which names its nodes."""
+        names: dict[tuple[int, str], list[str]] = defaultdict(list)
+        for other in self._other_versions.values():
+            if now < other.at + REMEMBERED_S:
+                refusal = other.refusal
+                names[refusal.protocol, refusal.release].append(refusal.name)
+        problems = []
+        for protocol, release in sorted(names)[:REMEMBERED_MAX]:
+            nodes = short_list(sorted(names[protocol, release]), NAMED_MAX)
+            text = (
+                f"cannot work with {nodes}: taskd {release} there speaks version {protocol} of the protocol, "
+                f"and this node speaks version {msg.PROTOCOL_VERSION}"
+            )
+            problems.append(Problem("other_version", text, VERSION_ADVICE, subject=f"{release} {protocol}"))
+        return problems

@@ -1,0 +1,89 @@
+"""Replaces the cluster key of a running node. Connections stay open while their key is accepted, and new connections
+use an accepted key."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+from taskd.core.events import KeysChanged
+from taskd.errors import ConfigError
+from taskd.protocol.messages import NodeInfo
+from taskd.transport.connection import Connection
+from taskd.transport.keyring import KeyRing, Keys
+
+GRACE_CHECK_S = 60.0  # Check the expiry at least this often, because the clock may be changed while we wait.
+CLOSE_EVERY_S = 0.05  # The pause between closing two connections that use an expired key.
+CLOSE_WITHIN_S = 1.0  # Time to close all connections of a key that an operator has revoked: it may be stolen.
+
+
+class Rotation:
+    """The keys of one node, and the expiry of the previous key. `on_keys` gets each change of the signing secrets."""
+
+    def __init__(
+        self,
+        keys: Keys,
+        node: NodeInfo,
+        connections: Callable[[], Iterable[Connection]],
+        on_keys: Callable[[KeysChanged], None],
+        log: Callable[..., None],
+    ) -> None:
+        self.ring = KeyRing(keys, node)
+        self._node = node
+        self._connections = connections
+        self._on_keys = on_keys
+        self._log = log
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        """Start a timer for the expiry of the previous key."""
+        self.stop()
+        left_s = self.ring.ends_in_s
+        if left_s is not None:
+            self._timer = asyncio.get_running_loop().call_later(min(left_s, GRACE_CHECK_S), self._check_expiry)
+
+    def stop(self) -> None:
+        """Cancel the timer."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def change(self, keys: Keys) -> bool:
+        """Use the content of the key file from now on. Return whether it has changed.
+
+        Connections stay open, unless their key is no longer accepted.
+
+        Raises:
+            ConfigError: The keys do not descend from any of our keys, so they would move this node to another cluster.
+        """
+        if keys.text == self.ring.keys.text:
+            return False
+        if not set(self.ring.fingerprints) & set(keys.lineage):
+            raise ConfigError("the key file has the key of another cluster: restart taskd to join it")
+        had = self.ring.keys.fingerprints  # Includes a key that has just expired but was not yet removed.
+        ring = self.ring = KeyRing(keys, self._node)
+        self._on_keys(KeysChanged(*ring.signing_secrets))
+        if set(had) - set(ring.fingerprints):
+            self._close_outdated_connections(CLOSE_WITHIN_S)
+        self.start()
+        return True
+
+    def _check_expiry(self) -> None:
+        """Retire the previous key if it has expired, and otherwise set the timer again."""
+        if self.ring.ends_in_s is not None:
+            self.start()
+        else:
+            self._on_keys(KeysChanged(*self.ring.signing_secrets))
+            self._close_outdated_connections()
+
+    def _close_outdated_connections(self, within_s: float | None = None) -> None:
+        """A key is no longer accepted. Close its connections one after the other and without a goodbye, so that nodes
+        with the new key reconnect at once and nothing is lost."""
+        valid = self.ring.fingerprints
+        old = [connection for connection in self._connections() if connection.fingerprint not in valid]
+        self._log("info", "the previous cluster key is no longer accepted", connections=len(old))
+        pause_s = CLOSE_EVERY_S if within_s is None else min(CLOSE_EVERY_S, within_s / max(1, len(old)))
+        for number, connection in enumerate(old):
+            asyncio.get_running_loop().call_later(
+                number * pause_s, connection.close, "the cluster key has been replaced"
+            )

@@ -1,0 +1,297 @@
+"""Keys and TLS of the peer port: one cluster secret, two authorities, and certificates that nodes issue to themselves.
+
+    cluster secret ─HKDF─▶ scheduler authority
+                   ─HKDF─▶ worker secret ─HKDF─▶ worker authority
+
+The machine of a worker has the worker secret and the certificate of the scheduler authority. It can prove that it is a
+worker and check that a scheduler is one, but it cannot sign a certificate of a scheduler. Ed25519 is deterministic, and
+serial numbers and dates are fixed, so all nodes derive exactly the same certificates.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import secrets
+import ssl
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from taskd.errors import ConfigError, Refused
+from taskd.protocol.messages import NodeInfo, Role
+from taskd.util.system import linux
+from taskd.util.system.private_files import save_private
+
+SECRET_BYTES = 32
+_SCHEDULER_PREFIX = "taskd-scheduler-key-v1:"
+_WORKER_PREFIX = "taskd-worker-key-v1:"
+_AUTHORITY_BEGIN = datetime(2020, 1, 1, tzinfo=UTC)
+_AUTHORITY_END = datetime(2120, 1, 1, tzinfo=UTC)
+# A node issues itself a new certificate at each start. Clocks of machines without a battery may be years behind.
+_LEAF_DAYS = 3650
+# The holder of a cluster key can sign certificates that OpenSSL accepts but that contain nonsense.
+_CERTIFICATE_ERRORS = (
+    x509.ExtensionNotFound,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+    x509.InvalidVersion,
+)
+
+
+def _derive(secret: bytes, purpose: bytes) -> bytes:
+    return HKDF(hashes.SHA256(), SECRET_BYTES, b"taskd/v1", purpose).derive(secret)
+
+
+class Authority:
+    """One of the two authorities of a cluster, with its private key."""
+
+    def __init__(self, seed: bytes, role: Role) -> None:
+        self.key = Ed25519PrivateKey.from_private_bytes(seed)
+        subject = _authority_name(role)
+        self.certificate = (
+            x509.CertificateBuilder()
+            .subject_name(subject)
+            .issuer_name(subject)
+            .public_key(self.key.public_key())
+            .serial_number(1)
+            .not_valid_before(_AUTHORITY_BEGIN)
+            .not_valid_after(_AUTHORITY_END)
+            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+            .add_extension(_key_usage(signs_certificates=True), critical=True)
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(self.key.public_key()), critical=False)
+            .sign(self.key, None)
+        )
+
+    def issue(self, uri: str) -> bytes:
+        """A certificate for this URI and its private key, as PEM. Raises ConfigError if the clock is far behind."""
+        key = Ed25519PrivateKey.generate()
+        now = datetime.now(UTC)
+        if now < _AUTHORITY_BEGIN:
+            raise ConfigError(
+                f"the clock says {now:%Y-%m-%d}, and certificates are not valid before {_AUTHORITY_BEGIN.year}. "
+                "Set it: sudo timedatectl set-ntp true"
+            )
+        certificate = (
+            x509.CertificateBuilder()
+            .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "taskd node")]))
+            .issuer_name(self.certificate.subject)
+            .public_key(key.public_key())
+            .serial_number(x509.random_serial_number())
+            .not_valid_before(max(_AUTHORITY_BEGIN, now - timedelta(days=_LEAF_DAYS)))
+            .not_valid_after(now + timedelta(days=_LEAF_DAYS))
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(_key_usage(signs_certificates=False), critical=True)
+            .add_extension(
+                x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
+                critical=False,
+            )
+            .add_extension(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)]), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
+            .sign(self.key, None)
+        )
+        private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        return private + certificate.public_bytes(Encoding.PEM)
+
+
+def _authority_name(role: Role) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"taskd {role} authority")])
+
+
+def _key_usage(signs_certificates: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not signs_certificates,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=signs_certificates,
+        crl_sign=signs_certificates,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+class WorkerKey:
+    """The key on the machine of a worker: the worker secret, and the certificate of the scheduler authority (DER)."""
+
+    def __init__(self, secret: bytes, scheduler_certificate: bytes) -> None:
+        self.secret = secret
+        self.scheduler_certificate = scheduler_certificate
+
+    @property
+    def fingerprint(self) -> str:
+        """The public name of the cluster: 16 hexadecimal digits."""
+        return hashlib.sha256(self.scheduler_certificate).hexdigest()[:16]
+
+    @property
+    def text(self) -> str:
+        """The key as text. Secret."""
+        return _WORKER_PREFIX + base64_text(self.secret + self.scheduler_certificate)
+
+
+class SchedulerKey:
+    """The cluster secret. With it, a machine can be a scheduler or a worker."""
+
+    def __init__(self, secret: bytes) -> None:
+        self.secret = secret
+
+    @classmethod
+    def generate(cls) -> SchedulerKey:
+        """The key of a new cluster."""
+        return cls(secrets.token_bytes(SECRET_BYTES))
+
+    @property
+    def authority(self) -> Authority:
+        """The authority that signs the certificates of schedulers."""
+        return Authority(_derive(self.secret, b"scheduler authority"), "scheduler")
+
+    @property
+    def worker_key(self) -> WorkerKey:
+        """The key for machines that are only workers."""
+        certificate = self.authority.certificate.public_bytes(Encoding.DER)
+        return WorkerKey(_derive(self.secret, b"worker secret"), certificate)
+
+    @property
+    def signing_secret(self) -> bytes:
+        """The secret with which schedulers sign terms and attempts, and derive some task ids (scheduler/signing.py).
+        Workers do not have this secret."""
+        return _derive(self.secret, b"term seal")
+
+    @property
+    def fingerprint(self) -> str:
+        """The public name of the cluster: 16 hexadecimal digits."""
+        return self.worker_key.fingerprint
+
+    @property
+    def text(self) -> str:
+        """The key as text. Secret."""
+        return _SCHEDULER_PREFIX + base64_text(self.secret)
+
+    def save(self, path: Path, force: bool = False) -> None:
+        """Write the key file. Raises ConfigError if it contains another key, unless `force`."""
+        save_private(path, self.text, force)
+
+
+Key = SchedulerKey | WorkerKey
+
+
+def parse_key(text: str) -> Key:
+    """Parse a key. Raises ConfigError."""
+    text = text.strip()
+    try:
+        if text.startswith(_SCHEDULER_PREFIX):
+            raw = parse_base64(text.removeprefix(_SCHEDULER_PREFIX))
+            if len(raw) == SECRET_BYTES:
+                _check_secret(raw)
+                return SchedulerKey(raw)
+        elif text.startswith(_WORKER_PREFIX):
+            raw = parse_base64(text.removeprefix(_WORKER_PREFIX))
+            x509.load_der_x509_certificate(raw[SECRET_BYTES:])
+            _check_secret(raw[:SECRET_BYTES])
+            return WorkerKey(raw[:SECRET_BYTES], raw[SECRET_BYTES:])
+    except ValueError:
+        pass
+    if text.startswith((_SCHEDULER_PREFIX, _WORKER_PREFIX)):
+        raise ConfigError("this cluster key is cut off or damaged: copy all of it, as one line")
+    raise ConfigError(
+        f"this is not a cluster key: it must begin with {_SCHEDULER_PREFIX} or {_WORKER_PREFIX} and is one line"
+    )
+
+
+def _check_secret(secret: bytes) -> None:
+    if not any(secret):
+        raise ConfigError("this cluster key consists only of zeros, which anybody can guess: make a new one")
+
+
+def base64_text(raw: bytes) -> str:
+    """Encode bytes as in the text of a key."""
+    return base64.urlsafe_b64encode(raw).rstrip(b"=").decode()
+
+
+def parse_base64(text: str) -> bytes:
+    """Decode the result of base64_text. Raises ValueError."""
+    return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
+
+
+class Credentials:
+    """The TLS contexts and the certificate of one node, for the whole life of its process."""
+
+    def __init__(self, key: Key, node: NodeInfo) -> None:
+        """Issue this node's certificate, and build a client context and, for a scheduler, a server context."""
+        self.fingerprint = key.fingerprint
+        is_scheduler = isinstance(key, SchedulerKey)
+        roles = ",".join(node.roles)
+        uri = f"taskd://{self.fingerprint}/{roles}/{node.node_id}"
+        if "scheduler" in node.roles and not is_scheduler:
+            raise ConfigError("a scheduler needs the scheduler key of the cluster; this is a worker key")
+        worker_key = key.worker_key if isinstance(key, SchedulerKey) else key
+        worker_authority = Authority(_derive(worker_key.secret, b"worker authority"), "worker")
+        trusted = worker_key.scheduler_certificate
+        # A worker that has the scheduler key proves this with its certificate. Its statements about users are then
+        # trusted like a scheduler's.
+        pem = (key.authority if isinstance(key, SchedulerKey) else worker_authority).issue(uri)
+        if "scheduler" in node.roles:
+            # Workers never listen, and schedulers connect only to schedulers. So worker certificates are valid only on
+            # incoming connections.
+            self.server: ssl.SSLContext | None = _context(
+                ssl.PROTOCOL_TLS_SERVER, pem, [trusted, worker_authority.certificate.public_bytes(Encoding.DER)]
+            )
+        else:
+            self.server = None
+        self.client = _context(ssl.PROTOCOL_TLS_CLIENT, pem, [trusted])
+
+    def identify(self, peer_certificate: bytes | None) -> tuple[int, tuple[Role, ...], Role]:
+        """The node id and roles of a peer, and which key it has. OpenSSL has already verified the certificate (DER)
+        against our authorities.
+
+        The issuer's name can be trusted, because the chain was built by this name and checked with the key of that
+        authority. Raises Refused.
+        """
+        if peer_certificate is None:
+            raise Refused("presents no certificate")
+        try:
+            certificate = x509.load_der_x509_certificate(peer_certificate)
+            names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
+            scheme, fingerprint, roles_text, id_text = uri.replace("://", "/").split("/")
+            roles = tuple(roles_text.split(","))
+            node_id = int(id_text)
+        except (ValueError, *_CERTIFICATE_ERRORS):
+            raise Refused("presents a certificate that names no node") from None
+        if scheme != "taskd" or fingerprint != self.fingerprint:
+            raise Refused("presents a certificate of another cluster")
+        if not roles or not set(roles) <= {"scheduler", "worker"}:
+            raise Refused("presents a certificate with roles that do not exist")
+        key_role: Role = "scheduler" if certificate.issuer == _authority_name("scheduler") else "worker"
+        if key_role == "worker" and roles != ("worker",):
+            raise Refused("poses as a scheduler with a worker's key")
+        return node_id, roles, key_role  # type: ignore[return-value]  # checked above
+
+
+def _context(protocol: int, pem: bytes, authorities: list[bytes]) -> ssl.SSLContext:
+    """Build a context for mutual TLS 1.3 that presents the certificate in `pem` and trusts only `authorities`."""
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False  # Nodes are identified by the id in their certificate, not by addresses.
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    for authority in authorities:
+        context.load_verify_locations(cadata=authority)
+    # The loader only takes a path. A file in memory keeps the private key off every disk.
+    descriptor = linux.memfd_create("certificate")
+    try:
+        os.write(descriptor, pem)
+        context.load_cert_chain(f"/proc/self/fd/{descriptor}")
+    finally:
+        os.close(descriptor)
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0  # Connections last for days, so resuming sessions saves nothing.
+    return context

@@ -1,0 +1,1 @@
+"""Helpers shared by all packages: value formats, operating system calls and local IPC."""

@@ -1,0 +1,79 @@
+"""Finds the failures that have one cause, although each message names the task's own file or value.
+
+The dashboard has the same rules in dashboard/ui/sweep/causes.js.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+
+from taskd.util.formats.placeholders import NUMBER, PARTS, part_of
+
+VALUE_CHARS_MAX = 200  # The message of a command is not longer.
+COMPARED_MAX = 10  # Each message is compared with this many of the most frequent causes.
+
+_TOKEN = re.compile(r"0x[0-9a-f]+|[0-9]+(?:\.[0-9]+)?|[A-Za-z]+|.", re.DOTALL)
+# Addresses, amounts, times and process ids differ in each run. Short whole numbers are often codes, and stay.
+_INCIDENTAL = re.compile(r"0x[0-9a-f]+|[0-9]+(?:[.:,][0-9]+)+|[0-9]{4,}")
+_PADDING = re.compile(r"(?<![0-9.])0+(?=[0-9])")  # A program may write the value 7 as 007.
+_PLACEHOLDER = re.compile(r"\{[#\w.]+\}")
+
+
+def own_values(parameters: Mapping[str, str], number: int | None) -> dict[str, str]:
+    """The values of one task of a sweep that its error message may contain, by placeholder.
+
+    For example, video=a.mp4 gives "a.mp4" for "{video}" and "a" for "{video.stem}".
+    """
+    values = {}
+    for name, value in parameters.items():
+        values[f"{{{name}}}"] = value
+        values |= {f"{{{name}.{part}}}": part_of(value, part) for part in PARTS}
+        values[f"{{{name}.base}}"] = part_of(value, "name").partition(".")[0]  # S1 for S1.fastq.gz
+    if number is not None:
+        values[f"{{{NUMBER}}}"] = str(number)
+    return {placeholder: value for placeholder, value in values.items() if len(value) <= VALUE_CHARS_MAX}
+
+
+def causes_of(failures: Sequence[tuple[str, Mapping[str, str]]]) -> list[str]:
+    """The cause of each failure: its message with placeholders for the task's values, as in "{video}: no such file".
+
+    Each failure is a message with its task's `own_values`. If all messages of a cause are equal, the cause is that
+    message.
+    """
+    templates = [_template(message, values) for message, values in failures]
+    # A value can be in a message by chance, like seed=2 in "Errno 2". So a frequent template that also fits the
+    # message is preferred to the message's own template.
+    votes = Counter(templates) | Counter(_masked(message) for message, _ in failures)
+    frequent = [template for template, _ in votes.most_common(COMPARED_MAX)]
+    messages = defaultdict[str, set[str]](set)
+    for place, (message, values) in enumerate(failures):
+        templates[place] = next((it for it in frequent if _fits(it, message, values)), templates[place])
+        messages[templates[place]].add(message)
+    return [template if len(messages[template]) > 1 else min(messages[template]) for template in templates]
+
+
+def _template(message: str, values: Mapping[str, str]) -> str:
+    """The message with the task's values replaced by their placeholders, longest value first."""
+    marked = _marked(message)
+    for placeholder, value in sorted(values.items(), key=lambda pair: -len(pair[1])):
+        if value.strip("./ ") and value in message:
+            marked = marked.replace(_marked(value), placeholder)
+    return _masked(marked.replace("\0", ""))
+
+
+def _marked(text: str) -> str:
+    """The text with a mark around each word and number, so that "1" is not found in "12"."""
+    return "\0" + "\0\0".join(_TOKEN.findall(_PADDING.sub("", text))) + "\0"
+
+
+def _fits(template: str, message: str, values: Mapping[str, str]) -> bool:
+    """Whether the template, filled with these values, gives this message, apart from incidental numbers."""
+    filled = _PLACEHOLDER.sub(lambda found: values.get(found[0], found[0]), template)
+    return _masked(filled) == _masked(message)
+
+
+def _masked(text: str) -> str:
+    """The text without leading zeros, and with "…" for numbers that differ in each run, such as times and addresses."""
+    return _INCIDENTAL.sub("…", _PADDING.sub("", text))

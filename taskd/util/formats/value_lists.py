@@ -1,0 +1,109 @@
+"""Lists of values, as in `--each lr=0.1,0.01` and in `taskd cancel grid lr=0.1 seed=1-3`.
+
+Commas separate the values, except inside brackets and double quotes. A value that is in quotes as a whole loses them,
+and is never a range or a pattern. Its own quotes are doubled, as in CSV.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from taskd.util.formats.placeholders import NAME_PATTERN
+
+CHOICE = re.compile(f"({NAME_PATTERN})=")  # how a choice of tasks by a parameter begins
+NEXT_CHOICE = re.compile(f" (?={NAME_PATTERN}=)")
+_NUMBERS = "[0-9]+(?:-[0-9]+)?"
+NUMBER_CHOICE = re.compile(rf"(?<=.)\.{_NUMBERS}(?:,{_NUMBERS})*\Z")  # the end of grid.17 and of grid.1-5,9
+
+_QUOTED = re.compile(r""""(?:[^"]|"")*"|'(?:[^']|'')*'""")
+_END_IN_LIST = re.compile(r",|\Z")
+_END_IN_CHOICES = re.compile(rf",|\Z|{NEXT_CHOICE.pattern}")
+_RANGE = re.compile(r"([0-9]{1,18})-([0-9]{1,18})(?::([1-9][0-9]{0,17}))?")
+_CLOSING = {"(": ")", "[": "]", "{": "}", '"': '"'}
+
+
+class ListedValue(NamedTuple):
+    """One item of a list."""
+
+    text: str
+    is_quoted: bool
+    numbers: range = range(0)  # of a range such as 1-5 or 0-100:10. Empty for any other value, such as 2024-01.
+
+    def number_text(self, number: int) -> str:
+        """One of `numbers` as a value. As in bash, 01-10 gives numbers of the same width."""
+        return str(number).zfill(self.text.index("-") if self.text.startswith("0") else 0)
+
+    def matches(self, value: str) -> bool:
+        """Whether a task's value is this text, or a number of this range."""
+        if value == self.text:
+            return True
+        is_number = value.isdecimal() and len(value) <= 18  # No range has longer numbers.
+        return is_number and int(value) in self.numbers
+
+
+def read_values(text: str) -> list[ListedValue]:
+    """Split a comma-separated list into its items. Never fails: an unclosed quote or bracket is plain text."""
+    return [value for value, _ in _values_from(text, 0, _END_IN_LIST)]
+
+
+def as_listed(value: str) -> str:
+    """A value as it is written in a list: in quotes, if it needs them."""
+    is_plain = value and read_values(value) == [ListedValue(value, is_quoted=False)]
+    return value if is_plain else "'" + value.replace("'", "''") + "'"
+
+
+def read_choices(text: str) -> dict[str, list[ListedValue]]:
+    """The values by name in a text such as "lr=0.1,0.2 seed=1-3". A repeated name gets the values of all its lists."""
+    choices: dict[str, list[ListedValue]] = {}
+    start = 0
+    while name := CHOICE.match(text, start):
+        for value, end in _values_from(text, name.end(), _END_IN_CHOICES):
+            choices.setdefault(name[1], []).append(value)
+            start = end + 1
+    return choices
+
+
+def _values_from(text: str, start: int, ends: re.Pattern[str]) -> Iterator[tuple[ListedValue, int]]:
+    """The items of the list that begins at `start`, each with the position after it."""
+    while True:
+        quoted = _QUOTED.match(text, start)
+        if quoted and ends.match(text, quoted.end()):
+            end = quoted.end()
+            quote = text[start]
+            yield ListedValue(quoted[0][1:-1].replace(2 * quote, quote), is_quoted=True), end
+        else:
+            end = start
+            while not ends.match(text, end):
+                end = _closing_position(text, end) + 1
+            item = text[start:end]
+            yield ListedValue(item, is_quoted=False, numbers=_numbers_of(item)), end
+        if not text.startswith(",", end):
+            return
+        start = end + 1
+
+
+def _numbers_of(item: str) -> range:
+    """The numbers of FIRST-LAST or FIRST-LAST:STEP. Empty for any other text."""
+    found = _RANGE.fullmatch(item)
+    if found is None:
+        return range(0)
+    first, last, step = found.groups()
+    return range(int(first), int(last) + 1, int(step or 1))
+
+
+def _closing_position(text: str, start: int) -> int:
+    """Where the bracket at `start` is closed. `start` for any other character, or if it is never closed."""
+    opening = text[start]
+    if opening not in _CLOSING or text.find(_CLOSING[opening], start + 1) < 0:
+        return start
+    depth = 1
+    for position in range(start + 1, len(text)):
+        if text[position] == _CLOSING[opening]:
+            depth -= 1
+        elif text[position] == opening:
+            depth += 1
+        if not depth:
+            return position
+    return start

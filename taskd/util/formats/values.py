@@ -1,0 +1,201 @@
+"""Reads and writes durations and times as people write them. Pure: the clock is passed as `now_utc`.
+
+Durations are seconds, times are UTC seconds since 1970. All functions that read text raise ValueError,
+which says what is wrong and what is allowed.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from datetime import UTC, datetime, timedelta, tzinfo
+
+from taskd.util.formats.limits import DURATION_S_MAX
+from taskd.util.formats.sizes import NUMBER
+
+INSTANT_UTC_MAX = 1e11  # The year 5138. Later values are probably milliseconds.
+
+# Each unit at most once, from long to short: "1h1h" and "5s 3h" are probably mistakes.
+_UNITS = ("w(?:eeks?)?", "d(?:ays?)?", "h(?:ours?)?", "(?:min(?:ute)?s?|m(?!s))", "(?:sec(?:ond)?s?|s)", "ms")
+_DURATION = re.compile("".join(rf"(?:({NUMBER})\s*{unit}\s*)?" for unit in _UNITS))
+_DURATION_UNITS_S = (7 * 86400.0, 86400.0, 3600.0, 60.0, 1.0, 0.001)
+_SECONDS = re.compile(NUMBER)
+_DAY_WORD = re.compile(r"(?:(today|tomorrow)(?:\s+|$))?(?:(\d{1,2}):(\d{2})(?::(\d{2}))?)?")
+
+
+# -- Durations ---------------------------------------------------------------------------------------------------------
+
+
+def duration_s(text: str) -> float:
+    """Seconds from "90", "1h30m", "1.5s", "500ms", "2d 12h", "1w". Zero is allowed, negative values are not."""
+    lowered = text.strip().lower()
+    if _SECONDS.fullmatch(lowered):
+        return _checked_at_most(float(lowered), DURATION_S_MAX, text, "a duration", "ten years")
+    found = _DURATION.fullmatch(lowered)
+    if not lowered or found is None:
+        raise ValueError(f"{text!r} is not a duration: write seconds, or text such as 1h30m, 2d, 1.5s, 500ms")
+    parts = zip(found.groups(), _DURATION_UNITS_S, strict=True)
+    seconds = sum(float(number) * unit_s for number, unit_s in parts if number)
+    return _checked_at_most(seconds, DURATION_S_MAX, text, "a duration", "ten years")
+
+
+def retry_after_s(text: str, now_utc: float) -> float:
+    """Seconds from a duration, or until an HTTP date, as in the header Retry-After (RFC 9110, section 10.2.3)."""
+    if not text.endswith(" GMT"):
+        return duration_s(text)
+    from email.utils import parsedate_to_datetime  # noqa: PLC0415  # Its import takes 10 ms.
+
+    try:
+        return max(0.0, parsedate_to_datetime(text).timestamp() - now_utc)
+    except OverflowError:
+        raise ValueError(f"{text!r} is not a date") from None
+
+
+def format_duration(seconds: float) -> str:
+    """A duration for people, with at most two units: "1h30m", "2d4h", "12s", "1.5s", "250ms", "0s"."""
+    sign = ""
+    if seconds < 0:
+        sign = "-"
+        seconds = -seconds
+    if seconds < 1:
+        milliseconds = round(seconds * 1000)
+        if milliseconds == 0:
+            return "0s"
+        if milliseconds < 1000:
+            return f"{sign}{milliseconds}ms"
+    if seconds < 9.95:
+        return f"{sign}{seconds:.1f}".removesuffix(".0") + "s"
+    whole = round(seconds)
+    if whole >= 86400:
+        whole = round(whole / 3600) * 3600
+    elif whole >= 3600:
+        whole = round(whole / 60) * 60
+    parts = []
+    for name, unit_s in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
+        count, whole = divmod(whole, unit_s)
+        if count:
+            parts.append(f"{count}{name}")
+    return sign + "".join(parts)
+
+
+# -- Times -------------------------------------------------------------------------------------------------------------
+
+
+def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
+    """UTC seconds from ISO 8601 ("2026-03-01T09:00:00+01:00", "2026-03-01 09:00", "2026-03-01"), "@1767225600" (seconds
+    since 1970), "now", "+1h30m", "today 18:00", "tomorrow 09:00", "03:00" (the next one).
+
+    `zone` applies if the text has no time zone: UTC by default, None for the machine's local time.
+    """
+    stripped = text.strip()
+    lowered = stripped.lower()
+    if lowered == "now":
+        return now_utc
+    if lowered.startswith("+"):
+        return _checked_at_most(
+            now_utc + duration_s(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138"
+        )
+    if lowered.startswith("@"):
+        if _SECONDS.fullmatch(lowered[1:]) is None:
+            raise ValueError(f"{text!r} is not a point in time: @ must be followed by seconds since 1970")
+        return _checked_at_most(float(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138")
+    found = _DAY_WORD.fullmatch(lowered) if lowered else None
+    try:
+        moment = datetime.fromisoformat(stripped) if found is None else _on_day(found, now_utc, zone)
+        if moment.tzinfo is None and zone is not None:
+            moment = moment.replace(tzinfo=zone)
+        seconds = moment.timestamp()
+    except (ValueError, OverflowError, OSError):
+        raise ValueError(
+            f"{text!r} is not a point in time: "
+            "write ISO 8601 such as 2026-03-01T09:00:00Z, or +1h30m, 03:00, tomorrow 09:00"
+        ) from None
+    if seconds < 0:
+        raise ValueError(f"{text!r} lies before 1970")
+    return seconds
+
+
+def past_instant_utc(text: str, now_utc: float) -> float:
+    """UTC seconds from a duration before now, such as "30d", or from a time in ISO 8601 with its zone."""
+    try:
+        return now_utc - duration_s(text)
+    except ValueError:
+        pass  # It may be a date.
+    require_zone(text)
+    try:
+        return max(0.0, datetime.fromisoformat(text.strip()).timestamp())
+    except (ValueError, OverflowError, OSError):
+        raise ValueError(f"{text!r} is not a time: write text such as 30d, 2026-03-01 or 2026-03-01T09:00") from None
+
+
+def lacks_zone(text: str) -> bool:
+    """Whether this is a date or a time of day that does not name its time zone."""
+    stripped = text.strip()
+    try:
+        return bool(stripped and _DAY_WORD.fullmatch(stripped.lower())) or not datetime.fromisoformat(stripped).tzinfo
+    except ValueError:
+        return False
+
+
+def in_local_zone(text: str, now_utc: float) -> str:
+    """A time that lacks a zone, in ISO 8601 with this machine's offset. Other text stays, also if it is wrong."""
+    if not lacks_zone(text):
+        return text
+    try:
+        return datetime.fromtimestamp(instant_utc(text, now_utc, None), UTC).astimezone().isoformat()
+    except (ValueError, OverflowError, OSError):
+        return text
+
+
+def require_zone(text: str) -> None:
+    """Raise ValueError if a time lacks its zone. A daemon does not know the zone of its client."""
+    if lacks_zone(text):
+        raise ValueError(f"{text!r} has no time zone: write 2026-03-01T09:00:00+01:00, or with Z for UTC")
+
+
+def _on_day(found: re.Match[str], now_utc: float, zone: tzinfo | None) -> datetime:
+    """The date and time in `zone` for a match such as "tomorrow 09:00". A time without a day is its next occurrence."""
+    day, *clock = found.groups()
+    now = datetime.fromtimestamp(now_utc, zone).replace(tzinfo=None)
+    hour, minute, second = (int(part or 0) for part in clock)
+    moment = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
+    is_next_day = day == "tomorrow" or (day is None and moment <= now)
+    return moment + timedelta(days=1) if is_next_day else moment
+
+
+def format_instant(seconds: float, zone: tzinfo | None = UTC) -> str:
+    """ISO 8601 with seconds: "2026-03-01T09:00:00Z", or with the offset of `zone` (None: the machine's local time)."""
+    moment = datetime.fromtimestamp(math.floor(seconds), UTC)
+    if zone is UTC:
+        return moment.strftime("%Y-%m-%dT%H:%M:%SZ")
+    return moment.astimezone(zone).isoformat()
+
+
+def _checked_at_most(amount: float, bound: float, text: str, what: str, bound_text: str) -> float:
+    """Return `amount`, which was read from `text`. Raises ValueError if it is above `bound`."""
+    if amount > bound:
+        raise ValueError(f"{text!r} is too large for {what}: at most {bound_text}")
+    return amount
+
+
+_RATE_PERIODS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+def rate_per_s(text: str) -> float:
+    """Events per second from a rate such as "10/s", "30/m", "100/h" or "500/d"."""
+    found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?/ ?(s|sec|second|m|min|minute|h|hour|d|day)", text.strip())
+    rate = 0.0
+    if found:
+        count, unit = found.groups()
+        rate = float(count) / _RATE_PERIODS_S[unit[0]]
+    if not 1 / 86400 <= rate <= 1000:
+        raise ValueError(f"{text!r} is not a rate from 1/d to 1000/s: write 10/s, 30/m or 100/h")
+    return rate
+
+
+def format_rate(per_s: float) -> str:
+    """A rate with the shortest period that gives a whole number, such as "10/m"."""
+    for unit, period_s in _RATE_PERIODS_S.items():
+        if math.isclose(per_s * period_s, round(per_s * period_s)):
+            return f"{round(per_s * period_s)}/{unit}"
+    return f"{per_s:.3g}/s"

@@ -1,0 +1,181 @@
+"""One end of a Unix stream socket that carries frames and open files. It never blocks, and needs no event loop.
+
+Open files arrive with the first byte of their frame, so they are here when the frame is complete. Only the size of a
+frame is limited: both ends trust each other. So never receive from a process that runs user code
+(worker/runner/channels.py).
+"""
+
+from __future__ import annotations
+
+import array
+import os
+import socket
+import struct
+from collections import deque
+from collections.abc import Iterable, Sequence
+
+HEAD_BYTES = 4  # Each frame starts with its length, a big-endian number of this size.
+FRAME_BYTES_MAX = 16 << 20
+READ_BYTES = 96 << 10  # From 128 KiB on, the C library maps new memory for the buffer of each read.
+_SEND_BYTES = 256 << 10  # Frames are joined up to this size.
+_DESCRIPTORS_AT_ONCE = 128
+_CREDENTIALS = struct.Struct("iII")
+
+
+class FrameStream:
+    """One end of a connection.
+
+    Its owner calls `receive` when the socket is readable. It calls `flush` after `send`, and when the socket becomes
+    writable while `is_behind` is true.
+    """
+
+    def __init__(self, connection: socket.socket) -> None:
+        connection.setblocking(False)
+        self._socket = connection
+        self._unsent: deque[tuple[bytes | memoryview, Sequence[int]]] = deque()
+        self._received = bytearray()
+        self._descriptors: deque[int] = deque()
+
+    def fileno(self) -> int:
+        """The descriptor of the socket. -1 after `close`."""
+        return self._socket.fileno()
+
+    @property
+    def peer_uid(self) -> int:
+        """The user at the other end, when it connected."""
+        raw = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        uid: int = _CREDENTIALS.unpack(raw)[1]
+        return uid
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether something waits to be sent."""
+        return bool(self._unsent)
+
+    @property
+    def unsent_bytes(self) -> int:
+        """How much waits to be sent."""
+        return sum(len(data) for data, _ in self._unsent)
+
+    def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
+        """Queue a frame for `flush`. The stream closes the descriptors after sending them, or when it is closed."""
+        if self._socket.fileno() < 0:
+            close_all(descriptors)
+            return
+        self._unsent.append((framed(body), descriptors))
+
+    def flush(self) -> None:
+        """Send what the socket takes now. Raises OSError if the other end is gone."""
+        unsent = self._unsent
+        while unsent:
+            data, descriptors = unsent.popleft()
+            if unsent and not descriptors:
+                data = self._joined_with_next(data)
+            try:
+                if descriptors:
+                    sent = socket.send_fds(self._socket, [data], list(descriptors))
+                else:
+                    sent = self._socket.send(data)
+            except BlockingIOError:
+                unsent.appendleft((data, descriptors))
+                return
+            except OSError:
+                close_all(descriptors)
+                raise
+            close_all(descriptors)
+            if sent < len(data):
+                unsent.appendleft((memoryview(data)[sent:], ()))
+
+    def _joined_with_next(self, first: bytes | memoryview) -> bytes | memoryview:
+        """Take the next frames from the queue and append them to `first`, so that one system call sends them all."""
+        parts = [first]
+        size = len(first)
+        while self._unsent and size < _SEND_BYTES:
+            data, descriptors = self._unsent[0]
+            if descriptors:
+                break  # Open files must go with the first byte of their frame.
+            self._unsent.popleft()
+            parts.append(data)
+            size += len(data)
+        return b"".join(parts) if len(parts) > 1 else first
+
+    def receive(self, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes] | None:
+        """The frames that are complete now, or None if nothing has arrived.
+
+        Raises EOFError at the end of the stream, and for a frame that is too large.
+        """
+        try:
+            data, ancillary, flags, _ = self._socket.recvmsg(
+                READ_BYTES, socket.CMSG_SPACE(_DESCRIPTORS_AT_ONCE * array.array("i").itemsize), socket.MSG_CMSG_CLOEXEC
+            )
+        except BlockingIOError:
+            return None
+        except OSError:
+            data = b""
+            ancillary = []
+            flags = 0
+        for level, kind, content in ancillary:
+            if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
+                found = array.array("i")
+                found.frombytes(content[: len(content) - len(content) % found.itemsize])
+                self._descriptors.extend(found)
+        # This process is out of descriptors, and cannot tell which frames lost their files.
+        if flags & socket.MSG_CTRUNC:
+            data = b""
+        if not data:
+            raise EOFError
+        self._received += data
+        return take_frames(self._received, bytes_max)
+
+    def take_descriptors(self, count: int) -> list[int]:
+        """The open files of the next frame that has some. They belong to the caller now. Raises ValueError."""
+        if len(self._descriptors) < count:
+            raise ValueError("the files that were announced did not arrive")
+        return [self._descriptors.popleft() for _ in range(count)]
+
+    def end_sending(self) -> None:
+        """Shut down the sending direction. The peer can still send."""
+        self._socket.shutdown(socket.SHUT_WR)
+
+    def close(self) -> None:
+        """Close the socket, and all descriptors that were not yet sent or taken."""
+        self._socket.close()
+        close_all(self._descriptors)
+        self._descriptors.clear()
+        for _, descriptors in self._unsent:
+            close_all(descriptors)
+        self._unsent.clear()
+
+
+def framed(body: bytes) -> bytes:
+    """A body with its length before it."""
+    return len(body).to_bytes(HEAD_BYTES, "big") + body
+
+
+def write_all(descriptor: int, data: bytes | memoryview) -> None:
+    """Write all bytes to a descriptor that blocks. Raises OSError."""
+    rest = memoryview(data)
+    while rest:
+        rest = rest[os.write(descriptor, rest) :]
+
+
+def take_frames(received: bytearray, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes]:
+    """Remove all complete frames from `received`, and return their bodies. Raises EOFError if a frame is too large."""
+    frames = []
+    start = 0
+    while len(received) - start >= HEAD_BYTES:
+        stop = start + HEAD_BYTES + int.from_bytes(received[start : start + HEAD_BYTES], "big")
+        if stop - start > bytes_max:
+            raise EOFError(f"a frame of {stop - start} bytes")
+        if len(received) < stop:
+            break
+        frames.append(bytes(received[start + HEAD_BYTES : stop]))
+        start = stop
+    del received[:start]
+    return frames
+
+
+def close_all(descriptors: Iterable[int]) -> None:
+    """Close these descriptors."""
+    for descriptor in descriptors:
+        os.close(descriptor)

@@ -1,0 +1,219 @@
+"""The event loop of the supervisor: epoll, timers, signals and streams. Small, so that it can be forked."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from heapq import heappop, heappush
+from typing import Protocol
+
+import msgspec
+
+from taskd.util.ipc.frames import FrameStream
+
+
+class Timer:
+    """A call that is due later."""
+
+    __slots__ = ("call",)
+
+    def __init__(self, call: Callable[[], None]) -> None:
+        self.call: Callable[[], None] | None = call
+
+    def cancel(self) -> None:
+        """Do not make the call."""
+        self.call = None
+
+
+class _QueuedTimer(msgspec.Struct, order=True):
+    due: float
+    number: int  # Unique and rising, so that timers with equal times keep their order.
+    timer: Timer
+
+
+class Loop:
+    """Calls functions when descriptors are ready and when timers expire, in one thread."""
+
+    def __init__(self) -> None:
+        self._epoll = select.epoll()
+        self._watched: dict[int, Callable[[int], None]] = {}
+        self._timers: list[_QueuedTimer] = []
+        self._timer_count = 0
+        self._ready_callbacks: list[Callable[[], None]] = []
+        self._is_running = False
+        self._has_wakeup = False
+
+    def watch(self, descriptor: int, on_ready: Callable[[int], None], events: int = select.EPOLLIN) -> None:
+        """Call `on_ready` whenever the descriptor is ready. A second call replaces the callback and the events."""
+        if descriptor in self._watched:
+            self._epoll.modify(descriptor, events)
+        else:
+            self._epoll.register(descriptor, events)
+        self._watched[descriptor] = on_ready
+
+    def forget(self, descriptor: int) -> None:
+        """Stop watching a descriptor. Call this before closing it, because a forked process may hold a copy."""
+        del self._watched[descriptor]
+        self._epoll.unregister(descriptor)
+
+    def call_later(self, delay_s: float, call: Callable[[], None]) -> Timer:
+        """Make a call after this time."""
+        timer = Timer(call)
+        self._timer_count += 1
+        heappush(self._timers, _QueuedTimer(time.monotonic() + delay_s, self._timer_count, timer))
+        return timer
+
+    def call_soon(self, call: Callable[[], None]) -> None:
+        """Make a call at the end of this turn."""
+        self._ready_callbacks.append(call)
+
+    def on_signal(self, number: int, call: Callable[[], None]) -> None:
+        """Make a call after each signal of this kind. Several signals can lead to one call."""
+        if not self._has_wakeup:
+            self._has_wakeup = True
+            wakeup, signalled = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+            signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
+            self.watch(wakeup, lambda _: _drain_wakeup_pipe(wakeup))
+        signal.signal(number, lambda *_: self.call_soon(call))
+
+    def run(self) -> None:
+        """Serve until `stop`."""
+        self._is_running = True
+        while self._is_running:
+            self._run_once()
+
+    def stop(self) -> None:
+        """End `run` after this turn."""
+        self._is_running = False
+
+    def _run_once(self) -> None:
+        """Wait for an event, then run the callbacks of ready descriptors, of due timers and of `call_soon`."""
+        while self._timers and self._timers[0].timer.call is None:  # The timer was cancelled.
+            heappop(self._timers)
+        if self._ready_callbacks:
+            timeout_s = 0.0
+        elif self._timers:
+            timeout_s = max(0.0, self._timers[0].due - time.monotonic())
+        else:
+            timeout_s = -1.0  # no limit
+
+        for descriptor, events in self._epoll.poll(timeout_s):
+            on_ready = self._watched.get(descriptor)
+            if on_ready is not None:
+                _run_callback(on_ready, events)
+
+        if self._timers:
+            now = time.monotonic()
+            while self._timers and self._timers[0].due <= now:
+                timer = heappop(self._timers).timer
+                if timer.call is not None:
+                    _run_callback(timer.call)
+
+        soon = self._ready_callbacks
+        self._ready_callbacks = []
+        for call in soon:
+            _run_callback(call)
+
+
+def _drain_wakeup_pipe(descriptor: int) -> None:
+    os.read(descriptor, 4096)
+
+
+def _run_callback(call: Callable[..., None], *arguments: int) -> None:
+    try:
+        call(*arguments)
+    except Exception:  # An error in the handling of one task must not end all other tasks.
+        traceback.print_exc()
+
+
+class Watcher(Protocol):
+    """What a FrameChannel needs of an event loop: see Loop."""
+
+    def watch(self, descriptor: int, on_ready: Callable[[int], None], events: int = select.EPOLLIN) -> None: ...
+
+    def forget(self, descriptor: int) -> None: ...
+
+    def call_soon(self, call: Callable[[], None]) -> object: ...
+
+
+class FrameChannel:
+    """A FrameStream on an event loop. The frames of one turn of the loop are sent together at its end."""
+
+    def __init__(
+        self,
+        loop: Watcher,
+        stream: FrameStream,
+        on_frames: Callable[[list[bytes]], None],
+        on_end: Callable[[str], None],
+    ) -> None:
+        """`on_end` gets the reason when the peer is gone or violates the protocol. The channel is then closed."""
+        self.stream = stream
+        self._loop = loop
+        self._on_frames = on_frames
+        self._on_end = on_end
+        self._will_flush = False
+        self.is_full = False  # The socket takes no more at the moment.
+        loop.watch(stream.fileno(), self._on_ready)
+
+    @property
+    def is_open(self) -> bool:
+        """False after `close`, and after the peer has closed the connection."""
+        return self.stream.fileno() >= 0
+
+    def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
+        """Send a frame at the end of this turn. This method takes ownership of the descriptors."""
+        self.stream.send(body, descriptors)
+        self._flush_soon()
+
+    def read_rest(self) -> None:
+        """Read what a process sent before it ended. Does not wait, because its children may keep the socket open."""
+        with contextlib.suppress(EOFError):
+            while self.stream.fileno() >= 0 and (frames := self.stream.receive()) is not None:
+                self._on_frames(frames)
+
+    def close(self) -> None:
+        """Send what can be sent at once, and close the channel without calling `on_end`."""
+        if self.stream.fileno() >= 0:
+            with contextlib.suppress(OSError):
+                self.stream.flush()
+            self._loop.forget(self.stream.fileno())
+            self.stream.close()
+
+    def _on_ready(self, events: int) -> None:
+        if events & select.EPOLLOUT:
+            self._flush()
+        if events & ~select.EPOLLOUT and self.stream.fileno() >= 0:
+            try:
+                if frames := self.stream.receive():
+                    self._on_frames(frames)
+            except (EOFError, msgspec.DecodeError) as error:
+                self.close()
+                self._on_end(str(error) or "the connection was closed")
+
+    def _flush_soon(self) -> None:
+        if not self._will_flush and not self.is_full:
+            self._will_flush = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        """Send the queued frames. While some do not fit into the socket, watch it for becoming writable."""
+        self._will_flush = False
+        if self.stream.fileno() < 0:
+            return
+        try:
+            self.stream.flush()
+        except ConnectionError:
+            pass  # `receive` still returns the last frames of the peer, and then reports the end.
+        except OSError as error:  # A frame is lost, so the two ends no longer agree.
+            self.close()
+            self._on_end(f"a message could not be sent: {error.strerror}")
+            return
+        if self.is_full != self.stream.is_behind:
+            self.is_full = self.stream.is_behind
+            events = select.EPOLLIN | (select.EPOLLOUT if self.is_full else 0)
+            self._loop.watch(self.stream.fileno(), self._on_ready, events)

@@ -1,0 +1,106 @@
+"""Reads files whose paths a person has named. They may be on a network disk that hangs, so no event loop touches them.
+
+See docs/decisions/0097-stored-files-are-checked-again.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import OrderedDict
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from taskd.errors import DiskHangs
+from taskd.util.formats.problem import Problem
+from taskd.util.system.own_thread import in_own_thread
+
+HANGS_S = 15.0  # Reading a few small files takes less, even on a busy machine, or if a disk has to spin up.
+IDLE_S = 1.0  # The thread waits this long for another call, because a thread for each call would be slow.
+
+Result = TypeVar("Result")
+
+
+class NamedPath:
+    """Runs the calls that touch one path, one after the other. So a disk that hangs blocks only one thread.
+
+    Args:
+        what: The path, for people. It follows the words "the disk of".
+        consequence: What does not work while the disk hangs.
+    """
+
+    def __init__(self, what: str, consequence: str) -> None:
+        self.on_recovered: Callable[[], object] = lambda: None  # called when a call ends that took too long
+        self._description = what
+        self._hang_message = f"{consequence}, because the disk of {what} does not answer"
+        self._queued_calls: OrderedDict[Future[Any], Callable[[], Any]] = OrderedDict()
+        self._has_thread = False
+        self._changed = threading.Condition()  # protects the two attributes above
+        self._running_call: Future[Any] | None = None
+        self._hanging_call: asyncio.Future[Any] | None = None  # the call behind which a caller has given up
+
+    async def run(self, call: Callable[[], Result]) -> Result:
+        """The result of a call in another thread. Raises DiskHangs after HANGS_S, OSError, and what the call raises."""
+        future = Future[Result]()
+        try:
+            self._submit(future, call)
+            async with asyncio.timeout(HANGS_S):
+                return await asyncio.wrap_future(future)
+        except TimeoutError:
+            if future.done() and not future.cancelled():  # This process may have been suspended.
+                return future.result()
+            running = self._running_call  # Read once, because the thread changes it.
+            if self._hanging_call is None and running is not None and not running.done():
+                self._hanging_call = asyncio.wrap_future(running)
+                self._hanging_call.add_done_callback(self._on_hanging_call_done)
+            raise DiskHangs(self._hang_message) from None
+        finally:
+            with self._changed:
+                self._queued_calls.pop(future, None)
+
+    def problems(self) -> list[Problem]:
+        """The problem of this disk, from when a call has taken too long until that call ends."""
+        if self._hanging_call is None:
+            return []
+        return [
+            Problem(
+                "disk",
+                self._hang_message,
+                "check that disk or its server: sudo dmesg | tail",
+                subject=self._description,
+            )
+        ]
+
+    def _on_hanging_call_done(self, call: asyncio.Future[Any]) -> None:
+        """Clear the disk's problem, because the call that was hanging has ended."""
+        call.exception()  # Its caller has left. Otherwise asyncio would log the error.
+        self._hanging_call = None
+        self.on_recovered()
+
+    def _submit(self, future: Future[Result], call: Callable[[], Result]) -> None:
+        """Queue a call, and start the thread if it is not running. Raises OSError if no thread can be started."""
+        with self._changed:
+            if not self._has_thread:
+                thread = in_own_thread(self._serve)
+                if thread.done():
+                    thread.result()  # Raises the error of a thread that could not start.
+                self._has_thread = True
+            self._queued_calls[future] = call
+            self._changed.notify()
+
+    def _serve(self) -> None:
+        """In the thread: run the queued calls in order, and exit after IDLE_S without any."""
+        while True:
+            with self._changed:
+                if not self._changed.wait_for(lambda: self._queued_calls, IDLE_S):
+                    self._has_thread = False
+                    return
+                future, call = self._queued_calls.popitem(last=False)
+            if future.set_running_or_notify_cancel():
+                self._running_call = future
+                try:
+                    future.set_result(call())
+                except Exception as error:  # The caller gets it from the future.
+                    future.set_exception(error)
+                self._running_call = None

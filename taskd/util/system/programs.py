@@ -1,0 +1,155 @@
+"""Finds a program as a POSIX shell does, and explains why one cannot be started.
+
+The exit codes are those of POSIX (Shell Command Language, 2.8.2). This module needs only the standard library, because
+the first process of a Slurm job has no more.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+import sys
+
+PYTHON_VERSIONS = tuple(f"3.{minor}" for minor in range(9, 20))
+BUNDLED_PYTHON = "python"  # the directory of the Python in a bundle of taskd: see install/deploy/bundle.py
+SHELL = "/bin/sh"
+NOT_EXECUTABLE_STATUS = 126
+NOT_FOUND_STATUS = 127
+_HEAD_BYTES = 256  # Linux reads this much of a file to find its interpreter.
+
+
+def find_program(name: str, path: str) -> str | None:
+    """The file that a shell would try to run, or None. Relative paths start in the current directory.
+
+    A name without a slash is looked up in `path`. A file there that is not executable is only returned if no other is.
+    """
+    if "/" in name:
+        return name
+    not_executable = None
+    for directory in path.split(os.pathsep):
+        candidate = os.path.join(directory or ".", name)
+        if os.path.isfile(candidate):
+            if os.access(candidate, os.X_OK):
+                return candidate
+            not_executable = not_executable or candidate
+    return not_executable
+
+
+def is_shell_script(program: str) -> bool:
+    """Whether a shell would read this file itself, after the kernel has refused it as "Exec format error"."""
+    first_line = _head(program).partition(b"\n")[0]
+    return os.access(program, os.R_OK) and b"\0" not in first_line
+
+
+def why_not_found(name: str, shown_path: str) -> str:
+    """The message for a name that `find_program` has not found."""
+    hint = f": for the file in the working directory, write ./{name}" if os.path.isfile(name) else ""
+    if " " in name:
+        hint = ": for a shell command line, use --shell"
+    return f"there is no program {name!r} on this worker (PATH is {shown_path}){hint}"
+
+
+def why_not_started(error: OSError, program: str, shown: str = "") -> str:
+    """The message for an error of execve(2). `program` is the path of the file, and `shown` a name to use instead."""
+    shown = shown or program
+    if error.errno == errno.ENOENT and not os.path.exists(program):
+        if os.path.islink(program):
+            return f"cannot run {shown!r}: it is a link to {os.readlink(program)!r}, which is not on this worker"
+        hint = "" if os.path.isabs(program) else ": use a full path, or send it with --send"
+        return f"there is no program {shown!r} on this worker{hint}"
+    return f"cannot run {shown!r}: {_cause(error, program)}"
+
+
+def status_of(error: OSError) -> int:
+    """The exit code that a shell gives for an error of execve(2)."""
+    return NOT_FOUND_STATUS if error.errno == errno.ENOENT else NOT_EXECUTABLE_STATUS
+
+
+def exit_code_of_status(status: int) -> int:
+    """The exit code that a shell gives for a process. A negative `status` is the signal that has ended it."""
+    return status if status >= 0 else 128 - status
+
+
+def is_on_noexec_disk(path: str) -> bool:
+    """Whether no program can run from the file system of this path. False if that is unknown."""
+    try:
+        return bool(os.statvfs(path).f_flag & os.ST_NOEXEC)
+    except OSError:
+        return False
+
+
+def _cause(error: OSError, program: str) -> str:
+    """Explain an error of execve(2) in words that help the user more than the system's own message."""
+    if error.errno == errno.E2BIG:
+        return "its arguments and environment are too long for this system"
+    if error.errno == errno.ENOEXEC:
+        return f"it is not a program for this kind of machine (Linux on {os.uname().machine})"
+    if error.errno == errno.ENOENT:
+        return _missing_part(program)
+    if error.errno == errno.EACCES:
+        return _missing_permission(program)
+    return error.strerror or str(error)
+
+
+def _missing_part(program: str) -> str:
+    """Explain why the kernel reports "no such file" although the program exists."""
+    interpreter = _interpreter(program)
+    if not interpreter:
+        return "its dynamic loader does not exist on this worker: it was built for another system"
+    if interpreter.endswith("\r"):
+        return "its lines end with CR LF, as on Windows: convert it with dos2unix"
+    return f"its first line names the interpreter {interpreter!r}, which does not exist on this worker"
+
+
+def _missing_permission(program: str) -> str:
+    """Explain why the kernel reports "permission denied" for a program."""
+    try:
+        mode = os.stat(program).st_mode
+    except OSError:
+        return "the user of the task may not enter one of the directories in this path"
+    if stat.S_ISDIR(mode):
+        return "it is a directory"
+    if not mode & 0o111:
+        return "it is not executable: use chmod +x"
+    if is_on_noexec_disk(program):
+        return "its file system is mounted with noexec"
+    if os.access(program, os.X_OK) and (interpreter := _interpreter(program)):
+        return f"the user of the task may not run its interpreter {interpreter!r}"
+    return "the user of the task may not run it"
+
+
+def _interpreter(program: str) -> str:
+    """What the first line (#!) names; empty if there is no such line."""
+    first_line = _head(program).partition(b"\n")[0]
+    if not first_line.startswith(b"#!"):
+        return ""
+    return os.fsdecode(first_line[2:].replace(b"\t", b" ").strip(b" ").partition(b" ")[0])
+
+
+def _head(program: str) -> bytes:
+    """The first bytes of a regular file. Empty for other files, and after an error."""
+    if not os.path.isfile(program):  # Opening a named pipe would wait for ever.
+        return b""
+    try:
+        with open(program, "rb") as file:
+            return file.read(_HEAD_BYTES)
+    except OSError:
+        return b""
+
+
+def find_pythons(path: str) -> dict[str, str]:
+    """The first program in the directories of `path` for each version of Python, such as "3.11".
+
+    The Python of taskd's bundle comes last. Scripts are skipped, because version managers install them even for
+    versions that are missing.
+    """
+    found: dict[str, str] = {}
+    for directory in (*path.split(os.pathsep), f"{sys.prefix}/{BUNDLED_PYTHON}/bin"):
+        for version in PYTHON_VERSIONS:
+            program = f"{directory}/python{version}"
+            with contextlib.suppress(OSError), open(program, "rb") as file:
+                if file.read(2) != b"#!":
+                    found.setdefault(version, program)
+    return found

@@ -1,0 +1,176 @@
+"""What all runners share: their interface, the environment of a task, and how results are reported.
+
+A runner gets attempts of one kind (commands, handlers, functions, HTTP calls), and reports when they started and how
+they ended. It makes no decisions: the core handles time limits, retries and the meaning of a signal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Protocol
+
+from msgspec import Struct
+
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import Entry, ErrorInfo, Outcome, Report, encodable, encode, error_info
+from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
+
+OnProgress = Callable[[list[AttemptStarted], list[AttemptEnded]], None]
+
+STARTED_AFTER_S = 0.01  # An attempt that ends sooner is never reported as started.
+
+# The variables that a task inherits from the daemon by default. The others may contain secrets.
+INHERITED = ("PATH", "HOME", "LANG", "LC_*", "TZ", "USER", "LOGNAME", "SHELL")
+# Never inherited, even if a pattern like "L*" matches: taskd's own variables, and variables that change which code a
+# program runs.
+NEVER_INHERITED = (
+    "LD_*",
+    "PYTHON*",
+    "TASKD_*",
+    "NOTIFY_SOCKET",
+    "LISTEN_*",
+    "BASH_ENV",
+    "ENV",
+    "CREDENTIALS_DIRECTORY",
+)
+# Handlers get all other variables of the daemon.
+NOT_FOR_HANDLERS = (
+    "TASKD_*",
+    # These describe the user and the directories of a process. The supervisor sets them.
+    *("HOME", "USER", "LOGNAME", "SHELL", "PWD", "OLDPWD", "TMPDIR", "XDG_RUNTIME_DIR"),
+    # systemd sets these for the daemon.
+    *("NOTIFY_SOCKET", "LISTEN_FDS", "LISTEN_FDNAMES", "LISTEN_PID", "WATCHDOG_PID", "WATCHDOG_USEC"),
+    *("INVOCATION_ID", "JOURNAL_STREAM", "SYSTEMD_EXEC_PID", "MAINPID", "MANAGERPID", "MEMORY_PRESSURE_*"),
+    *("RUNTIME_DIRECTORY", "STATE_DIRECTORY", "CACHE_DIRECTORY", "LOGS_DIRECTORY"),
+    *("CONFIGURATION_DIRECTORY", "CREDENTIALS_DIRECTORY"),
+)
+PATH_DEFAULT = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+
+
+class TaskRunner(Protocol):
+    """Runs attempts of one kind of task. Used on one event loop, not from threads.
+
+    The constructor takes an `on_progress` callback. The runner calls it on the event loop, never from inside `start`,
+    `terminate` or `kill`. Each attempt given to `start` is reported as ended exactly once. No method raises because of
+    a task, its spec or the machine.
+    """
+
+    async def open(self) -> None:
+        """Get ready to run. Raises OSError where the machine does not permit it."""
+
+    def start(self, begins: list[Begin]) -> None:
+        """Start these attempts now. The core has already checked that slots are free."""
+
+    def terminate(self, key: AttemptKey) -> None:
+        """Ask an attempt to end. If the request reaches it while it runs, its outcome is never OK, whatever it returns:
+        a program that saves its state and exits with 0 has not done its work. An unknown attempt is ignored."""
+
+    def kill(self, key: AttemptKey) -> None:
+        """Kill an attempt and all processes that it started. An unknown attempt is ignored."""
+
+    async def close(self) -> None:
+        """Kill the attempts that still run, report their ends, and release all resources."""
+
+
+class WorkerContext(Struct, frozen=True):
+    """The place and identity of a worker. They are the same for all its tasks."""
+
+    directory: Path  # <state>/worker
+    socket: str  # the path of this daemon's API socket
+    worker: str  # this worker's store id, 32 hexadecimal digits
+    runs_as_submitter: bool = False  # Commands run as the users who submitted them.
+
+    def environment(self, key: AttemptKey, entry: Entry | None) -> dict[str, str]:
+        """The environment variables that identify an attempt."""
+        variables = {
+            "TASKD_TASK_ID": key.task_text,
+            "TASKD_ATTEMPT": str(key.number),
+            "TASKD_FENCE": key.fence,
+            "TASKD_SOCKET": self.socket,
+        }
+        return variables if entry is None else variables | entry.variables()
+
+
+def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:
+    """The daemon's environment variables that match the patterns in `inherited`. PATH is always set."""
+    kept = {}
+    for name, value in os.environ.items():
+        if _matches_any(name, inherited) and not _matches_any(name, NEVER_INHERITED):
+            kept[name] = value
+    kept.setdefault("PATH", PATH_DEFAULT)
+    return kept
+
+
+def handler_environment() -> dict[str, str]:
+    """The daemon's environment variables that handler processes inherit: all except NOT_FOR_HANDLERS.
+
+    Handlers get more than commands do, because they are the code of whoever runs the worker.
+    """
+    kept = {}
+    for name, value in os.environ.items():
+        if not _matches_any(name, NOT_FOR_HANDLERS) and _is_unicode(name + value):
+            kept[name] = value
+    return kept
+
+
+def _matches_any(name: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+def _is_unicode(text: str) -> bool:
+    """Whether the text is free of surrogates, which Python uses for bytes that are not valid UTF-8."""
+    return encodable(text) == text
+
+
+def ended(
+    key: AttemptKey, outcome: Outcome, report: Report, started_utc: float = 0.0, ended_utc: float | None = None
+) -> AttemptEnded:
+    """Build the message that reports the end of an attempt.
+
+    `started_utc` is 0 if the attempt never started, and `ended_utc` defaults to now.
+    """
+    return AttemptEnded(key, int(outcome), started_utc, time.time() if ended_utc is None else ended_utc, encode(report))
+
+
+def not_started(key: AttemptKey, error: ErrorInfo) -> AttemptEnded:
+    """The end of an attempt that could not be started."""
+    return ended(key, Outcome.SPAWN_FAILED, Report(error=error))
+
+
+def say(level: int, event: str, **fields: object) -> None:
+    """Log an event of the runners."""
+    logging.getLogger("taskd").log(level, event, extra={"fields": fields})
+
+
+class EndBuffer:
+    """Collects the ended attempts of a runner, and reports them in one batch per iteration of the event loop."""
+
+    def __init__(self, on_progress: OnProgress) -> None:
+        self._on_progress = on_progress
+        self._ended: list[AttemptEnded] = []
+
+    def add(self, attempt: AttemptEnded) -> None:
+        if not self._ended:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._ended.append(attempt)
+
+    def lacks_files(self, key: AttemptKey, error: OSError) -> None:
+        """End an attempt that cannot start because the worker cannot create or open its files."""
+        self.add(not_started(key, error_info(MACHINE_ERROR, f"the worker cannot create the task's files: {error}")))
+
+    def close(self) -> None:
+        """Report all collected ends now."""
+        self._flush()
+
+    def _flush(self) -> None:
+        if self._ended:
+            batch = self._ended
+            self._ended = []
+            self._on_progress([], batch)

@@ -1,0 +1,182 @@
+"""The worker's connections to a process that runs user code: requests go over a socket, answers through a pipe.
+
+Nothing that such a process does may block the worker, or take its descriptors:
+
+- A socket could carry descriptors to the worker, and even discarding them can block (SO_LINGER). So the worker shuts
+  down the receiving direction before the process starts.
+- A process that splices into a pipe holds the lock of that pipe while it sleeps, which blocks every reader. So the
+  process writes to a pipe of its shim, and only the shim writes to the worker's pipe: see `StartProcess.piped`.
+
+Handlers still share their output files and one page of memory with the worker. That makes short calls fast, and their
+code is the operator's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import socket
+import termios
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import msgspec
+
+from taskd.util.ipc.frames import READ_BYTES, FrameStream, take_frames
+from taskd.util.system.own_thread import in_own_thread
+
+# What the decoders raise for bytes that are not a message, and `take_frames` for a frame that is too large.
+UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EOFError)
+
+
+def sending_socket(kind: socket.SocketKind) -> tuple[socket.socket, int]:
+    """A socket that does not block and can only send, and the descriptor of its other end. Raises OSError."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, kind)
+    ours.shutdown(socket.SHUT_RD)
+    ours.setblocking(False)
+    return ours, theirs.detach()
+
+
+class RequestSocket:
+    """Sends frames and open files to a process. The frames of one turn of the event loop are sent together.
+
+    Raises OSError. The caller owns `their_end`.
+    """
+
+    def __init__(self) -> None:
+        connection, their_end = sending_socket(socket.SOCK_STREAM)
+        self._their_socket = socket.socket(fileno=their_end)  # kept for `close`
+        try:
+            self.their_end = os.dup(their_end)
+        except OSError:
+            connection.close()
+            self._their_socket.close()
+            raise
+        self._stream = FrameStream(connection)
+        self._loop = asyncio.get_running_loop()
+        self._is_flush_scheduled = False
+        self._waits_until_writable = False
+        self._is_ending = False
+
+    @property
+    def is_unread(self) -> bool:
+        """Whether the process has not yet read everything that was sent to it."""
+        if self._stream.is_behind:
+            return True
+        # TIOCOUTQ returns a C int, which is not zero while sent data is still in the kernel's buffer.
+        return self._stream.fileno() >= 0 and any(fcntl.ioctl(self._stream.fileno(), termios.TIOCOUTQ, bytes(4)))
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The size of the frames that wait in the worker's memory."""
+        return self._stream.unsent_bytes
+
+    def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
+        """Send a frame at the end of this turn. This method takes ownership of the descriptors."""
+        self._stream.send(body, descriptors)
+        self._flush_soon()
+
+    def end_sending(self) -> None:
+        """Let the process read the end of the stream, after all queued frames."""
+        self._is_ending = True
+        self._flush_soon()
+
+    def close(self) -> None:
+        """Close the socket, and drop what was not sent or not read.
+
+        Unread frames are drained through our copy of the process's end. They may carry descriptors, which the kernel
+        counts against the limit of the worker's user. Closing alone would not free them if the process has passed its
+        end on to another process that keeps running.
+        """
+        if self._waits_until_writable:
+            self._waits_until_writable = False
+            self._loop.remove_writer(self._stream.fileno())
+        if self._stream.fileno() < 0:
+            return
+        is_unread = self.is_unread
+        self._stream.close()
+        if is_unread:
+            in_own_thread(partial(_drain, self._their_socket))  # The process can hold the lock that reading needs.
+        else:
+            self._their_socket.close()
+
+    def _flush_soon(self) -> None:
+        if not self._is_flush_scheduled and not self._waits_until_writable:
+            self._is_flush_scheduled = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        """Send as much as the socket accepts. If data is left, run again when the socket becomes writable."""
+        self._is_flush_scheduled = False
+        if self._stream.fileno() < 0:
+            return
+        try:
+            self._stream.flush()
+            if self._is_ending and not self._stream.is_behind:
+                self._stream.end_sending()
+        except OSError:  # The process reads the end of the stream, if it reads at all, and exits.
+            self.close()
+            return
+        if self._stream.is_behind and not self._waits_until_writable:
+            self._loop.add_writer(self._stream.fileno(), self._flush)
+        elif self._waits_until_writable and not self._stream.is_behind:
+            self._loop.remove_writer(self._stream.fileno())
+        self._waits_until_writable = self._stream.is_behind
+
+
+def _drain(connection: socket.socket) -> None:
+    """Discard everything that waits in a socket, including descriptors, and close the socket."""
+    with connection, contextlib.suppress(OSError):
+        while connection.recv(READ_BYTES, socket.MSG_DONTWAIT):
+            pass
+
+
+class AnswerPipe:
+    """Reads the frames that a process sends. Raises OSError. The caller owns `their_end`.
+
+    Args:
+        on_frame: Gets each frame. It may raise one of UNREADABLE.
+        on_unreadable: Called after such an error. Nothing more is read then.
+    """
+
+    def __init__(self, on_frame: Callable[[bytes], None], on_unreadable: Callable[[], None]) -> None:
+        self._descriptor, self.their_end = os.pipe2(os.O_CLOEXEC)
+        os.set_blocking(self._descriptor, False)
+        self._on_frame = on_frame
+        self._on_unreadable = on_unreadable
+        self._received = bytearray()
+        self._loop = asyncio.get_running_loop()
+        self._loop.add_reader(self._descriptor, self._read)
+
+    def read_rest(self) -> None:
+        """Read what a process has sent before it ended. Does not wait."""
+        while self._descriptor >= 0 and self._read():
+            pass
+
+    def close(self) -> None:
+        """Read nothing more."""
+        if self._descriptor >= 0:
+            self._loop.remove_reader(self._descriptor)
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def _read(self) -> bool:
+        """Read from the pipe once, and pass each complete frame to `on_frame`. Returns whether any data arrived."""
+        try:
+            data = os.read(self._descriptor, READ_BYTES)
+        except BlockingIOError:
+            return False
+        if not data:
+            self.close()
+            return False
+        self._received += data
+        try:
+            for frame in take_frames(self._received):
+                if self._descriptor >= 0:
+                    self._on_frame(frame)
+        except UNREADABLE:
+            self.close()
+            self._on_unreadable()
+        return True

@@ -1,0 +1,373 @@
+"""Runs `command` tasks: programs in any language, each in a session of its own.
+
+This is the worker's side: it turns a task into a request to the supervisor, and the supervisor's answer into a report.
+A shim (worker/supervisor/shim/) sets up the environment that docs/reference/task-environment.md describes. Commands
+continue while the worker restarts: the supervisor keeps a note with the data that the next worker needs.
+
+The supervisor knows the process of an attempt by a *name*, which is the attempt's fencing token (`key.fence`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Sequence
+
+import msgspec
+from msgspec import Struct, structs
+
+from taskd.core.effects import Begin, ConnectStream, EndDelivery, SendSignal
+from taskd.core.events import RunningAttempt
+from taskd.core.tasks.spec import (
+    REPORTS_KEPT,
+    WORKER_VARIABLES,
+    ErrorInfo,
+    FilesSpec,
+    Outcome,
+    Report,
+    ResumePlan,
+    TaskSpec,
+    decode_report,
+    error_info,
+)
+from taskd.files.keys import task_key
+from taskd.files.staging import FileTransfer
+from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
+from taskd.util.ipc.frames import close_all
+from taskd.util.system.programs import SHELL
+from taskd.worker.runner.base import EndBuffer, OnProgress, WorkerContext, ended
+from taskd.worker.runner.output.capture import Capture
+from taskd.worker.runner.output.output import Output
+from taskd.worker.runner.output.printed_result import with_printed_result
+from taskd.worker.runner.output.retention import OutputAuthor
+from taskd.worker.runner.start_message import command_line, start_message
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.messages import (
+    CommandLine,
+    EnterProcess,
+    ProcessBegan,
+    ProcessEnded,
+    SignalProcess,
+)
+from taskd.worker.supervisor.private_directories import owner_digest
+from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
+
+CLOSE_S_MAX = 15.0
+# Python buffers its output to a pipe. Without this variable, a killed task would lose its last output.
+DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
+RESULT_LOST = ErrorInfo("OutputLost", "its result is the last line of its output, which the worker could not read")
+_NO_MODULE = re.compile(rb"ModuleNotFoundError: |: No module named ")  # The second form is that of `python -m`.
+_DENIED = re.compile(rb"[Pp]ermission denied")
+
+
+class Note(Struct, array_like=True, frozen=True):
+    """The facts about an attempt that the worker needs after a restart. A note contains no secrets."""
+
+    key: AttemptKey
+    spec: TaskSpec
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_note = msgspec.msgpack.Decoder(Note).decode
+
+
+class CommandRunner:
+    """Runs commands; see `TaskRunner`. `output` and `supervisor` must be opened earlier and closed later."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        on_progress: OnProgress,
+        output: Output,
+        supervisor: SupervisorClient,
+        files: tuple[str, str],
+    ) -> None:
+        """`files` has the socket path of the file process, and the secret that signs the keys of tasks."""
+        self.keeps_tasks = False  # True: commands continue after `close`.
+        self._context = context
+        self._on_progress = on_progress
+        self._end_buffer = EndBuffer(on_progress)
+        self._output = output
+        self._files = files
+        self._supervisor = supervisor
+        self._running: dict[str, Capture] = {}  # the output of running attempts, by fencing token
+        self._awaiting_journal: dict[
+            AttemptKey, Capture
+        ] = {}  # the output of attempts whose ends are not in the journal yet
+        # By fencing token: the warnings for a failed command, each with the error in its stderr that calls for it.
+        self._failure_hints: dict[str, dict[re.Pattern[bytes], str]] = {}
+        # the fencing tokens of attempts whose last line may be their result
+        self._fences_with_printed_result: set[str] = set()
+        self._all_ended: asyncio.Future[None] | None = None  # awaited by close
+
+    async def open(self) -> None:
+        """Get ready to run."""
+        self._loop = asyncio.get_running_loop()
+
+    def start(self, begins: list[Begin]) -> None:
+        """Start these attempts."""
+        for begin in begins:
+            self.start_with_files(begin, ())
+
+    def terminate(self, key: AttemptKey) -> None:
+        """Ask the processes of the attempt to end: see worker/supervisor/shim/termination.py."""
+        if (name := key.fence) in self._running:
+            self._supervisor.terminate(name)
+
+    def kill(self, key: AttemptKey) -> None:
+        """Send KILL to all processes that the attempt started."""
+        if (name := key.fence) in self._running:
+            self._supervisor.kill(name)
+
+    def end_delivery(self, effect: EndDelivery) -> None:
+        """Kill the attempt, and do not wait until its result files have been uploaded."""
+        if (name := effect.key.fence) in self._running:
+            self._supervisor.kill(name, effect.reason)
+
+    def send_signal(self, effect: SendSignal) -> None:
+        """Send a signal to processes of the attempt."""
+        if (name := effect.key.fence) in self._running:
+            self._supervisor.pass_to_shim(SignalProcess(name, effect.number, effect.target))
+
+    def connect_stream(self, effect: ConnectStream) -> None:
+        """Ask the attempt's shim to connect to a client's stream, such as a terminal, at the file process."""
+        if (name := effect.key.fence) in self._running:
+            socket, secret = self._files
+            self._supervisor.pass_to_shim(
+                EnterProcess(name, effect.stream, socket, task_key(secret, owner="", origin="worker"))
+            )
+
+    async def close(self) -> None:
+        """Unless `keeps_tasks` is set, kill the running commands and wait for them. Then report all ends."""
+        if not self.keeps_tasks:
+            for capture in tuple(self._running.values()):
+                self.end_delivery(EndDelivery(capture.key, "its worker has ended"))
+            if self._running:
+                self._all_ended = self._loop.create_future()
+                await asyncio.wait([self._all_ended], timeout=CLOSE_S_MAX)
+            for name in tuple(self._running):
+                self.on_lost(name, error_info("Unkillable", "it was killed but has not exited"))
+        self._end_buffer.close()
+
+    def written_down(self, attempts: list[AttemptEnded]) -> None:
+        """Release the output files and the supervisor's records of attempts whose ends are now in the journal."""
+        captures = [capture for end in attempts if (capture := self._awaiting_journal.pop(end.key, None)) is not None]
+        for capture in captures:
+            self._output.release(capture)
+        if captures:
+            self._supervisor.forget([capture.key.fence for capture in captures])
+
+    def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
+        """Create the output files of an attempt, and ask the supervisor to start its command.
+
+        `stored` are the descriptors of its archives, and then that of TASKD_INPUTS if any. The caller closes them.
+        """
+        key = begin.key
+        spec = begin.spec
+        files: list[int] = []
+        try:
+            line = self._command_line(key, spec)
+            message = start_message(key.fence, spec, line, stored, self._context)
+            for descriptor in stored:
+                files.append(os.dup(descriptor))
+            capture, streams = self._output.begin(key)
+        except OSError as error:
+            close_all(files)
+            self._end_buffer.lacks_files(key, error)
+            return
+        files = streams + files
+        capture.keeps_short = _may_drop_report(spec)
+        capture.author = OutputAuthor(owner_digest(spec.owner, spec.origin))
+        self._running[key.fence] = capture
+        if _prints_result(spec):
+            self._fences_with_printed_result.add(key.fence)
+        message = structs.replace(
+            message,
+            descriptors=len(files),
+            is_command=True,
+            note=_encode(note(key, spec)),
+            timeout_s=spec.timeout_s,
+            returns_files=spec.returns_files,
+            directory=_directory_of(key, spec),
+            chain=plan.chain if (plan := _resume_plan_of(spec)) is not None else "",
+            term_delay_s=spec.term_delay_s,
+        )
+        self._failure_hints[key.fence] = {
+            _NO_MODULE: _advice_for_missing_module(spec),
+            _DENIED: _advice_for_denied_access(spec, line),
+        }
+        self._supervisor.start(message, self, files)
+
+    def _command_line(self, key: AttemptKey, spec: TaskSpec) -> CommandLine:
+        """What the shim needs to run this attempt: its arguments, its variables, and the files to transfer."""
+        files = spec.files
+        socket, secret = self._files
+        transfer = None
+        if files is not None:
+            access_key = task_key(secret, spec.owner, spec.origin, key)
+            transfer = FileTransfer(
+                socket,
+                access_key,
+                fetch=files.fetch,
+                has_input=bool(files.input),
+                data=files.data_parts,
+                project=files.project,
+                resume=files.plan,
+                after_files=files.after_files,
+                names=files.needed,
+            )
+        argv = (SHELL, "-c", spec.shell) if spec.shell else spec.argv
+        line = command_line(spec, argv, transfer, self._context, self._supervisor)
+        variables = {**DEFAULT_VARIABLES, **line.environment, **self._context.environment(key, spec.entry)}
+        return structs.replace(line, environment=variables)
+
+    # -- Attempts of an earlier worker ---------------------------------------------------------------------------------
+
+    def resume(self) -> list[RunningAttempt]:
+        """Take over the attempts that an earlier worker started, including those that have ended since."""
+        found = []
+        for name, (kept, started_utc) in held_notes(self._supervisor).items():
+            self._running[name] = self._output.resumed(kept.key)
+            self._running[name].keeps_short = _may_drop_report(kept.spec)
+            self._running[name].author = OutputAuthor(owner_digest(kept.spec.owner, kept.spec.origin))
+            if _prints_result(kept.spec):
+                self._fences_with_printed_result.add(name)
+            self._supervisor.resume(name, self)
+            found.append(RunningAttempt(kept.key, kept.spec, started_utc))
+        return found
+
+    # -- What the supervisor reports -----------------------------------------------------------------------------------
+
+    def on_began(self, began: ProcessBegan) -> None:
+        """Report that the attempt has started, or has made progress."""
+        if (capture := self._running.get(began.name)) is not None:
+            started = AttemptStarted(capture.key, began.started_utc, began.progress, began.copies, began.memory_bytes)
+            self._on_progress([started], [])
+
+    def on_ended(self, end: ProcessEnded) -> None:
+        """End the attempt with the outcome that the supervisor reports."""
+        self._finish(end.name, Outcome(end.outcome), decode_report(end.report), end.started_utc, end.ended_utc)
+
+    def on_lost(self, name: str, error: ErrorInfo) -> None:
+        """End the attempt as lost, because the supervisor will not report its outcome."""
+        if name in self._running:
+            self._finish(name, Outcome.LOST, Report(error=error), started_utc=0.0, ended_utc=None)
+
+    def _finish(self, name: str, outcome: Outcome, report: Report, started_utc: float, ended_utc: float | None) -> None:
+        """Add the output, the printed result and any advice to the report of an attempt, and report its end.
+
+        The output files stay until `written_down` confirms that the end is in the journal.
+        """
+        capture = self._running.pop(name)
+        if started_utc and ended_utc is not None:
+            capture.author = capture.author._replace(ran_s=ended_utc - started_utc)
+        report = structs.replace(report, **capture.end()._asdict())
+        for stream, error in capture.errors.items():
+            warning = f"the worker could not read the {stream} of this attempt: {error.strerror}"
+            report = structs.replace(report, warnings=(*report.warnings, warning))
+        if name in self._fences_with_printed_result and outcome is Outcome.OK and not report.result:
+            if "stdout" in capture.errors:
+                outcome = Outcome.LOST
+                report = structs.replace(report, error=RESULT_LOST)
+            else:
+                report = with_printed_result(report)
+        self._fences_with_printed_result.discard(name)
+        for symptom, advice in self._failure_hints.pop(name, {}).items():
+            if advice and report.exit_code and symptom.search(report.stderr_tail):
+                report = structs.replace(report, warnings=(*report.warnings, advice))
+        self._awaiting_journal[capture.key] = capture
+        self._end_buffer.add(ended(capture.key, outcome, report, started_utc, ended_utc))
+        if self._all_ended is not None and not self._running and not self._all_ended.done():
+            self._all_ended.set_result(None)
+
+
+def _resume_plan_of(spec: TaskSpec) -> ResumePlan | None:
+    return spec.files.plan if spec.files is not None else None
+
+
+def _directory_of(key: AttemptKey, spec: TaskSpec) -> str:
+    """Choose the private directory of an attempt. Returns the fencing token of the attempt that creates it.
+
+    `taskd exec` and a resumed task use the directory of an earlier attempt. Other commands get a new one, unless they
+    work in an absolute path. An empty result means a temporary directory that is never kept.
+    """
+    if spec.exec_of is not None and spec.exec_of.fence:
+        return spec.exec_of.fence
+    if (plan := _resume_plan_of(spec)) is not None and plan.directory:
+        return plan.directory
+    if spec.type == "command" and not os.path.isabs(spec.cwd):
+        return key.fence
+    return ""
+
+
+def _may_drop_report(spec: TaskSpec) -> bool:
+    """Whether the task may have more attempts than its record keeps reports. Short output then needs its file too."""
+    return spec.retries >= REPORTS_KEPT or spec.resumes
+
+
+def _prints_result(spec: TaskSpec) -> bool:
+    """Whether the last line of stdout may be the task's result. That holds for entries of a sweep with parameters."""
+    return spec.entry is not None and bool(spec.entry.parameters)
+
+
+def _advice_for_missing_module(spec: TaskSpec) -> str:
+    """What to change if this task does not find a Python module. Empty if the task has chosen its own software."""
+    if spec.files is not None and spec.files.environment:
+        return "a Python module is missing: list its package in the project's dependencies (your own as `-e .`)"
+    if spec.files is not None and spec.files.project is not None:
+        return (
+            "a Python module is missing: activate the project's environment, or list its packages in requirements.txt"
+        )
+    if not spec.env.keys().isdisjoint(("VIRTUAL_ENV", "CONDA_PREFIX", "SLURM_JOB_ID")):
+        return ""
+    return "a Python module is missing on the worker. To send your project with its packages, add --project"
+
+
+def _advice_for_denied_access(spec: TaskSpec, line: CommandLine) -> str:
+    """The advice for a task that fails with "Permission denied". Empty if there is none.
+
+    We do not know which file was denied, so it lists each way in which the task has fewer rights than its owner.
+    """
+    differences = []
+    if line.files is not None and line.files.data:
+        differences.append("--data is read-only: if the command writes there, use --send instead")
+    if not line.runs_as_submitter:
+        differences.append(
+            f"the task ran as a user other than {spec.owner}: if it needs your files, use --send and --fetch, "
+            'or see "Tasks that run as you" in docs/how-to/users-and-permissions.md'
+        )
+    return ". Also, ".join(differences)
+
+
+def note(key: AttemptKey, spec: TaskSpec) -> Note:
+    """Build the note that the supervisor keeps, so that a restarted worker can take over this attempt.
+
+    The spec is cut down to what that worker needs. The user's variables and the values of parameters are left out,
+    because a note must not contain secrets.
+    """
+    env = {}
+    for name, value in spec.env.items():
+        if name.startswith(WORKER_VARIABLES) and name != INPUTS_VARIABLE:  # The command has a copy of the inputs.
+            env[name] = value
+    entry = None
+    if spec.entry is not None and spec.entry.parameters:
+        entry = structs.replace(spec.entry, parameters=dict.fromkeys(spec.entry.parameters, ""))
+    kept = TaskSpec(
+        spec.type,
+        owner=spec.owner,
+        origin=spec.origin,
+        resources=spec.resources,
+        grace_s=spec.grace_s,
+        retries=spec.retries,
+        env=env,
+        entry=entry,
+        exclusive=spec.exclusive,
+        files=FilesSpec(resume=True) if spec.resumes else None,
+    )
+    return Note(key, kept)
+
+
+def held_notes(supervisor: SupervisorClient) -> dict[str, tuple[Note, float]]:
+    """The note and the UTC start time of each attempt that an earlier worker left with the supervisor, by name."""
+    return {name: (_decode_note(held.note), held.started_utc) for name, held in supervisor.held.items()}

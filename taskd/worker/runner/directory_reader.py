@@ -1,0 +1,87 @@
+"""Lets a shim list or pack the files in the directory of a command. The worker itself cannot read that directory."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+from collections.abc import Callable
+
+from taskd.core.tasks.spec import DIRECTORY_GONE, ErrorInfo, decode_report
+from taskd.errors import NotFound, Unavailable
+from taskd.files.directory_query import FileQuery
+from taskd.files.keys import task_key
+from taskd.worker.runner.base import WorkerContext
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.messages import ProcessBegan, ProcessEnded, ReadRequest, StartProcess, encode
+
+PART_BYTES = 64 << 10
+
+
+class DirectoryReader:
+    """A shim that reads one directory (worker/supervisor/shim/reader.py). It takes no slot; implements ProcessOwner.
+
+    Args:
+        files: The socket path of the file process, and the secret that signs the keys of tasks.
+        on_end: Called once, when the shim is done. That is later than its answer if it sends an archive.
+    """
+
+    def __init__(
+        self, context: WorkerContext, supervisor: SupervisorClient, files: tuple[str, str], on_end: Callable[[], None]
+    ) -> None:
+        self._context = context
+        self._supervisor = supervisor
+        self._files = files
+        self._name = f"reader-{secrets.token_hex(8)}"
+        self._error: asyncio.Future[ErrorInfo | None] = asyncio.get_running_loop().create_future()
+        self._error.add_done_callback(lambda _: on_end())
+
+    async def ask(self, query: FileQuery) -> bytes:
+        """Start the shim with this query, and return its answer: the msgpack of FoundFiles.
+
+        Raises NotFound if the directory is gone, and Unavailable after any other failure.
+        """
+        try:
+            ours, theirs = socket.socketpair()
+        except OSError as problem:
+            self._error.set_result(None)
+            raise Unavailable(str(problem)) from None
+        answer = bytearray()
+        with ours:
+            ours.setblocking(False)
+            self._supervisor.start(self._start_message(query), self, [theirs.detach()])
+            try:
+                while part := await asyncio.get_running_loop().sock_recv(ours, PART_BYTES):
+                    answer += part
+            except asyncio.CancelledError:
+                self._supervisor.kill(self._name)
+                raise
+        if answer:
+            return bytes(answer)
+        error = await asyncio.shield(self._error) or ErrorInfo("", "the worker is stopping")
+        raise (NotFound if error.type == DIRECTORY_GONE else Unavailable)(error.message)
+
+    def _start_message(self, query: FileQuery) -> StartProcess:
+        directory = query.directory
+        files_socket, secret = self._files
+        return StartProcess(
+            name=self._name,
+            command=encode(ReadRequest(query, files_socket, task_key(secret, owner="", origin="worker"))),
+            descriptors=1,
+            user=directory.owner if self._context.runs_as_submitter else "",
+            owner=directory.owner,
+            origin=directory.origin,
+            directory=directory.fence,
+        )
+
+    def on_began(self, began: ProcessBegan) -> None:
+        """Ignore the start of the shim: only its answer and its end matter."""
+        pass
+
+    def on_ended(self, ended: ProcessEnded) -> None:
+        """Record the shim's error, if any, for `ask`. This also triggers `on_end`."""
+        self._error.set_result(decode_report(ended.report).error)
+
+    def on_lost(self, name: str, error: ErrorInfo) -> None:
+        """Record for `ask` that the supervisor is gone. This also triggers `on_end`."""
+        self._error.set_result(error)

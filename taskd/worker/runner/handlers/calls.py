@@ -1,0 +1,319 @@
+"""Makes the calls of a handler process, and records how each call ended.
+
+Whatever a handler raises or returns affects only its own attempt. A plain call takes a few microseconds. Modules that
+are seldom needed are imported lazily.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.client.handler.declaration import Handler, LoadProblem, enter, enter_secrets
+from taskd.core.tasks.spec import DIRECTORY_NOT_FOUND, ErrorInfo, Outcome, Report, encode, error_info
+from taskd.util.formats.json_form import to_json
+from taskd.worker.runner.handlers.forks import ForkGuard
+from taskd.worker.runner.handlers.hooks import awaited, entered_hooks, fresh_connections, has_hooks
+from taskd.worker.runner.handlers.leftovers import LeftoverProcesses, LeftoverTasks, processes_warning, tasks_warning
+from taskd.worker.runner.handlers.messages import Call
+from taskd.worker.runner.handlers.outcomes import (
+    Terminated,
+    UnusableResult,
+    asks_to_exit,
+    error_of,
+    failure_of,
+    result_json,
+    within_limit,
+)
+from taskd.worker.runner.handlers.streams import StandardStreams
+from taskd.worker.runner.handlers.task_log import TaskLog
+from taskd.worker.runner.output.memory_capture import MemoryCapture
+
+if TYPE_CHECKING:
+    import asyncio
+
+SPAWN_S_MIN = 50e-6  # A shorter call cannot have started a process, so no-op calls need no check for leftovers.
+_NOT_CALLED = ErrorInfo("NotCalled", "an earlier call of its chunk has ended the process with SystemExit")
+
+_decode_list = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_encode_calls = msgspec.json.Encoder().encode
+
+
+class CallRunner:
+    """The handlers of this process, and the one call that is being made."""
+
+    def __init__(
+        self,
+        handlers: dict[str, Handler],
+        problems: list[LoadProblem],
+        printed: MemoryCapture,
+        log: TaskLog,
+        fork_guard: ForkGuard,
+    ) -> None:
+        self.running = 0  # The number of the current call while handler code runs, otherwise 0.
+        self.terminated_call = 0  # The number of the last call that was asked to end while it ran.
+        # True: the process must exit, because a call was interrupted, raised SystemExit, left something running or
+        # closed a stream.
+        self.must_leave = False
+        self.processes = LeftoverProcesses()
+        self._handlers = handlers
+        self._problems = problems
+        self._output_capture = printed
+        self._streams = StandardStreams()
+        self._streams.flush()
+        self._log = log
+        self._fork_guard = fork_guard
+        self._has_hooks = has_hooks()
+        self._asyncio_runner: asyncio.Runner | None = None
+        self._task: asyncio.Task[Any] | None = None
+        self._leftover_tasks: LeftoverTasks | None = None
+        self._has_used_loop = False  # whether the current call has used the event loop
+        self._began_at = 0.0  # when the current call started, monotonic
+        if any(handler.is_async for handler in handlers.values()):
+            self._ensure_loop()
+
+    def make(self, call: Call) -> tuple[Outcome, bytes]:
+        """Make a call; returns how it ended, and the msgpack of a Report."""
+        handler = self._handlers.get(call.type)
+        if handler is None:
+            return self._fail_without_handler(call)
+        if call.env or call.cwd or call.secrets:
+            return self._run_in_environment(handler, call)
+        return self._run_handler(handler, call)
+
+    def _run_handler(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
+        """Run the handler, and clean up after it. Returns the outcome and the encoded report."""
+        enter(call.current)
+        self._began_at = time.monotonic()
+        self.running = call.number
+        failed = None  # the first error in a task with many calls
+        try:
+            if call.many:
+                value, failed = self._call_each(handler, call.params)
+            else:
+                value = self._call(handler, call.params)
+            self.running = 0
+        except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
+            self.running = 0
+            self.must_leave |= self.terminated_call == call.number or asks_to_exit(error)
+            return self._fail_with_exception(error, handler)
+        if self.terminated_call == call.number:  # The handler has caught the exception, and its work is not complete.
+            return self._fail_with_exception(Terminated(), handler)
+        try:
+            result = within_limit(_encode_calls(value)) if call.many else result_json(value)
+        except UnusableResult as error:
+            return self._fail_with_exception(error, handler)
+        warnings = self._end_leftovers(has_failed=failed is not None)
+        report = Report(result=result, error=failed, warnings=warnings, **self._output_capture.take()._asdict())
+        return Outcome.OK if failed is None else Outcome.EXCEPTION, encode(report)
+
+    def _call(self, handler: Handler, params: bytes) -> Any:
+        """Call the handler once, inside the application's hooks if there are any."""
+        if not self._has_hooks:
+            return self._call_function(handler, params)
+        with entered_hooks(), fresh_connections():
+            return self._call_function(handler, params)
+
+    def _call_function(self, handler: Handler, params: bytes) -> Any:
+        # Binding may run user code, such as `__post_init__` of a dataclass.
+        arguments, keywords = handler.parameters.bind(params)
+        with self._fork_guard:
+            value = handler.function(*arguments, **keywords)
+            # A plain function that wraps an async function also returns a coroutine.
+            return self._wait_for(value) if isinstance(value, Coroutine) else value
+
+    def _call_each(self, handler: Handler, params: bytes) -> tuple[dict[str, Any], ErrorInfo | None]:
+        """Call the handler for each item of a list of params. Returns the task's result, and the first error.
+
+        The result has a pair for each call: (True, its value) or (False, its error).
+        """
+        began_at = time.perf_counter()
+        ended: list[tuple[bool, msgspec.Raw | ErrorInfo]] = []
+        failed = None
+        for each in _decode_list(params):
+            if self.terminated_call == self.running:  # The last call has caught the exception.
+                raise Terminated
+            if self.must_leave:
+                ended.append((False, _NOT_CALLED))
+                continue
+            try:
+                result = to_json(self._call(handler, bytes(each)), "result", is_result=True)
+                ended.append((True, msgspec.Raw(result)))
+            except Terminated:
+                raise
+            except BaseException as error:
+                if self.terminated_call == self.running:
+                    raise
+                self.must_leave |= asks_to_exit(error)
+                info = error_of(error)
+                failed = failed or info
+                ended.append((False, info))
+        return {"took": time.perf_counter() - began_at, "calls": ended}, failed
+
+    def cancel(self, number: int) -> bool:
+        """Mark a call as terminated, from another thread. If the call is async, cancel it and return True."""
+        self.terminated_call = number
+        task = self._task
+        if task is None or self.running != number:
+            return False
+        task.get_loop().call_soon_threadsafe(self._cancel, task)
+        return True
+
+    def close(self) -> None:
+        """End the asyncio tasks that async handlers have left on their event loop."""
+        if self._asyncio_runner is not None:
+            self._asyncio_runner.close()
+
+    # -- How it ended --------------------------------------------------------------------------------------------------
+
+    def _finish_failure(self, failure: Report) -> bytes:
+        """Clean up after a failed call, and return its encoded report with its output and warnings added."""
+        return encode(
+            replace(failure, warnings=self._end_leftovers(has_failed=True), **self._output_capture.take()._asdict())
+        )
+
+    def _end_leftovers(self, *, has_failed: bool) -> tuple[str, ...]:
+        """Clean up what the call left running, and return warnings. Child processes end when this process exits."""
+        is_interrupted = self.must_leave
+        warnings = self._end_tasks(has_failed=has_failed) if self._has_used_loop else ()
+        warnings += self._streams.flush()
+        self.must_leave |= self._streams.are_closed
+        if is_interrupted:
+            return ()  # The handler had no chance to wait for anything.
+        if time.monotonic() - self._began_at > SPAWN_S_MIN and (names := self.processes.names()):
+            self.must_leave = True
+            warnings += (processes_warning(names),)
+        return warnings
+
+    def _end_tasks(self, *, has_failed: bool) -> tuple[str, ...]:
+        """Deal with the asyncio tasks that the call left running, and return a warning if there are any.
+
+        They may continue if the call succeeded and all belong to libraries, as those of a connection pool do. Otherwise
+        they are cancelled, and this process has to exit.
+        """
+        assert self._leftover_tasks is not None
+        self._has_used_loop = False
+        tasks = self._leftover_tasks.find(has_failed=has_failed)
+        if not tasks:
+            return ()
+        are_kept = not has_failed and all(map(self._leftover_tasks.is_of_library, tasks))
+        warning = tasks_warning(tasks, are_kept=are_kept)
+        if are_kept:
+            self._leftover_tasks.keep(tasks)
+        else:
+            self.must_leave = True
+            self._leftover_tasks.cancel(tasks)
+        return (warning,)
+
+    def _fail(self, type: str, message: str, *, outcome: Outcome = Outcome.EXCEPTION) -> tuple[Outcome, bytes]:
+        return outcome, self._finish_failure(Report(error=error_info(type, message)))
+
+    def _fail_with_exception(self, error: BaseException, handler: Handler) -> tuple[Outcome, bytes]:
+        """Log the exception of a call, and clean up. Returns the outcome and the encoded report."""
+        outcome, report = failure_of(error, handler)
+        self._log.report_failure(report)
+        if isinstance(error, Terminated):
+            self.must_leave = True
+        elif self._has_used_loop:
+            _release_locals(error)
+        return outcome, self._finish_failure(report)
+
+    def _fail_without_handler(self, call: Call) -> tuple[Outcome, bytes]:
+        why = "".join(f"; {problem}" for problem in self._problems)
+        return self._fail("NoHandler", f"this process has no handler for {call.type!r}{why}")
+
+    # -- Seldom needed -------------------------------------------------------------------------------------------------
+
+    def _run_in_environment(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
+        """Make a call that has its own variables, secrets or working directory."""
+        environment = _CallEnvironment()
+        try:
+            environment.enter(call.env, call.cwd, call.secrets)
+        except (OSError, ValueError) as error:
+            problem = f"cannot start in {call.cwd or '.'!r}: {error}"
+            kind = DIRECTORY_NOT_FOUND if call.cwd and isinstance(error, OSError) else type(error).__name__
+            ending = self._fail(kind, problem, outcome=Outcome.SPAWN_FAILED)
+        else:
+            ending = self._run_handler(handler, call)
+        self.must_leave |= not environment.leave()
+        return ending
+
+    def _wait_for(self, value: Coroutine[Any, Any, Any]) -> Any:
+        """Run the coroutine that an async handler has returned, and return its result."""
+        loop = self._ensure_loop()
+        self._has_used_loop = True
+        self._task = loop.create_task(awaited(value))
+        try:
+            return loop.run_until_complete(self._task)
+        finally:
+            self._task = None
+            value.close()  # The coroutine may never have started.
+
+    def _ensure_loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop that all async calls of this process share. It is created on first use."""
+        if self._asyncio_runner is None:
+            self._asyncio_runner = new_runner()
+            packages = {handler.function.__module__.partition(".")[0] for handler in self._handlers.values()}
+            self._leftover_tasks = LeftoverTasks(self._asyncio_runner.get_loop(), packages)
+        return self._asyncio_runner.get_loop()
+
+    def _cancel(self, task: asyncio.Task[Any]) -> None:
+        """Cancel the asyncio task of a call, unless that call has ended since `cancel` scheduled this."""
+        if self._task is task:
+            task.cancel()
+
+
+class _CallEnvironment:
+    """The variables, secrets and the working directory of one call, while it runs."""
+
+    def __init__(self) -> None:
+        self._previous_cwd_fd = -1
+        self._previous_variables: dict[str, str | None] = {}
+
+    def enter(self, env: dict[str, str], cwd: str, secrets: dict[str, str]) -> None:
+        """Switch the process to these values. Raises OSError or ValueError. Call `leave` even then."""
+        enter_secrets(secrets)
+        self._previous_cwd_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        for name, value in env.items():
+            self._previous_variables[name] = os.environ.get(name)
+            os.environ[name] = value
+        if cwd:
+            os.chdir(cwd)
+
+    def leave(self) -> bool:
+        """Restore the previous state. Returns False if the working directory cannot be restored."""
+        enter_secrets({})
+        for name, value in self._previous_variables.items():
+            if value is not None:
+                os.environ[name] = value
+            else:
+                os.environ.pop(name, None)
+        try:
+            os.fchdir(self._previous_cwd_fd)
+            os.close(self._previous_cwd_fd)
+        except OSError:
+            return False
+        return True
+
+
+def new_runner() -> asyncio.Runner:
+    import asyncio  # noqa: PLC0415  # only for async handlers
+
+    try:
+        import uvloop  # noqa: PLC0415  # not on every platform
+
+        return asyncio.Runner(loop_factory=uvloop.new_event_loop)
+    except ImportError:
+        return asyncio.Runner()
+
+
+def _release_locals(error: BaseException) -> None:
+    """Drop the variables of the frames in a traceback, so that async generators among them are closed now."""
+    import traceback  # noqa: PLC0415
+
+    traceback.clear_frames(error.__traceback__)

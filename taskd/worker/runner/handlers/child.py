@@ -1,0 +1,369 @@
+"""One handler process as the pool sees it: its start, its calls, its messages and its exit.
+
+The calls of a process are numbered from 1. A call is *outstanding* from when it is sent until it has ended or was given
+back. The *page* is memory shared with the process, and `page.last_started` is the number of the call that started last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+import signal
+import time
+from collections.abc import Callable, Mapping
+from typing import Protocol
+
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, ErrorInfo, Outcome, Report, TaskSpec, decode_report
+from taskd.util.system import subprograms
+from taskd.util.system.hangs import HangDetector
+from taskd.util.system.sparse_files import read_kept
+from taskd.worker.runner.base import say
+from taskd.worker.runner.handlers.messages import (
+    FRAME_FILES_MAX,
+    Call,
+    Done,
+    Logged,
+    ProgressReported,
+    Ready,
+    RecycleRequested,
+    Setup,
+    TakeBack,
+    Taken,
+    Terminate,
+    ToProcess,
+    decode_done,
+    decode_ready,
+    decode_to_pool,
+    encode,
+)
+from taskd.worker.runner.handlers.shared_memory import SharedPage
+from taskd.worker.runner.handlers.worker_log import HandlerLog, LoggedOutput
+from taskd.worker.runner.output.memory_capture import WrittenOutput, read_written
+from taskd.worker.runner.output.output import CHUNK_BYTES
+from taskd.worker.runner.output.retention import Stream
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.runner.task_process import TaskProcess
+from taskd.worker.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
+from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
+
+# Reads the output of one call from an offset on. Returns the offset and the data, or None after the end of the call.
+OutputReader = Callable[[int], tuple[int, bytes] | None]
+
+FRAME_CALLS_BYTES = 256 << 10  # Larger batches of calls are split into frames, so that the first call can start early.
+LEAVE_S_MAX = 5.0  # Time for exit hooks of handlers, when a process is no longer needed.
+STDERR_TAIL_BYTES = 2000
+DESCRIPTORS = (3, 4, 5, 6, 7)  # of the two pipes, the two sockets and the shared page in the new process
+# Memory is checked again after this share of a call's age (most calls are short), or after MEMORY_CHECK_S_MAX.
+MEMORY_CHECK_SHARE = 0.1
+MEMORY_CHECK_S_MAX = 1.0
+
+
+def memory_limit(spec: TaskSpec) -> int:
+    """The bytes that a call may use. 0: no limit."""
+    return spec.resources.get("memory", 0) // THOUSANDTHS_PER_UNIT
+
+
+class ChildOwner(Protocol):
+    """Receives the events of a handler process. The pool implements this."""
+
+    def on_ready(self, child: Child, ready: Ready) -> None:
+        """The process has loaded its modules."""
+
+    def on_done(self, child: Child, done: list[Done]) -> None:
+        """Calls have ended. Some of them may already have been reported."""
+
+    def on_taken(self, child: Child, begins: list[Begin]) -> None:
+        """The process has returned these calls, and will never start them."""
+
+    def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
+        """The process asks to be replaced."""
+
+    def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
+        """A call reports progress."""
+
+    def on_exit(self, child: Child) -> None:
+        """The process and its descendants have ended. `child.outstanding` has the unfinished calls."""
+
+
+class Child:
+    """A handler process that was started."""
+
+    def __init__(
+        self,
+        owner: ChildOwner,
+        supervisor: SupervisorClient,
+        environment: Mapping[str, str],
+        mark: str,
+        setup: Setup,
+        *,
+        log: HandlerLog,
+    ) -> None:
+        """Ask the supervisor to start the process under the name `mark`, and send it its setup. Raises OSError."""
+        self.outstanding: dict[int, Begin] = {}  # by call number, in the order sent; the first call is running
+        self.is_ready = False
+        self.pid = 0  # 0 until the process is ready
+        self.has_started_well = False  # True: its exit does not count as a failed start, as after a completed call.
+        self.wants_recycling = False
+        self.is_leaving = False  # True: the process gets no more calls.
+        self.is_stuck = False  # Its current call has run for at least STUCK_S (pool.py).
+        self.reported_as_started = 0  # the number of the last call that was reported as started
+        self.killed_for: int | None = None  # the call that it was killed for. 0: no particular call. None: not killed
+        self.has_hung = False  # True: the process was killed, because it did not start its next call.
+        # Set at exit: how the process ended, the loading step that it was in, and the end of its stderr.
+        self.outcome = Outcome.LOST
+        self.report = Report()
+        self.step = ""
+        self.stderr_tail = ""
+        self.started_at = time.monotonic()
+        self.setup = setup
+        self._owner = owner
+        self._log = log
+        self._loop = asyncio.get_running_loop()
+        self._last_sent_number = 0  # the number of the last call that was sent to the process
+        self._may_return_up_to = 0  # the last call that the process was asked to give back or to end
+        self._end_requested_at: dict[int, float] = {}  # monotonic, by call number
+        self._memory_checked_at = 0.0  # monotonic
+        self._leave_timer: asyncio.TimerHandle | None = None
+        with TaskProcess(supervisor, mark, "handler") as process:  # messages.py describes these connections.
+            process.add_answers(self.on_results, self.on_unreadable)
+            process.add_answers(self.on_notice, self.on_unreadable)
+            self._stream = process.add_requests()
+            self._control = process.add_packets()
+            self.page = SharedPage(process.add_file(SharedPage.make()))
+            process.at_close(self.page.close)
+            process.start(_start_message(mark, environment, supervisor), self, shares_output=True)
+        self._process = process
+        self._shared_output = LoggedOutput(log, process.stdout, process.stderr) if setup.is_concurrent else None
+        self._stream.send(encode(setup))
+        self._hang_detector = HangDetector(self._progress_if_start_is_due, self._on_hung)
+
+    @property
+    def status(self) -> int:
+        """The exit code, or the negative signal number."""
+        code = self.report.exit_code
+        return code if code is not None else -(self.report.signal or signal.SIGKILL)
+
+    @property
+    def next_number(self) -> int:
+        """The number that the next call gets."""
+        return self._last_sent_number + 1
+
+    @property
+    def takes_calls(self) -> bool:
+        """Whether the process accepts new calls."""
+        return self.is_ready and not self.is_leaving
+
+    # -- Messages to the process ---------------------------------------------------------------------------------------
+
+    def send(self, begins: list[Begin]) -> None:
+        """Queue calls in the process."""
+        if self._shared_output is not None:
+            self._shared_output.expect_output()
+        calls: list[Call] = []
+        inputs: dict[str, int] = {}  # the open files of this frame, by path
+        size = 0
+        for begin in begins:
+            self._last_sent_number += 1
+            self.outstanding[self._last_sent_number] = begin
+            spec = begin.spec
+            key = begin.key.without_signature
+            memory_bytes = memory_limit(spec) if spec.resources else 0
+            # Positional arguments, because this runs for every call.
+            call = Call(
+                self._last_sent_number,
+                spec.type,
+                spec.params,
+                key,
+                spec.env,
+                spec.cwd,
+                spec.secrets,
+                spec.entry,
+                spec.many,
+                memory_bytes,
+                spec.labels,
+                INPUTS_VARIABLE in spec.env and _open_once(spec.env[INPUTS_VARIABLE], inputs),
+            )
+            calls.append(call)
+            size += len(spec.params)
+            if size > FRAME_CALLS_BYTES or len(inputs) == FRAME_FILES_MAX:
+                self._stream.send(encode(calls), tuple(inputs.values()))
+                calls = []
+                inputs = {}
+                size = 0
+        if calls:
+            self._stream.send(encode(calls), tuple(inputs.values()))
+
+    def take_back(self) -> None:
+        """Ask the process to return all calls that it has not started."""
+        self._may_return_up_to = self._last_sent_number
+        self._send_control(TakeBack(self._last_sent_number))
+
+    def terminate(self, number: int) -> None:
+        """Ask the process to end a call, and note the time of the first such request for `has_ignored`."""
+        self._may_return_up_to = max(self._may_return_up_to, number)
+        if number not in self._end_requested_at:
+            self._end_requested_at = {
+                other: at for other, at in self._end_requested_at.items() if other in self.outstanding
+            }
+            self._end_requested_at[number] = time.monotonic()
+        self._send_control(Terminate(number))
+
+    def has_ignored(self, number: int, for_s: float) -> bool:
+        """Whether the process has ignored `terminate` for `for_s` seconds, although no running call keeps it busy."""
+        waited_s = time.monotonic() - self._end_requested_at.get(number, math.inf)
+        return waited_s >= for_s and self.page.last_started not in self.outstanding
+
+    def kill(self, number: int | None = None) -> None:
+        """Kill the process and its group. `number` is the call that has to end, if there is one."""
+        if self.killed_for is None:
+            self.killed_for = number or 0
+        self._process.kill()
+
+    def check_memory(self, limit_bytes: int, age_s: float) -> None:
+        """Have the shim kill the process if it exceeds the limit of its call, unless the last check is recent.
+
+        `age_s` is how long the call has run. The older the call, the longer the interval between checks.
+        """
+        now = time.monotonic()
+        if now - self._memory_checked_at >= min(age_s * MEMORY_CHECK_SHARE, MEMORY_CHECK_S_MAX):
+            self._memory_checked_at = now
+            self._process.check_memory(limit_bytes)
+
+    def leave(self) -> None:
+        """Let the process finish its calls and then exit.
+
+        Call this again when its last call has ended: only then does the time limit for the exit start.
+        """
+        if not self.is_leaving:
+            self.is_leaving = True
+            self._stream.end_sending()
+        if not self.outstanding and self._leave_timer is None:
+            self._leave_timer = self._loop.call_later(LEAVE_S_MAX, self.kill)
+
+    def written(self) -> WrittenOutput:
+        """The output of the call that started last."""
+        return read_written(self._process.stdout, self._process.stderr, *self.page.output_from)
+
+    def read_output(self, number: int, stream: Stream, offset: int) -> tuple[int, bytes] | None:
+        """The next output of a call from `offset` on, and its offset. None unless this call is running."""
+        if number not in self.outstanding or self.page.last_started != number:
+            return None
+        is_stdout = stream == "stdout"
+        descriptor = self._process.stdout if is_stdout else self._process.stderr
+        first = self.page.output_from[0 if is_stdout else 1]
+        start, data = read_kept(descriptor, first + offset, CHUNK_BYTES)
+        # The data may belong to a later call if this one has just ended.
+        return (start - first, data) if self.page.last_started == number else None
+
+    def _progress_if_start_is_due(self) -> int | None:
+        """For the HangDetector: the number of the last started call if the next one is due, otherwise None.
+
+        A process is not watched while it is idle or runs a call, however long that call takes.
+        """
+        begun = self.page.last_started
+        first = next(iter(self.outstanding), 0)
+        return begun if first > begun else None
+
+    def _on_hung(self) -> None:
+        say(logging.WARNING, "a handler process accepts no calls, and is being replaced", process=self.pid)
+        self.has_hung = True
+        self.is_leaving = True
+        self.kill()
+
+    def _send_control(self, message: ToProcess) -> None:
+        with contextlib.suppress(OSError):  # The process does not read, or it is dead and the supervisor reports that.
+            self._control.send(encode(message))
+
+    # -- Messages from the process -------------------------------------------------------------------------------------
+
+    def on_results(self, frame: bytes) -> None:
+        """Handle a frame from the pipe for results. The first is Ready, and all others list calls that have ended."""
+        if self.is_ready:
+            self._owner.on_done(self, decode_done(frame))
+        else:
+            ready = decode_ready(frame)
+            self.is_ready = True
+            self.pid = ready.pid
+            self._owner.on_ready(self, ready)
+
+    def on_unreadable(self) -> None:
+        """Kill the process: a handler has written to one of our pipes, so no further message can be trusted."""
+        self.is_leaving = True
+        self.kill(None if self.setup.is_concurrent else self.page.last_started)
+
+    def on_notice(self, frame: bytes) -> None:
+        """Handle a frame from the pipe for notices: log a record, or pass the event to the pool."""
+        message = decode_to_pool.decode(frame)
+        if isinstance(message, Taken):
+            self._on_taken(message)
+        elif isinstance(message, RecycleRequested):
+            self.wants_recycling = True
+            self._owner.on_recycle_requested(self, message.is_urgent)
+        elif isinstance(message, Logged):
+            self._log.write(message)
+        else:
+            self._owner.on_progress_reported(self, message)
+
+    def _on_taken(self, taken: Taken) -> None:
+        """Pass the calls that the process has given back to the pool. Kill a process that does so unasked."""
+        if taken.last > self._may_return_up_to:  # Otherwise one call could go from process to process for ever.
+            self.on_unreadable()
+            return
+        numbers = [number for number in self.outstanding if taken.first <= number <= taken.last]
+        begins = [self.outstanding.pop(number) for number in numbers]
+        if begins:
+            self._owner.on_taken(self, begins)
+
+    # -- Exit ----------------------------------------------------------------------------------------------------------
+
+    def on_began(self, began: ProcessBegan) -> None:
+        """Ignore the start of the process, which is of no use until it sends Ready."""
+
+    def on_ended(self, ended: ProcessEnded) -> None:
+        """Handle the exit of the process, which the supervisor reports."""
+        self._on_exit(Outcome(ended.outcome), decode_report(ended.report))
+
+    def on_lost(self, name: str, error: ErrorInfo) -> None:
+        """Treat the process as lost, because the supervisor is gone."""
+        self._on_exit(Outcome.LOST, Report(error=error))
+
+    def _on_exit(self, outcome: Outcome, report: Report) -> None:
+        """The process is gone: read its remaining messages, results and output."""
+        self._hang_detector.close()
+        self.outcome = outcome
+        self.report = report
+        self._process.read_rest()
+        if self._shared_output is not None:
+            self._shared_output.close()
+        if results := self.page.results():  # Results that the process did not send before it died.
+            self._owner.on_done(self, results)
+        self.step = self.page.step
+        words = self.written().stderr_tail[-STDERR_TAIL_BYTES:].decode(errors="replace").strip()
+        self.stderr_tail = report.error.message if report.error is not None else words
+        self._owner.on_exit(self)
+        if self._leave_timer is not None:
+            self._leave_timer.cancel()
+        self._process.close()
+
+
+def _open_once(path: str, opened: dict[str, int]) -> bool:
+    """Open a file of inputs unless it is in `opened`. Returns whether it was added."""
+    if path in opened:
+        return False
+    try:
+        opened[path] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except OSError as error:  # The handler gets an error too, if it reads its inputs.
+        say(logging.ERROR, "the inputs of a call cannot be opened", reason=error.strerror)
+        return False
+    return True
+
+
+def _start_message(name: str, environment: Mapping[str, str], supervisor: SupervisorClient) -> StartProcess:
+    # The single-file executable has variables that point to its unpacked files. Other users cannot read those files,
+    # so only a process of our own user gets the variables.
+    variables = dict(environment) if supervisor.is_for_others else subprograms.environment(environment)
+    return StartProcess(name, encode(CommandLine(tuple(subprograms.command("handlers", *DESCRIPTORS)), variables)))

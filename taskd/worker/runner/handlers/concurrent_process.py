@@ -1,0 +1,285 @@
+"""A handler process for async handlers with a `concurrency`: each call is a task on one event loop.
+
+The pool sends only as many calls as may run at the same time, so each call starts at once. A process has only one
+stdout and stderr, so no call has output of its own: the pool passes all of it to the worker's log (worker_log.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import resource
+import time
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from taskd.client.handler.declaration import Handler, enter, enter_secrets, take_progress
+from taskd.core.tasks.spec import SHARED_PROCESS_FAILED, Outcome, Report, error_info
+from taskd.core.tasks.spec import encode as encode_report
+from taskd.protocol.messages import AttemptProgress
+from taskd.util.formats.limits import CONCURRENCY_MAX
+from taskd.util.ipc.frames import framed
+from taskd.worker.runner.handlers.call_reader import CallReader
+from taskd.worker.runner.handlers.calls import new_runner
+from taskd.worker.runner.handlers.forks import ForkGuard
+from taskd.worker.runner.handlers.hooks import awaited, entered_hooks
+from taskd.worker.runner.handlers.loading import described, load_application
+from taskd.worker.runner.handlers.messages import (
+    PACKET_BYTES_MAX,
+    Call,
+    Control,
+    Done,
+    ProgressReported,
+    Ready,
+    RecycleRequested,
+    Setup,
+    Terminate,
+    decode_to_process,
+    encode,
+)
+from taskd.worker.runner.handlers.outcomes import Terminated, UnusableResult, asks_to_exit, failure_of, result_json
+from taskd.worker.runner.handlers.pool_connection import PoolConnection
+from taskd.worker.runner.handlers.shared_memory import SharedPage
+from taskd.worker.runner.handlers.streams import StandardStreams
+from taskd.worker.runner.handlers.task_log import TaskLog
+
+REPORT_S = 0.25  # The interval at which running calls report their progress.
+BLOCKED_S = 1.0  # An event loop that has not turned for this long was blocked.
+
+
+class RunningCall:
+    """One call, from its arrival to its end."""
+
+    def __init__(self, call: Call) -> None:
+        self.call = call
+        self.task: asyncio.Task[None] | None = None  # None until the call has started
+        self.is_terminated = False
+        self.was_blocked = False  # The event loop was blocked while this call ran, by this call or by another one.
+
+
+def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> None:
+    """Serve until the pool closes the stream and all calls have ended."""
+    # Each call may hold its inputs open. That must not take from the files that the application may open.
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft_limit + CONCURRENCY_MAX, hard_limit), hard_limit))
+    fork_guard = ForkGuard(pool)
+    handlers, problems = load_application(setup, page.enter)
+    page.enter("")
+    streams = StandardStreams()
+    streams.flush()
+    pool.send_results(framed(encode(Ready(described(handlers), tuple(problems), os.getpid(), bool(problems)))))
+    with new_runner() as runner:
+        loop = runner.get_loop()
+        process = ConcurrentProcess(pool, page, handlers, setup, fork_guard, streams)
+        serving = loop.create_task(process.serve())
+        while not serving.done():
+            try:
+                with fork_guard:
+                    loop.run_until_complete(serving)
+            except (SystemExit, KeyboardInterrupt) as error:
+                # If an asyncio task of a call raises one of these, the loop stops. Only that call is to fail.
+                process.is_exiting |= asks_to_exit(error)
+            except (RuntimeError, asyncio.CancelledError) as error:  # A call has stopped the loop, or cancelled us.
+                _crash(error)
+
+
+class ConcurrentProcess:
+    """The calls of one process."""
+
+    def __init__(
+        self,
+        pool: PoolConnection,
+        page: SharedPage,
+        handlers: dict[str, Handler],
+        setup: Setup,
+        fork_guard: ForkGuard,
+        streams: StandardStreams,
+    ) -> None:
+        self.is_exiting = False  # True after SystemExit: the running calls finish, and no other call starts.
+        self._pool = pool
+        self._fork_guard = fork_guard
+        self._page = page
+        self._handlers = handlers
+        self._reader = CallReader(pool.stream)
+        self._running: dict[int, RunningCall] = {}
+        self._serve_task: asyncio.Task[None] | None = None
+        self._has_abandoned_work = False
+        self._last_number = 0
+        self._terminated_early: set[int] = set()  # calls that have to end, but have not arrived yet
+        self._log = TaskLog(self._send_notice, is_shared=True)
+        self._is_closed = asyncio.Event()
+        self._has_calls = asyncio.Event()
+        self._streams = streams
+        self._loop_ran_at = time.monotonic()  # when the event loop was last seen to run
+        # 0 means no limit. Otherwise allow at least twice the memory that the loaded application already uses.
+        self._memory_bytes_max = setup.memory_bytes_max and max(setup.memory_bytes_max, 2 * _memory_bytes())
+
+    async def serve(self) -> None:
+        """Make calls as they arrive, until the pool has closed the stream and all calls have ended."""
+        loop = asyncio.get_running_loop()
+        self._serve_task = asyncio.current_task()
+        _watch_executors(loop, self._on_executor_done)
+        logging.getLogger().addHandler(self._log)
+        reporter = asyncio.create_task(self._report_periodically())
+        async with asyncio.TaskGroup() as calls:
+            loop.add_reader(self._pool.stream.fileno(), self._read_calls, calls)
+            loop.add_reader(self._pool.control.fileno(), self._read_control)
+            await self._is_closed.wait()
+        reporter.cancel()
+
+    def _read_calls(self, calls: asyncio.TaskGroup) -> None:
+        """Read new calls from the pool, and start an asyncio task for each in the group `calls`."""
+        received = self._reader.read()
+        if received is None:
+            asyncio.get_running_loop().remove_reader(self._pool.stream.fileno())
+            self._is_closed.set()
+        self._detect_blocked_loop()
+        for call in received or ():
+            running = self._running[call.number] = RunningCall(call)
+            running.is_terminated = call.number in self._terminated_early
+            self._terminated_early.discard(call.number)
+            self._last_number = call.number
+            self._page.begin(call.number, time.time(), stdout_from=0, stderr_from=0)
+            calls.create_task(self._run_call(running)).add_done_callback(_exit_if_failed)
+            self._has_calls.set()
+
+    def _read_control(self) -> None:
+        """Read one control message, and cancel the call that it names. The message may arrive before that call."""
+        packet = self._pool.control.recv(PACKET_BYTES_MAX)
+        if not packet:
+            os._exit(0)  # The pool is gone.
+        self._detect_blocked_loop()
+        message = decode_to_process.decode(packet)
+        if not isinstance(message, Terminate):
+            return  # No call waits here, so there is none to take back.
+        if message.number > self._last_number:
+            self._terminated_early.add(message.number)
+        elif (running := self._running.get(message.number)) is not None and not running.is_terminated:
+            running.is_terminated = True
+            if running.task is not None:
+                running.task.cancel()
+
+    async def _run_call(self, running: RunningCall) -> None:
+        """Make one call, and send its outcome to the pool."""
+        call = running.call
+        if self.is_exiting:  # The pool has sent this call before it learned of the exit. It runs again elsewhere.
+            self._report_end(call, Outcome.PREEMPTED, Report(), started_utc=0.0)
+            return
+        handler = self._handlers.get(call.type)  # A reload may have removed it a moment ago.
+        running.task = asyncio.current_task()
+        enter(call.current)
+        enter_secrets(call.secrets)
+        started_utc = time.time()
+        try:
+            outcome, report = Outcome.OK, Report(result=result_json(await self._call(handler, running)))
+        except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
+            self.is_exiting |= asks_to_exit(error)
+            if (
+                self._serve_task is not None and self._serve_task.cancelling()
+            ):  # Some call has cancelled all asyncio tasks.
+                _crash(error)
+            # Only `error` is deleted after this block. Under another name, the exception would keep the call's frames.
+            if running.is_terminated:
+                error = Terminated().with_traceback(error.__traceback__)
+            outcome, report = failure_of(error, handler)
+            self._detect_blocked_loop()
+            if running.is_terminated and running.was_blocked:
+                # Another call may have used up this call's time. Only an attempt in a process of its own can tell.
+                why = "the process that it shared with other calls was blocked"
+                outcome, report = Outcome.LOST, Report(error=error_info(SHARED_PROCESS_FAILED, why))
+            self._log.report_failure(report)
+        self._report_end(call, outcome, report, started_utc)
+
+    def _report_end(self, call: Call, outcome: Outcome, report: Report, started_utc: float) -> None:
+        del self._running[call.number]
+        self._flush_streams()
+        must_leave = self.is_exiting or self._has_abandoned_work
+        done = Done(call.number, outcome, started_utc, time.time(), encode_report(report), must_leave)
+        self._pool.send_results(framed(encode([done])))
+
+    async def _call(self, handler: Handler | None, running: RunningCall) -> Any:
+        if handler is None:
+            raise UnusableResult("NoHandler", f"this process has no handler for {running.call.type!r}")
+        if running.is_terminated:
+            raise Terminated
+        with entered_hooks(), self._fork_guard:
+            arguments, keywords = handler.parameters.bind(running.call.params)
+            value = await awaited(handler.function(*arguments, **keywords))
+        if running.is_terminated:  # The handler has caught the cancellation, and its work is not complete.
+            raise Terminated
+        return value
+
+    async def _report_periodically(self) -> None:
+        """While calls run, send their progress regularly, and ask to be replaced if the memory limit is exceeded."""
+        while await self._has_calls.wait():
+            await asyncio.sleep(REPORT_S)
+            self._detect_blocked_loop()
+            for fence, report in take_progress():
+                self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
+            if self._memory_bytes_max and _memory_bytes() > self._memory_bytes_max:
+                self._memory_bytes_max = 0  # Ask only once.
+                self._send_notice(RecycleRequested(is_urgent=False))
+            if not self._running:
+                self._has_calls.clear()
+
+    def _on_executor_done(self, waiting: asyncio.Future[Any]) -> None:
+        """Mark this process for replacement if a call was cancelled while it waited for `run_in_executor`.
+
+        The thread itself cannot be cancelled, and may occupy the executor for ever.
+        """
+        self._has_abandoned_work |= waiting.cancelled()
+
+    def _detect_blocked_loop(self) -> None:
+        """Mark all running calls as `was_blocked` if the event loop has stalled.
+
+        While calls run, this method is called at least every REPORT_S. So a much longer gap means a stall.
+        """
+        now = time.monotonic()
+        if now - self._loop_ran_at > BLOCKED_S:
+            for running in self._running.values():
+                running.was_blocked = True
+        self._loop_ran_at = now
+
+    def _flush_streams(self) -> None:
+        """Flush stdout and stderr. If a call has closed one of them, ask the pool to replace this process."""
+        was_closed = self._streams.are_closed
+        self._streams.flush()
+        if self._streams.are_closed and not was_closed:
+            self._send_notice(RecycleRequested(is_urgent=False))
+
+    def _send_notice(self, message: Control) -> None:
+        with contextlib.suppress(OSError):  # The pool is gone, which `_read_control` notices.
+            self._pool.send_notice(message)
+
+
+def _watch_executors(loop: asyncio.AbstractEventLoop, on_done: Callable[[asyncio.Future[Any]], None]) -> None:
+    """Add a callback to each future of `loop.run_in_executor`, on which `asyncio.to_thread` is built."""
+    run_in_executor = loop.run_in_executor
+
+    def watched(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+        waiting = run_in_executor(executor, func, *args)
+        waiting.add_done_callback(on_done)
+        return waiting
+
+    loop.run_in_executor = watched  # type: ignore[method-assign, assignment]
+
+
+def _exit_if_failed(making: asyncio.Task[None]) -> None:
+    """End the process if a call could not report its end."""
+    if not making.cancelled() and (error := making.exception()) is not None:
+        _crash(error)
+
+
+def _crash(error: BaseException) -> NoReturn:
+    """End the process at once. Its calls are then lost and run again, whereas a cancellation would fail them."""
+    with contextlib.suppress(OSError):
+        os.write(2, f"{error!r}\n".encode(errors="backslashreplace"))
+    os._exit(1)
+
+
+def _memory_bytes() -> int:
+    """The resident memory of this process."""
+    with open("/proc/self/statm", "rb") as file:
+        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -1,0 +1,54 @@
+"""Ends the children that a handler forks, so that none of them continues as a second handler process."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+
+from taskd.worker.runner.handlers.pool_connection import PoolConnection
+
+
+class ForkGuard:
+    """A forked child that leaves `with guard:` exits, as if the block were its whole program.
+
+    A process needs only one guard. Blocks may be nested, and may overlap.
+    """
+
+    def __init__(self, pool: PoolConnection) -> None:
+        self._pool = pool
+        self._is_child = False
+        os.register_at_fork(after_in_child=self._on_fork)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if not self._is_child:
+            return
+        code = 1
+        with contextlib.suppress(BaseException):  # The child may have closed its streams, and has to exit anyway.
+            code = _report_end(error)
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(code)
+
+    def _on_fork(self) -> None:
+        """Runs in each forked child: disconnect it from the pool, and let TERM end it as it ends any program."""
+        self._is_child = True
+        self._pool.close()
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def _report_end(error: BaseException | None) -> int:
+    """Print what Python prints when a program ends with this exception, and return its exit code."""
+    if error is None:
+        return 0
+    if not isinstance(error, SystemExit):
+        sys.excepthook(type(error), error, error.__traceback__)
+        return 1
+    if error.code is None or isinstance(error.code, int):
+        return (error.code or 0) % 256
+    sys.stderr.write(f"{error.code}\n")
+    return 1

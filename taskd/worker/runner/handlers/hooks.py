@@ -1,0 +1,55 @@
+"""What surrounds each call of a handler: the hooks of `@around_calls`, and the care for Django's connections."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from taskd.client.handler import django_support
+from taskd.client.handler.declaration import current, hooks
+
+
+def has_hooks() -> bool:
+    """Whether anything must run around each call: a hook of the application, or the cleanup for Django."""
+    return bool(hooks) or django_support.is_in_use()
+
+
+@contextmanager
+def entered_hooks() -> Iterator[None]:
+    """Run the block inside all hooks. An exception of the block is raised even if a hook catches it."""
+    failure: BaseException | None = None
+    with ExitStack() as stack:
+        for hook in hooks.values():
+            stack.enter_context(hook(current()))
+        try:
+            yield
+        except BaseException as error:
+            failure = error
+            raise
+    if failure is not None:
+        raise failure
+
+
+@contextmanager
+def fresh_connections() -> Iterator[None]:
+    """Close Django's old connections before and after a call that runs in this thread."""
+    if not django_support.is_in_use():
+        yield
+        return
+    django_support.close_old_connections()
+    try:
+        yield
+    finally:
+        django_support.close_old_connections()
+
+
+async def awaited(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Await an async handler, with database connections of its own if the application uses Django.
+
+    The frame of this function also marks where the handler's traceback starts.
+    """
+    if not django_support.is_in_use():
+        return await coroutine
+    async with django_support.own_connections():
+        return await coroutine

@@ -1,0 +1,169 @@
+"""Finds what a call has left running: child processes and asyncio tasks.
+
+If any of them has to end, the handler process is replaced. Otherwise a module could go on using a helper that is dead.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+import sys
+import time
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Any
+
+from taskd.worker.supervisor import process_tree
+
+if TYPE_CHECKING:
+    import asyncio
+
+SETTLE_S = 0.1  # Time for leftovers to end by themselves, such as an asyncio task that was cancelled but not awaited.
+SETTLE_POLL_S = 0.005
+CANCEL_S = 2.0  # Time for the `finally` blocks of cancelled asyncio tasks.
+NAMES_MAX = 5  # Names of leftovers that one warning lists.
+_LIBRARY_DIRECTORIES = frozenset({"site-packages", "dist-packages"})
+# These modules mark the helper processes that multiprocessing and joblib start once for each program.
+_HELPER_MODULES = (b"multiprocessing.resource_tracker", b"multiprocessing.forkserver", b"loky.backend.resource_tracker")
+
+
+class LeftoverProcesses:
+    """The processes that calls have started. Processes that exist at construction belong to the modules."""
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self._shim_pid = os.getppid()
+        self._kept = {self._pid, *self._children_and_orphans()}
+        self._reaped_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+
+    def names(self) -> list[str]:
+        """The names of the leftover processes that still run after SETTLE_S."""
+        if not self._may_exist():
+            return []
+        give_up_at = time.monotonic() + SETTLE_S
+        while (pids := self._find()) and time.monotonic() < give_up_at:
+            time.sleep(SETTLE_POLL_S)
+        return [process_tree.name_of(pid) for pid in pids]
+
+    def terminate(self) -> None:
+        """Send TERM to the leftover processes and their descendants."""
+        pids = self._find()
+        below = [descendant for pid in pids for descendant in process_tree.descendants(pid)]
+        process_tree.signal_groups(pids + below, signal.SIGTERM)
+
+    def _may_exist(self) -> bool:
+        """Whether this process has a child, or has reaped one since the last check, which may have left an orphan.
+
+        If not, there are no leftovers. This test is twenty times quicker than reading /proc.
+        """
+        try:
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        except ChildProcessError:
+            usage_before = self._reaped_usage
+            self._reaped_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+            return self._reaped_usage != usage_before
+        return True
+
+    def _find(self) -> list[int]:
+        """The pids of running leftovers. Workers and helpers of process pools are exempt, now and in later calls."""
+        pids = self._children_and_orphans() - self._kept
+        if not pids:
+            return []
+        self._kept |= pids & _pool_workers()
+        self._kept |= {pid for pid in pids if _is_helper(pid)}
+        return [pid for pid in pids - self._kept if process_tree.is_running(pid)]
+
+    def _children_and_orphans(self) -> set[int]:
+        """The children of this process and those of its shim, which adopts orphaned descendants."""
+        return {*process_tree.children(self._pid), *process_tree.children(self._shim_pid)}
+
+
+class LeftoverTasks:
+    """The tasks that async calls have started on this loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, handler_packages: set[str]) -> None:
+        """Code in `handler_packages` counts as the user's own, even if it is installed like a library."""
+        import asyncio  # noqa: PLC0415  # only for async handlers
+
+        self._asyncio = asyncio
+        self._loop = loop
+        self._handler_packages = handler_packages
+        self._kept: set[asyncio.Task[Any]] = set()
+
+    def find(self, *, has_failed: bool) -> set[asyncio.Task[Any]]:
+        """The tasks that still run after SETTLE_S, except those passed to `keep`."""
+        # Run the loop once: asyncio starts new tasks to close async generators that only the traceback held.
+        if has_failed:
+            self._loop.run_until_complete(self._asyncio.sleep(0))
+        if tasks := self._asyncio.all_tasks(self._loop) - self._kept:
+            self._wait(tasks, SETTLE_S)
+            return self._asyncio.all_tasks(self._loop) - self._kept
+        return tasks
+
+    def is_of_library(self, task: asyncio.Task[Any]) -> bool:
+        """Whether the coroutine of this task is code of an installed library, such as a connection pool."""
+        frame = getattr(task.get_coro(), "cr_frame", None)
+        if frame is None:  # The coroutine is compiled, for example with Cython.
+            return True
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        is_installed = not _LIBRARY_DIRECTORIES.isdisjoint(PurePath(frame.f_code.co_filename).parts)
+        return is_installed and package not in self._handler_packages
+
+    def keep(self, tasks: set[asyncio.Task[Any]]) -> None:
+        """Let these tasks continue during later calls."""
+        self._kept = {task for task in self._kept | tasks if not task.done()}
+
+    def cancel(self, tasks: set[asyncio.Task[Any]]) -> None:
+        """Cancel these tasks, and wait up to CANCEL_S for their end."""
+        for task in tasks:
+            task.cancel()
+        self._wait(tasks, CANCEL_S)
+
+    def _wait(self, tasks: set[asyncio.Task[Any]], timeout_s: float) -> None:
+        self._loop.run_until_complete(self._asyncio.wait(tasks, timeout=timeout_s))
+
+
+def processes_warning(names: list[str]) -> str:
+    """The warning for a call that left these processes running, which were then ended."""
+    return (
+        f"the handler left processes behind, which were ended together with its process: {_listed(names)}. "
+        "Wait for them in the handler, or start them when the module is imported"
+    )
+
+
+def tasks_warning(tasks: set[asyncio.Task[Any]], *, are_kept: bool) -> str:
+    """The warning for a call that left these asyncio tasks running."""
+    names = _listed([getattr(task.get_coro(), "__qualname__", task.get_name()) for task in tasks])
+    if are_kept:
+        return (
+            f"the handler left asyncio tasks of a library behind, which run only during later async calls: {names}. "
+            "That is normal for a connection pool. If they have work to do, await them"
+        )
+    return (
+        f"the handler left asyncio tasks behind, which were cancelled, and its process was replaced: {names}. "
+        "Await them, for example with asyncio.TaskGroup"
+    )
+
+
+def terminate_descendants() -> None:
+    """Send TERM to all descendants of this process. The shim kills any that survive."""
+    process_tree.signal_groups(process_tree.descendants(), signal.SIGTERM)
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(sorted(set(names))[:NAMES_MAX])
+
+
+def _pool_workers() -> set[int]:
+    """The workers of multiprocessing.Pool, ProcessPoolExecutor and joblib. Pools use the process class of a context,
+    never `multiprocessing.Process` itself."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is None:
+        return set()
+    return {child.pid for child in multiprocessing.active_children() if not isinstance(child, multiprocessing.Process)}
+
+
+def _is_helper(pid: int) -> bool:
+    """Whether this is a helper that multiprocessing or joblib starts once per program, such as a fork server."""
+    command_line = process_tree.command_line_of(pid)
+    return any(module in command_line for module in _HELPER_MODULES)

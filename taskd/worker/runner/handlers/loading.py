@@ -1,0 +1,60 @@
+"""The start of a handler process: loads the application's modules, and describes their handlers."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import os
+import sys
+from collections.abc import Callable
+
+from taskd.client.handler.declaration import Handler, LoadProblem, load
+from taskd.core.tasks.spec import encodable
+from taskd.protocol.messages import HandlerBackoff, HandlerInfo
+from taskd.worker.runner.handlers.leftovers import terminate_descendants
+from taskd.worker.runner.handlers.messages import Setup
+from taskd.worker.runner.handlers.task_log import lower_root_level
+
+
+def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[dict[str, Handler], list[LoadProblem]]:
+    """Prepare this process for the application, and import its modules. Returns the handlers and the problems.
+
+    `entering` is called with the name of each loading step, so that the pool knows which one crashed or hung.
+    """
+    # A deploy may switch a link to the next release. Later imports of this process must stay in its own release.
+    path = [os.path.realpath(directory) for directory in setup.path]
+    sys.path[:0] = path
+    if path:  # Applications look for files such as .env in their working directory.
+        with contextlib.suppress(OSError):
+            os.chdir(path[0])
+    # Hooks run in reverse order, so this hook runs after the hooks that stop helper processes gracefully.
+    atexit.register(terminate_descendants)
+    lower_root_level()
+    handlers, problems = load(setup.modules, setup.skipped, entering)
+    # The loaded objects live as long as the process, so the garbage collector can skip them.
+    gc.collect()
+    gc.freeze()
+    return handlers, [LoadProblem(*map(encodable, problem)) for problem in problems]
+
+
+def described(handlers: dict[str, Handler]) -> tuple[HandlerInfo, ...]:
+    """The descriptions of the handlers that the worker announces, sorted by type."""
+    return tuple(_info(handler) for _, handler in sorted(handlers.items()))
+
+
+def _info(handler: Handler) -> HandlerInfo:
+    backoff = None
+    if (given := handler.backoff) is not None:
+        backoff = HandlerBackoff(given["initial"], given["factor"], given["max"], given["jitter"])
+    return HandlerInfo(
+        handler.type,
+        handler.parameters.schema,
+        encodable(handler.summary),
+        encodable(handler.version),
+        handler.retries,
+        timeout_s=handler.timeout_s,
+        queue=handler.queue,
+        backoff=backoff,
+        concurrency=handler.concurrency,
+    )

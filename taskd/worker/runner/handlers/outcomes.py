@@ -1,0 +1,116 @@
+"""Turns what a handler has returned or raised into the report of its attempt."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from taskd.client.handler import declaration as declaring
+from taskd.client.handler import hints
+from taskd.client.handler.declaration import Handler, Retry
+from taskd.client.handler.hints import InvalidParams
+from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Outcome, Report, error_info
+from taskd.util.formats.json_form import class_name, to_json
+
+FRAMES_MAX = 100  # A traceback keeps only its last frames.
+_OWN_DIRECTORY = __file__.rpartition("/")[0]
+_OWN_FILES = (declaring.__file__, hints.__file__)  # With those in _OWN_DIRECTORY, these files call the handler's code.
+
+
+class Terminated(BaseException):
+    """Raised inside a handler whose task was cancelled or has timed out."""
+
+    def __str__(self) -> str:
+        return "the handler was interrupted at this point"
+
+
+class UnusableResult(Exception):
+    """The value that a handler has returned cannot be the result of its task."""
+
+    def __init__(self, kind: str, problem: str) -> None:
+        super().__init__(problem)
+        self.report = Report(error=error_info(kind, problem))
+
+
+def result_json(value: Any) -> bytes:
+    """Encode a handler's return value as JSON. Raises UnusableResult if that fails or the JSON is too large."""
+    try:
+        result = to_json(value, "result", is_result=True)
+    except Exception as error:  # Encoding can run code of the returned object.
+        problem = f"the handler returned {class_name(type(value))}, which cannot be sent: {_text_of(error)}"
+        raise UnusableResult(type(error).__name__, problem) from None
+    return within_limit(result)
+
+
+def within_limit(result: bytes) -> bytes:
+    """Return `result` unchanged, or raise UnusableResult if it is too large."""
+    if len(result) > RESULT_BYTES_MAX:
+        problem = f"the handler returned {len(result)} bytes of JSON; {RESULT_BYTES_MAX} are allowed"
+        raise UnusableResult("ResultTooLarge", problem)
+    return result
+
+
+def failure_of(error: BaseException, handler: Handler | None) -> tuple[Outcome, Report]:
+    """The outcome and the report of a call that has raised this error. The caller adds the output.
+
+    `Retry` sets the delay of the next attempt. An error that the handler's `retry_on` does not cover is final.
+    """
+    report = error.report if isinstance(error, UnusableResult) else Report(error=error_of(error))
+    if isinstance(error, Terminated):
+        return Outcome.SIGNAL, replace(report, signal=signal.SIGTERM)
+    causes = list(_ungrouped(error))
+    if retries := [cause for cause in causes if isinstance(cause, Retry)]:
+        return Outcome.EXCEPTION, replace(report, retry_after_s=retries[0].after_s)
+    retry_on = handler.retry_on if handler is not None else None
+    is_final = retry_on is not None and not any(isinstance(cause, retry_on) for cause in causes)
+    return Outcome.EXCEPTION, replace(report, is_final=is_final)
+
+
+def asks_to_exit(error: BaseException) -> bool:
+    """Whether a handler has called `sys.exit`. It may have left its process in a state that no later call expects."""
+    return any(isinstance(cause, SystemExit) for cause in _ungrouped(error))
+
+
+def _ungrouped(error: BaseException) -> Iterator[BaseException]:
+    """An exception and all that it contains, such as the errors of an `asyncio.TaskGroup`."""
+    pending = [error]  # No recursion, because groups can be nested to any depth.
+    while pending:
+        yield (found := pending.pop())
+        if isinstance(found, BaseExceptionGroup):
+            pending += reversed(found.exceptions)
+
+
+def error_of(error: BaseException) -> ErrorInfo:
+    """Describe an exception for a report. InvalidParams gets no traceback, because the handler has not run."""
+    traceback = "" if isinstance(error, InvalidParams) else _traceback_of(error)
+    return error_info(type(error).__name__, _text_of(error), traceback)
+
+
+def _traceback_of(error: BaseException) -> str:
+    """The traceback from the handler's first frame on.
+
+    Frames up to our last frame, such as the event loop's, are cut.
+    """
+    import traceback  # noqa: PLC0415  # Most processes never need it.
+
+    frames = frame = error.__traceback__
+    while frame is not None:
+        code = frame.tb_frame.f_code
+        is_taskd_frame = code.co_filename in _OWN_FILES or code.co_filename.startswith(_OWN_DIRECTORY)
+        if is_taskd_frame and code.co_name != "_on_term":  # That signal handler runs below the handler's frames.
+            frames = frame.tb_next
+        frame = frame.tb_next
+    try:
+        return "".join(traceback.format_exception(type(error), error, frames, limit=-FRAMES_MAX))
+    except Exception:  # The user's exception cannot be formatted.
+        return ""
+
+
+def _text_of(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:
+        return "(the error cannot be shown)"

@@ -1,0 +1,552 @@
+"""Runs handlers (the user's Python functions) in a pool of persistent processes, never in the daemon.
+
+Each process makes one call at a time. Further calls are queued inside the processes, so that short calls follow each
+other without waking the daemon. If a call turns out to be long while another process is idle, the pool takes the queued
+calls back. When a process dies, only its current call loses an attempt: finished results are in shared memory
+(shared_memory.py), queued calls go to other processes, and a new process is started.
+
+The outcome of a call whose handler misbehaves:
+- It raises, or returns a value that is not JSON: `exception`.
+- It raises SystemExit: `exception`. The process exits, and its queued calls go to other processes.
+- It calls `os._exit`: `exit_nonzero`.
+- It crashes the process: `signal`, with the traceback in stderr.
+- It exceeds its `--memory`: `oom`.
+- It does not end: TERM interrupts or cancels the call, and then the process exits. KILL ends the process at once.
+- It blocks the process between two calls: the process is replaced, and its queued calls go to other processes.
+- It leaves something running: see leftovers.py.
+
+Calls of handlers with a `concurrency` have processes of their own: see concurrent_calls.py.
+
+To *give back* a call is to end its attempt as PREEMPTED before it has started, which uses no retry. The *offered*
+handlers are those that the worker announces to the leader. child.py explains `outstanding` and `page`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import time
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from functools import partial
+from heapq import heapify, heapreplace
+
+from msgspec.structs import replace
+
+from taskd.client.handler.declaration import LoadProblem
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import MEMORY_FULL, Outcome, Report, error_info
+from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, HandlerInfo
+from taskd.worker.runner.base import (
+    STARTED_AFTER_S,
+    EndBuffer,
+    OnProgress,
+    WorkerContext,
+    ended,
+    handler_environment,
+    not_started,
+    say,
+)
+from taskd.worker.runner.handlers.child import Child, ChildOwner, OutputReader, memory_limit
+from taskd.worker.runner.handlers.concurrent_calls import ConcurrentCalls
+from taskd.worker.runner.handlers.messages import Done, ProgressReported, Ready, Setup
+from taskd.worker.runner.handlers.process_manager import ProcessManager, end_of, status_words
+from taskd.worker.runner.handlers.worker_log import HandlerLog
+from taskd.worker.runner.output.output import POLL_S_MAX
+from taskd.worker.runner.output.retention import Stream
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
+from taskd.worker.supervisor.shim_messages import out_of_memory
+
+CHECK_S = STARTED_AFTER_S  # Interval between checks of busy processes.
+STUCK_S = 0.05  # Queued calls should not wait behind a call that has run for this long.
+STUCK_LOAD = 1000  # When a process is chosen, a stuck call counts as this many calls.
+UNANSWERED_S = 5.0  # A process is killed if it neither starts nor gives back a call that has to end at once.
+START_SHARE_MAX = 0.01
+# Time limits for one loading step, such as the import of a module. A step that exceeds the first limit is skipped until
+# the other handlers are available. Then it is tried again with the second limit.
+LOAD_S_FIRST = 10.0
+LOAD_S_MAX = 60.0
+
+
+class HandlerPool:
+    """The handlers of one worker; see `TaskRunner`. No handlers are available before `load`.
+
+    Each process puts the directories of `path` at the front of `sys.path`, and imports `modules`. A process is replaced
+    when it uses more than `memory_max` bytes (0: no limit). It is also replaced after `calls_max` calls, but only once
+    its start-up took at most `start_share_max` of its life. So replacement stays cheap for short calls.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        on_progress: OnProgress,
+        supervisor: SupervisorClient,
+        *,
+        processes: int,
+        modules: Sequence[str] = (),
+        path: Sequence[str] = (),
+        calls_max: int = 10_000,
+        memory_max: int = 1 << 30,
+        start_share_max: float = START_SHARE_MAX,
+    ) -> None:
+        self._context = context
+        self._on_progress = on_progress
+        self._end_buffer = EndBuffer(on_progress)
+        self._supervisor = supervisor
+        setup = Setup(tuple(modules), tuple(path), (), calls_max, memory_max, start_share_max)
+        self._process_manager = ProcessManager(partial(self._start_child, self), setup, processes)
+        self._concurrent = ConcurrentCalls(
+            self._start_child, setup, on_progress, self._end_buffer, self._handle_unusable_processes
+        )
+        self._log = HandlerLog()
+        self._load_lock = asyncio.Lock()
+        self._wanted_setup: Setup | None = None  # for the next reload
+        self._on_handlers_changed: Callable[[], object] = lambda: None
+        self._offered_handlers: tuple[HandlerInfo, ...] = ()
+        self._children_started = 0
+        self._waiting_calls: list[Begin] = []  # calls that wait until a process is ready
+        # Calls that were sent to a process and must not start in another. True: the call is to be killed.
+        self._interrupted_calls: dict[AttemptKey, bool] = {}
+        self._monitor_timer: asyncio.TimerHandle | None = None
+        self._is_loading = True
+        self._is_stopping = False  # True: no more calls start.
+        self._is_closing = False
+
+    @property
+    def handlers(self) -> tuple[HandlerInfo, ...]:
+        """The handlers that the processes can run."""
+        return self._offered_handlers
+
+    @property
+    def problems(self) -> tuple[LoadProblem, ...]:
+        """What could not be loaded, and why. These problems are also logged."""
+        return tuple(self._process_manager.problems)
+
+    @property
+    def broken_code(self) -> tuple[LoadProblem, ...]:
+        """Why the modules on disk cannot be used, although earlier ones were loaded."""
+        return tuple(self._process_manager.broken_code or self._concurrent.processes.broken_code)
+
+    async def open(self) -> None:
+        """Get ready to load. Raises OSError."""
+        self._loop = asyncio.get_running_loop()
+        self._environment = handler_environment() | {"TASKD_SOCKET": self._context.socket}
+
+    async def load(self, on_loaded: Callable[[], object]) -> None:
+        """Load the modules in handler processes. Modules that cannot be loaded are skipped and logged.
+
+        From now on, `on_loaded` is called whenever `handlers` has changed.
+        """
+        self._on_handlers_changed = on_loaded
+        async with self._load_lock:
+            await self._load()
+        self._is_loading = False
+        self._handle_unusable_processes()
+
+    async def _load(self) -> None:
+        """Load the modules with a short time limit per step, and again with a long one if a step was too slow.
+
+        So one slow import does not keep the other handlers from being offered.
+        """
+        is_complete = False
+        logged = self.problems
+        for step_s in (LOAD_S_FIRST, LOAD_S_MAX):
+            try:
+                is_complete = await self._process_manager.load(step_s)
+            except OSError as error:
+                self._process_manager.problems.append(LoadProblem("handler processes cannot be started", str(error)))
+            # Log new problems, except after a slow first try without modules in the settings. The usual cause of
+            # that is a slow machine.
+            if is_complete or step_s == LOAD_S_MAX or self._process_manager.setup.modules:
+                for problem in self.problems:
+                    if problem not in logged:
+                        say(logging.ERROR, "handlers are missing", reason=str(problem))
+                logged = self.problems
+            if self._process_manager.handlers != self._offered_handlers:
+                self._offer_loaded_handlers()
+            if is_complete:
+                return
+
+    async def reload(self, modules: Sequence[str], path: Sequence[str]) -> None:
+        """Load the modules again, in new processes. Calls that have started finish in the old processes.
+
+        If the new code cannot be loaded, the old processes stay, and `broken_code` says why.
+        """
+        self._wanted_setup = replace(self._process_manager.setup, modules=tuple(modules), path=tuple(path), skipped=())
+        async with self._load_lock:
+            setup = self._wanted_setup
+            self._wanted_setup = None
+            if setup is None:
+                return  # Another reload has loaded the newest setup while this one waited for the lock.
+            is_loaded, is_concurrent_loaded = await asyncio.gather(
+                self._process_manager.reload(setup, LOAD_S_MAX), self._concurrent.reload(setup, LOAD_S_MAX)
+            )
+            if is_loaded:
+                self._offer_loaded_handlers(is_concurrent_loaded=is_concurrent_loaded)
+                if self.handlers:
+                    say(logging.INFO, "handlers reloaded", handlers=len(self.handlers))
+            for problem in self.problems:
+                say(logging.ERROR, "handlers are missing", reason=str(problem))
+            for problem in self.broken_code:
+                say(logging.ERROR, "the new code of handlers cannot be loaded; the old code stays", reason=str(problem))
+
+    def _offer_loaded_handlers(self, *, is_concurrent_loaded: bool = False) -> None:
+        """Offer the newly loaded handlers, and route waiting concurrent calls again according to them."""
+        waiting = self._concurrent.use(self._process_manager, is_reloaded=is_concurrent_loaded)
+        self._update_offer()
+        if waiting:
+            self.start(waiting)
+
+    def _update_offer(self) -> None:
+        """Update `handlers` to those that a process can run now, and announce any change.
+
+        Tasks of the other handlers then wait for the code to be fixed, instead of failing here.
+        """
+        handlers = self._process_manager.handlers
+        if self._process_manager.lacks_code:
+            handlers = ()
+        elif self._concurrent.processes.lacks_code:
+            handlers = tuple(info for info in handlers if info.concurrency == 1)
+        if handlers != self._offered_handlers:
+            self._offered_handlers = handlers
+            self._on_handlers_changed()
+
+    def stop_starting(self) -> None:
+        """Give back all calls that have not started, now and later. Running calls continue."""
+        self._is_stopping = True
+        self.give_back()
+        for child in self._process_manager.children:
+            if child.outstanding:
+                child.take_back()
+
+    def give_back(self) -> None:
+        """Give back the calls that wait for a process to start."""
+        waiting = self._waiting_calls + self._concurrent.take_waiting()
+        self._waiting_calls = []
+        for begin in waiting:
+            self._end_unstarted(begin)
+
+    def try_again(self) -> None:
+        """Start the missing processes now, because the machine works again."""
+        self._process_manager.try_again()
+        self._concurrent.processes.try_again()
+
+    async def close(self) -> None:
+        """Kill the calls that still run, report their ends, and release all resources."""
+        self._is_closing = True
+        self.stop_starting()
+        await asyncio.gather(self._process_manager.close(), self._concurrent.processes.close())
+        # These processes were killed, but the kernel has not ended them.
+        for child in (*self._process_manager.children, *self._concurrent.processes.children):
+            for begin in child.outstanding.values():
+                problem = error_info("Unkillable", f"process {child.pid} was killed but has not exited")
+                self._end_buffer.add(ended(begin.key, Outcome.SIGNAL, Report(signal=signal.SIGKILL, error=problem)))
+        if self._monitor_timer is not None:
+            self._monitor_timer.cancel()
+        self._end_buffer.close()
+
+    # -- Calls ---------------------------------------------------------------------------------------------------------
+
+    def start(self, begins: list[Begin]) -> None:
+        """Queue these calls in the least loaded processes. An attempt is reported as started only when it runs."""
+        if self._is_stopping:
+            for begin in begins:
+                self._end_unstarted(begin)
+            return
+        if self._concurrent.types:
+            begins = self._start_concurrent(begins)
+        children = [child for child in self._process_manager.children if child.takes_calls]
+        if not children:
+            self._waiting_calls += begins
+            self._handle_unusable_processes()
+            return
+        if self._monitor_timer is None:
+            self._monitor_timer = self._loop.call_later(CHECK_S, self._monitor_calls)
+
+        batches: dict[Child, list[Begin]] = {child: [] for child in children}
+        # A heap with the least loaded process first. The index only breaks ties.
+        loads = [
+            (len(child.outstanding) + (STUCK_LOAD if child.is_stuck else 0), index, batches[child])
+            for index, child in enumerate(children)
+        ]
+        heapify(loads)
+        for begin in begins:
+            load, index, batch = loads[0]
+            batch.append(begin)
+            heapreplace(loads, (load + 1, index, batch))
+        for child, batch in batches.items():
+            if batch:
+                child.send(batch)
+
+    def _start_concurrent(self, begins: list[Begin]) -> list[Begin]:
+        """Start the calls that can share a process, and return the others."""
+        self._concurrent.start([begin for begin in begins if self._concurrent.takes(begin.spec)])
+        return [begin for begin in begins if not self._concurrent.takes(begin.spec)]
+
+    async def stream_output(
+        self, task_id: bytes, attempt: int, stream: Stream, offset: int, *, follow: bool
+    ) -> AsyncGenerator[tuple[int, bytes], None]:
+        """The output of a running call, in the form of `Output.stream`. There are no pairs for any other attempt."""
+        read = self._find_output(task_id, attempt, stream) or self._concurrent.find_output(task_id, attempt)
+        if read is None:
+            return
+        if offset < 0:
+            offset = max(0, _size_of(read) + offset)
+        yield offset, b""
+        while (found := read(offset)) is not None:
+            start, data = found
+            if data:
+                yield start, data
+                offset = start + len(data)
+            elif follow:
+                await asyncio.sleep(POLL_S_MAX)
+            else:
+                return
+
+    def _find_output(self, task_id: bytes, attempt: int, stream: Stream) -> OutputReader | None:
+        """A reader for the output of this attempt, or None if no process is running it."""
+        for child in self._process_manager.children:
+            number = child.page.last_started
+            begin = child.outstanding.get(number)
+            if begin is not None and (begin.key.task_id, begin.key.number) == (task_id, attempt):
+                return partial(child.read_output, number, stream)
+        return None
+
+    def take_back(self, keys: Collection[AttemptKey]) -> None:
+        """Give back those of these calls that are still queued. A call that has started continues."""
+        for child in self._process_manager.children:
+            found = [begin.key for begin in child.outstanding.values() if begin.key in keys]
+            for key in found:
+                self._interrupted_calls.setdefault(key, False)
+            if found:
+                child.take_back()
+        for begin in self._waiting_calls:
+            if begin.key in keys:
+                self._end_unstarted(begin)
+        self._waiting_calls = [begin for begin in self._waiting_calls if begin.key not in keys]
+
+    def terminate(self, key: AttemptKey) -> None:
+        """Interrupt a call. A queued call is dropped."""
+        self._interrupt(key, by_force=False)
+
+    def kill(self, key: AttemptKey) -> None:
+        """Kill the process of a call, with its descendants. A queued call is dropped."""
+        self._interrupt(key, by_force=True)
+
+    def _interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
+        """Stop a call wherever it is: in a shared process, in an ordinary one, or still waiting for a process.
+
+        `by_force` kills an ordinary process only if it is running this call, or ignores the request to drop it.
+        """
+        self._concurrent.interrupt(key, by_force=by_force)
+        for child in self._process_manager.children:
+            for number, begin in child.outstanding.items():
+                if begin.key == key:
+                    self._interrupted_calls[key] = by_force or self._interrupted_calls.get(key, False)
+                    if by_force and (child.page.last_started == number or child.has_ignored(number, UNANSWERED_S)):
+                        child.kill(number)
+                    else:  # The call may start before this message arrives, so `_monitor_calls` tries again.
+                        child.terminate(number)
+                    return
+        for begin in self._waiting_calls:
+            if begin.key == key:
+                self._waiting_calls.remove(begin)
+                self._end_unstarted(begin)
+                return
+
+    def _start_again(self, begins: list[Begin]) -> None:
+        """Queue calls again that a process has returned, or had not started when it died."""
+        wanted: list[Begin] = []
+        for begin in begins:
+            if begin.key in self._interrupted_calls:
+                self._end_unstarted(begin)
+            else:
+                wanted.append(begin)
+        if wanted:
+            self.start(wanted)
+
+    def _start_waiting(self) -> None:
+        if self._waiting_calls:
+            begins = self._waiting_calls
+            self._waiting_calls = []
+            self.start(begins)
+
+    # -- Events of processes -------------------------------------------------------------------------------------------
+
+    def on_done(self, child: Child, done: list[Done]) -> None:
+        """Report the ends of these calls, except those that were already reported."""
+        child.has_started_well = True
+        outstanding = child.outstanding
+        add_end = self._end_buffer.add
+        unwanted = self._interrupted_calls
+        for call in done:
+            begin = outstanding.pop(call.number, None)
+            if begin is not None:
+                if unwanted:
+                    unwanted.pop(begin.key, None)
+                add_end(AttemptEnded(begin.key, call.outcome, call.started_utc, call.ended_utc, call.report))
+        if child.is_leaving and not outstanding:
+            child.leave()  # Start the time limit for its exit.
+
+    def on_ready(self, child: Child, ready: Ready) -> None:
+        """Start the waiting calls, now that a process has loaded its modules."""
+        self._process_manager.on_ready(child, ready)
+        if not self._load_lock.locked():
+            self._handle_unusable_processes()
+        self._start_waiting()
+
+    def on_taken(self, child: Child, begins: list[Begin]) -> None:
+        """Distribute the calls again that a process has returned unstarted."""
+        self._start_again(begins)
+        if child.is_leaving and not child.outstanding:
+            child.leave()  # Start the time limit for its exit.
+
+    def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
+        """A process wants to be replaced."""
+        self._process_manager.on_recycle_requested(child, is_urgent)
+
+    def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
+        """Pass on the progress of a call, unless that call has ended meanwhile."""
+        begin = child.outstanding.get(child.page.last_started)
+        if begin is not None and begin.key.fence == message.fence:
+            self._on_progress([AttemptStarted(begin.key, child.page.started_utc, message.own_progress)], [])
+
+    def on_exit(self, child: Child) -> None:
+        """A process is gone. Its current call ends, and its queued calls go to other processes."""
+        begun = child.page.last_started
+        culprit = child.outstanding.pop(begun, None)
+        if culprit is not None:
+            child.has_started_well = True  # The call ended the process, so this is not a failed start.
+            self._interrupted_calls.pop(culprit.key, None)
+            self._end_buffer.add(self._ended_with_process(child, begun, culprit))
+        elif child.has_hung:
+            pass  # This is already logged.
+        elif child.is_leaving and child.status in (-signal.SIGALRM, -signal.SIGKILL):
+            reason = "a thread that is not a daemon, an atexit hook or a call did not end"
+            say(logging.INFO, "a handler process was killed at its exit", process=child.pid, reason=reason)
+        elif child.status != 0 and child.is_ready and not self._is_closing:
+            say(logging.WARNING, "an idle handler process has ended", process=child.pid, reason=end_of(child))
+        self._process_manager.on_exit(child)
+        for number in [number for number in child.outstanding if number < begun]:
+            # This call may have run, and its result was lost on the way. So the attempt must not start again.
+            begin = child.outstanding.pop(number)
+            self._interrupted_calls.pop(begin.key, None)
+            lost = error_info("ProcessEnded", "the process that ran the handler died before its result had arrived")
+            self._end_buffer.add(ended(begin.key, Outcome.LOST, Report(error=lost)))
+        begins = list(child.outstanding.values())
+        child.outstanding.clear()
+        if begins:
+            self._start_again(begins)
+        self._handle_unusable_processes()
+
+    # -- Ends ----------------------------------------------------------------------------------------------------------
+
+    def _ended_with_process(self, child: Child, number: int, begin: Begin) -> AttemptEnded:
+        """The end of the call that a process was making when it died.
+
+        A kill that was meant for the previous call, or for that call's memory limit, can arrive late. This call is not
+        at fault then, and counts as lost.
+        """
+        written = child.written()._asdict()
+        started_utc = child.page.started_utc
+        outcome = child.outcome
+        error = child.report.error
+        is_for_other_call = child.killed_for not in (None, number) and not self._is_closing
+        is_for_limit = outcome is Outcome.OOM and (error is None or error.type != MEMORY_FULL)
+        is_for_other_limit = is_for_limit and error != out_of_memory(memory_limit(begin.spec))
+        if is_for_other_call or is_for_other_limit:
+            lost = error_info("ProcessKilled", "its process was killed while taskd was stopping another call")
+            return ended(begin.key, Outcome.LOST, Report(error=lost, **written), started_utc)
+        if outcome is Outcome.OK:
+            outcome = Outcome.EXIT_NONZERO  # The exit code is 0, but the handler did not return.
+        if outcome not in (Outcome.LOST, Outcome.OOM):
+            error = error_info("ProcessEnded", f"the process that ran the handler died: {status_words(child.status)}")
+        report = Report(exit_code=child.report.exit_code, signal=child.report.signal, error=error, **written)
+        return ended(begin.key, outcome, report, started_utc)
+
+    def _end_unstarted(self, begin: Begin) -> None:
+        """Give back a call that has not started."""
+        self._interrupted_calls.pop(begin.key, None)
+        self._end_buffer.add(ended(begin.key, Outcome.PREEMPTED, Report()))
+
+    def _handle_unusable_processes(self) -> None:
+        """Update the offered handlers, and end the waiting calls for which no process will become ready.
+
+        They are given back if the code on disk is broken. They fail if there are no handlers, or if processes keep
+        failing to start. While the processes work, nothing happens.
+        """
+        if not self._is_loading:
+            self._update_offer()
+        if self._process_manager.lacks_code or self._concurrent.processes.lacks_code:
+            self.give_back()
+            return
+        if self._concurrent.processes.is_crash_looping:
+            for begin in self._concurrent.take_waiting():
+                self._end_buffer.add(
+                    not_started(begin.key, error_info("NoHandler", self._concurrent.processes.last_failure))
+                )
+        if not self._process_manager.handlers:
+            if self._is_loading:
+                return
+            why = "this worker has no handlers"
+        elif self._process_manager.is_crash_looping:
+            why = self._process_manager.last_failure
+        else:
+            return
+        kind = MACHINE_ERROR if self._process_manager.is_machine_at_fault else "NoHandler"
+        waiting = self._waiting_calls
+        self._waiting_calls = []
+        for begin in waiting:
+            self._end_buffer.add(not_started(begin.key, error_info(kind, why)))
+
+    # -- Monitoring ----------------------------------------------------------------------------------------------------
+
+    def _monitor_calls(self) -> None:
+        """Runs periodically while processes have calls.
+
+        Reports started calls, checks memory limits, takes back calls that wait behind a long call, and repeats kills.
+        """
+        has_idle_process = any(child.takes_calls and not child.outstanding for child in self._process_manager.children)
+        started: list[AttemptStarted] = []
+        has_calls = False
+        for child in self._process_manager.children:
+            number = child.page.last_started
+            begin = child.outstanding.get(number)
+            has_calls |= bool(child.outstanding)
+            child.is_stuck = False
+            if begin is None:
+                continue  # No call is running in this process.
+            began_utc = child.page.started_utc
+            running_s = time.time() - began_utc
+            # The start may lie in the future, after a step of the clock. The time limit must apply all the same.
+            has_just_started = 0 <= running_s < STARTED_AFTER_S
+            if number != child.reported_as_started and not has_just_started:
+                child.reported_as_started = number
+                started.append(AttemptStarted(begin.key, began_utc))
+            if limit_bytes := memory_limit(begin.spec):
+                child.check_memory(limit_bytes, running_s)
+            if running_s >= STUCK_S:
+                child.is_stuck = True
+                if has_idle_process and len(child.outstanding) > 1:
+                    child.take_back()
+
+        for key, by_force in tuple(self._interrupted_calls.items()):
+            if by_force:
+                self.kill(key)
+        self._monitor_timer = self._loop.call_later(CHECK_S, self._monitor_calls) if has_calls else None
+        if started:
+            self._on_progress(started, [])
+
+    def _start_child(self, owner: ChildOwner, setup: Setup) -> Child:
+        self._children_started += 1
+        mark = f"{self._context.worker}.{self._children_started}"
+        return Child(owner, self._supervisor, self._environment, mark, setup, log=self._log)
+
+
+def _size_of(read: OutputReader) -> int:
+    """The size of a call's output so far, found by reading it to its end."""
+    size = 0
+    while (found := read(size)) is not None and found[1]:
+        size = found[0] + len(found[1])
+    return size

@@ -1,0 +1,381 @@
+"""Keeps the right number of handler processes: starts them, recycles them, and backs off after failed starts.
+
+The *loader* is the process that imports the modules first, to find out which handlers exist. A *step* is one part of
+loading, such as the import of one module. A process is *proved* if its exit does not count as a failed start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import signal
+import time
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from taskd.client.handler.declaration import LoadProblem
+from taskd.protocol.messages import HandlerInfo
+from taskd.worker.runner.base import say
+from taskd.worker.runner.handlers.child import Child
+from taskd.worker.runner.handlers.messages import Ready, Setup
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
+
+SKIPPED_MAX = 100  # Loading is given up after this many skipped steps.
+BACKOFF_S_MIN = 0.1  # The shortest pause after a process has failed to start.
+BACKOFF_S_MAX = 30.0
+FAILURES_MAX = 3  # After this many failed starts in a row, waiting calls fail.
+PROVED_S = 10.0  # A start counts as successful if the process lived this long, or completed a call.
+LEAVE_S_MAX = 2.0  # Time for the exit hooks of idle processes when the pool closes.
+CLOSE_S_MAX = 15.0
+# A process that is not ready after this time is replaced. The time doubles with each try, because many processes that
+# start together on a busy machine may need more.
+START_S_FIRST = 60.0
+START_S_MAX = 480.0
+LOAD_AGAIN_S = 2.0  # Retry interval while the machine cannot start the process that loads the modules.
+
+
+class ProcessManager:
+    """The processes of a pool. `start_child` starts one, and may raise OSError."""
+
+    def __init__(self, start_child: Callable[[Setup], Child], setup: Setup, count: int) -> None:
+        self.children: list[Child] = []
+        self.handlers: tuple[HandlerInfo, ...] = ()
+        self.problems: list[LoadProblem] = []  # what could not be loaded, and why
+        self._timeout_problems: set[LoadProblem] = set()  # the problems that a longer time limit may solve
+        self.last_failure = ""  # why the last start failed
+        self.is_machine_at_fault = False  # whether the machine caused that failure
+        # Why the modules on disk cannot replace those that the processes have loaded. Empty if they can.
+        self.broken_code: list[LoadProblem] = []
+        self.setup = setup
+        self._start_child = start_child
+        self._crashing_steps: tuple[str, ...] = ()  # steps of loading that end the process
+        self._loader: Child | None = None  # the process that finds out which handlers exist
+        self._reloaded_at: float | None = None  # monotonic: when the last reload began
+        self._wanted_count = count
+        self._start_timeout_s = START_S_FIRST
+        self._start_timers: dict[Child, asyncio.TimerHandle] = {}  # of processes that are not ready yet
+        self._failed_start_count = 0  # failed starts in a row
+        self._is_respawn_enabled = (
+            False  # Whether missing processes are started. False before loading and after `close`.
+        )
+        self._respawn_timer: asyncio.Handle | None = None
+        self._children_changed = asyncio.Event()
+
+    @property
+    def is_crash_looping(self) -> bool:
+        """Whether no process takes calls, and starting one has failed again and again."""
+        return self._failed_start_count >= FAILURES_MAX and not any(child.takes_calls for child in self.children)
+
+    @property
+    def lacks_code(self) -> bool:
+        """Whether no process takes calls, and new ones cannot import the handlers."""
+        return bool(self.broken_code) and not any(child.takes_calls for child in self.children)
+
+    # -- Opening and closing -------------------------------------------------------------------------------------------
+
+    async def load(self, step_s: float) -> bool:
+        """Load all modules in one process to find the handlers. Then replace the other processes with new ones.
+
+        A loading step that ends the process is skipped from now on. A step that takes longer than `step_s` seconds is
+        skipped in this call only. Returns True if no step was too slow. Raises OSError.
+        """
+        self._loop = asyncio.get_running_loop()
+        slow_steps: tuple[str, ...] = ()
+        # Slow steps get another try.
+        self.problems = [problem for problem in self.problems if problem not in self._timeout_problems]
+        while True:
+            skipped = (*self._crashing_steps, *slow_steps)
+            self._loader = child = self._start_child(msgspec.structs.replace(self.setup, skipped=skipped))
+            self.children.append(child)
+            is_in_time = await self._wait_for_loading(child, step_s)
+            if self._loader is None:  # `on_ready` has taken the loader's handlers.
+                break
+
+            child.kill()
+            await self._wait_until(CLOSE_S_MAX, partial(self._is_ready_or_gone, child))
+            self._loader = None
+            if _is_machine_at_fault(child):  # The modules are not the cause.
+                await asyncio.sleep(LOAD_AGAIN_S)
+                continue
+
+            failed_step = child.step
+            self.problems.append(_why_not_loaded(child, None if is_in_time else step_s))
+            if not is_in_time:
+                self._timeout_problems.add(self.problems[-1])
+            can_skip_step = failed_step and failed_step not in skipped and len(skipped) < SKIPPED_MAX
+            if not can_skip_step:
+                break
+            if is_in_time:
+                self._crashing_steps += (failed_step,)
+            else:
+                slow_steps += (failed_step,)
+            if self._is_respawn_enabled and {*self._crashing_steps, *slow_steps} == {*self.setup.skipped}:
+                break  # The running processes already skip exactly these steps.
+        if not self.handlers:
+            await self.close()  # Without handlers, processes would only waste memory.
+        return is_in_time and not slow_steps
+
+    async def reload(self, setup: Setup, step_s: float) -> bool:
+        """Load the modules again in a new process, and let that replace the others when their calls have ended.
+
+        Returns False, and sets `broken_code`, if the new process has problems that the old ones do not have.
+        """
+        self._loop = asyncio.get_running_loop()
+        self._reloaded_at = time.monotonic()
+        try:
+            self._loader = child = self._start_child(setup)
+        except OSError as error:
+            self.broken_code = [LoadProblem("handler processes cannot be started", str(error))]
+            return False
+        self.children.append(child)
+        is_in_time = await self._wait_for_loading(child, step_s)
+        if self._loader is not None:  # It has died or is too slow, because `on_ready` clears this.
+            child.kill()
+            await self._wait_until(CLOSE_S_MAX, lambda: child not in self.children)
+            self._loader = None
+            self.broken_code = [_why_not_loaded(child, None if is_in_time else step_s)]
+        if not self.handlers:
+            await self.close()
+        return not self.broken_code
+
+    def replace_all(self, setup: Setup, loaded: ProcessManager, *, count: int) -> None:
+        """Replace all processes with `count` new ones, for the handlers that the manager `loaded` has found."""
+        self._loop = asyncio.get_running_loop()
+        self.handlers = loaded.handlers
+        self.problems = list(loaded.problems)
+        self.broken_code = []
+        self._wanted_count = count
+        self._replace_others(setup, None)
+
+    def keep_at_least(self, count: int) -> None:
+        """Raise the wanted number of processes to `count`, and start the missing ones."""
+        self._wanted_count = max(self._wanted_count, count)
+        self._start_missing()
+
+    def retire(self, child: Child) -> None:
+        """End a process, and keep one process less."""
+        self._wanted_count = max(1, self._wanted_count - 1)
+        child.has_started_well = True
+        child.leave()
+
+    async def close(self) -> None:
+        """Let idle processes exit, and kill the others. Returns when all are gone, or after a time limit."""
+        self._is_respawn_enabled = False
+        if self._respawn_timer is not None:
+            self._respawn_timer.cancel()
+        for child in self.children:
+            if child.outstanding or not child.is_ready:
+                child.kill()
+            else:
+                child.leave()
+        if not await self._wait_until(LEAVE_S_MAX, lambda: not self.children):
+            for child in self.children:
+                child.kill()
+            await self._wait_until(CLOSE_S_MAX, lambda: not self.children)
+
+    async def _wait_for_loading(self, child: Child, step_s: float) -> bool:
+        """Wait until the process is ready or gone. Returns False if a loading step takes longer than `step_s`."""
+        step = ""
+        began_at = time.monotonic()
+        while not await self._wait_until(step_s / 10, partial(self._is_ready_or_gone, child)):
+            if child.page.step != step:
+                step = child.page.step
+                began_at = time.monotonic()
+            elif time.monotonic() - began_at > step_s:
+                return False
+        return True
+
+    def _is_ready_or_gone(self, child: Child) -> bool:
+        return child.is_ready or child not in self.children
+
+    async def _wait_until(self, timeout_s: float, condition: Callable[[], bool]) -> bool:
+        """Wait until the condition is true or the time is up, and return the condition."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not condition():
+                    self._children_changed.clear()
+                    await self._children_changed.wait()
+        return condition()
+
+    # -- Events of processes -------------------------------------------------------------------------------------------
+
+    def on_ready(self, child: Child, ready: Ready) -> None:
+        """Handle a process that has loaded its modules.
+
+        The loader determines the handlers. Any other process must have all of them, or it is ended. If it has them, it
+        takes the place of a process that wants recycling, if there is one.
+        """
+        self._children_changed.set()
+        self._cancel_start_timer(child)
+        self._start_timeout_s = max(START_S_FIRST, min(2 * (time.monotonic() - child.started_at), START_S_MAX))
+        if child is self._loader:
+            self._loader = None
+            self._on_loaded(child, ready)
+            return
+        if child.is_leaving:
+            return
+
+        # A process from before the last reload may have read older files, and must not overrule what the reload found.
+        has_newest_code = self._reloaded_at is None or child.started_at > self._reloaded_at
+        missing_types = {info.type for info in self.handlers} - {info.type for info in ready.handlers}
+        if missing_types:
+            # The modules have changed on disk. The process's exit counts as a failed start, so it is tried again later.
+            if has_newest_code:
+                self.broken_code = _why_unusable(ready)
+            child.leave()
+            return
+
+        usable = [other for other in self.children if other.takes_calls]
+        replaced = next((other for other in usable if other.wants_recycling), None)
+        if replaced is not None and len(usable) > self._wanted_count:
+            replaced.leave()
+        if len(usable) == 1 and has_newest_code:
+            self.broken_code = []  # No process with older code is left.
+
+    def _on_loaded(self, child: Child, ready: Ready) -> None:
+        """Offer the handlers that a process has loaded. If a reload has broken the code, the old processes stay."""
+        has_lost_all_handlers = self.handlers and child.setup.modules and not ready.handlers
+        if self._reloaded_at is None:
+            self.problems += [problem for problem in ready.problems if problem not in self.problems]
+        elif self._has_new_load_problem(ready) or has_lost_all_handlers:
+            self.broken_code = _why_unusable(ready)
+            child.has_started_well = True
+            child.leave()
+            return
+        else:
+            self.problems = list(ready.problems)
+            self.broken_code = []
+        self.handlers = ready.handlers
+        if self.handlers:
+            self._replace_others(child.setup, child)
+
+    def _has_new_load_problem(self, ready: Ready) -> bool:
+        """Whether a step of loading has failed that works in the present processes."""
+        newly_failed_steps = {problem.step for problem in ready.problems} - {problem.step for problem in self.problems}
+        return bool(self.handlers) and ready.has_failed_steps and bool(newly_failed_steps)
+
+    def _replace_others(self, setup: Setup, child: Child | None) -> None:
+        """Replace all processes but `child` with processes that have this setup."""
+        self.setup = setup
+        for other in self.children:
+            if other is not child:
+                other.has_started_well = True  # We end this process, so its exit is not a failed start.
+                other.leave()
+        self._is_respawn_enabled = True
+        self.try_again()
+
+    def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
+        """Start a replacement. The old process works until the new process is ready, unless `is_urgent` is set."""
+        if is_urgent:
+            child.leave()
+            child.take_back()
+        self._start_missing()
+
+    def on_exit(self, child: Child) -> None:
+        """Replace a process that has ended, with a delay if it ended early."""
+        self.children.remove(child)
+        self._cancel_start_timer(child)
+        self._children_changed.set()
+        if not self._is_respawn_enabled or child is self._loader:
+            return
+        if child.has_started_well or (time.monotonic() - child.started_at > PROVED_S and not self.broken_code):
+            self._failed_start_count = 0
+            self._start_missing()
+        else:
+            self._back_off(
+                f"handler processes end before they can be used: {end_of(child)}", _is_machine_at_fault(child)
+            )
+
+    def try_again(self) -> None:
+        """Start the missing processes without a pause, because the machine works again."""
+        self._failed_start_count = 0
+        if self._respawn_timer is not None:
+            self._respawn_timer.cancel()
+        self._resume_starting()
+
+    def _start_missing(self) -> None:
+        """Start missing processes, one per iteration of the event loop, because each start blocks for a millisecond."""
+        if not self._is_respawn_enabled or self._respawn_timer is not None:
+            return
+        staying = [child for child in self.children if not child.is_leaving and child is not self._loader]
+        # A process that wants recycling keeps working until its successor is ready.
+        successors = 1 if any(child.wants_recycling for child in staying) else 0
+        if len(staying) >= self._wanted_count + successors:
+            return
+        try:
+            child = self._start_child(self.setup)
+        except OSError as error:
+            self._back_off(f"handler processes cannot be started: {error}", is_machine_at_fault=True)
+        else:
+            self.children.append(child)
+            self._start_timers[child] = self._loop.call_later(
+                self._start_timeout_s, self._on_slow_start, child, self._start_timeout_s
+            )
+            self._respawn_timer = self._loop.call_soon(self._resume_starting)
+
+    def _on_slow_start(self, child: Child, waited_s: float) -> None:
+        """Kill a process that has not become ready in time, and allow the next one twice as long."""
+        reason = f"{child.page.step or 'its start'} has not ended after {waited_s:.0f} s"
+        say(logging.WARNING, "a handler process did not become ready, and is being replaced", reason=reason)
+        self._start_timeout_s = min(2 * waited_s, START_S_MAX)
+        child.has_started_well = True  # Waiting calls must not fail for a hang that may pass.
+        child.kill()
+
+    def _cancel_start_timer(self, child: Child) -> None:
+        if (timer := self._start_timers.pop(child, None)) is not None:
+            timer.cancel()
+
+    def _back_off(self, why: str, is_machine_at_fault: bool) -> None:
+        """Record a failed start, and schedule the next try with exponential backoff."""
+        self.is_machine_at_fault = is_machine_at_fault
+        self._failed_start_count += 1
+        self.last_failure = why
+        if self._respawn_timer is not None:
+            self._respawn_timer.cancel()
+        delay_s = min(BACKOFF_S_MIN * 2 ** min(self._failed_start_count, 16), BACKOFF_S_MAX)
+        self._respawn_timer = self._loop.call_later(delay_s, self._resume_starting)
+
+    def _resume_starting(self) -> None:
+        """End the pause between two starts, and start the next missing process."""
+        self._respawn_timer = None
+        self._start_missing()
+
+
+def _why_not_loaded(child: Child, exceeded_s: float | None) -> LoadProblem:
+    """The problem of a process that has died while it loaded the modules, or has exceeded this time."""
+    step = child.step or "the start of handler processes"
+    if exceeded_s is None:
+        return LoadProblem(f"{step} crashed its process", end_of(child))
+    return LoadProblem(f"{step} took more than {exceeded_s:g} s")
+
+
+def _why_unusable(ready: Ready) -> list[LoadProblem]:
+    """Why a process that has loaded the modules cannot replace one with older code."""
+    if ready.problems:
+        return list(ready.problems)
+    if ready.handlers:
+        return [LoadProblem("a handler has disappeared from the modules", "reload the worker")]
+    return [LoadProblem("the modules have no handlers any more")]
+
+
+def _is_machine_at_fault(child: Child) -> bool:
+    return child.report.error is not None and child.report.error.type == MACHINE_ERROR
+
+
+def end_of(child: Child) -> str:
+    """How a process ended, and the end of its stderr."""
+    words = child.stderr_tail
+    return f"{status_words(child.status)}{': ' if words else ''}{words}"
+
+
+def status_words(status: int) -> str:
+    """Describe an exit code, or a negative signal number."""
+    if status >= 0:
+        return f"it ended with exit code {status}"
+    try:
+        return f"it was ended by {signal.Signals(-status).name}"
+    except ValueError:
+        return f"it was ended by signal {-status}"

@@ -1,0 +1,134 @@
+"""Memory that the pool shares with one handler process: the current call, and the results that are not yet sent.
+
+A process sends its results in batches. If unsent results died with the process, finished calls would run again, and the
+pool could not know which call crashed it. Shared memory outlives the process, so the pool knows every result and the
+call that was running. The cost per call is one copy and a few stores.
+
+Only the process writes. The pool reads the results only after the process has died.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+
+import msgspec
+
+from taskd.util.ipc.frames import HEAD_BYTES
+from taskd.util.system import linux
+from taskd.worker.runner.handlers.messages import Done, decode_done
+
+PAGE_BYTES = 4 << 20  # Size of the mapping. Only the parts that were written use memory.
+# Offsets of eight-byte words.
+_BEGUN, _STARTED, _RESULTS, _STEP, _STDOUT, _STDERR = range(6)
+_WORDS = 8
+_ARRAY_HEAD = 5  # msgpack: 0xdd and a count of four bytes.
+_ITEMS = _WORDS * 8 + HEAD_BYTES + _ARRAY_HEAD  # Results begin here, after room for the head of their frame.
+_LENGTH_BITS = 32  # Count and length of the results share one word, so that they change together.
+_LENGTH_MASK = (1 << _LENGTH_BITS) - 1
+
+
+class SharedPage:
+    """The shared memory of one process. `descriptor` is its memfd, which the caller may close afterwards."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._memory = mmap.mmap(descriptor, PAGE_BYTES)
+        self._view = memoryview(self._memory)
+        self._words = self._view[: _WORDS * 8].cast("Q")
+        self._times = self._view[: _WORDS * 8].cast("d")
+
+    @staticmethod
+    def make() -> int:
+        """The descriptor of a new, empty page. Raises OSError."""
+        descriptor = linux.memfd_create("taskd-handler-page", allows_sealing=True)
+        try:
+            os.ftruncate(descriptor, PAGE_BYTES)
+            # A handler could truncate the file, and then reading it would crash the daemon (SIGBUS).
+            linux.seal_size(descriptor)
+        except OSError:
+            os.close(descriptor)
+            raise
+        return descriptor
+
+    def close(self) -> None:
+        """Unmap the memory."""
+        self._words.release()
+        self._times.release()
+        self._view.release()
+        self._memory.close()
+
+    # -- Written by the process ----------------------------------------------------------------------------------------
+
+    def enter(self, step: str) -> None:
+        """Record the loading step that starts now. Empty means that loading is over."""
+        text = step.encode(errors="replace")[:1024]
+        self._memory[_ITEMS : _ITEMS + len(text)] = text
+        self._words[_STEP] = len(text)
+
+    def begin(self, number: int, started_utc: float, stdout_from: int, stderr_from: int) -> None:
+        """Record the call that starts now, and the offsets at which its output starts."""
+        words = self._words
+        self._times[_STARTED] = started_utc
+        words[_STDOUT] = stdout_from
+        words[_STDERR] = stderr_from
+        words[_BEGUN] = number
+
+    def add(self, item: bytes) -> bool:
+        """Add a result (the msgpack of a Done). Returns False if the page is full."""
+        results = self._words[_RESULTS]
+        start = _ITEMS + (results & _LENGTH_MASK)
+        stop = start + len(item)
+        if stop > PAGE_BYTES:
+            return False
+        self._memory[start:stop] = item
+        self._words[_RESULTS] = results + (1 << _LENGTH_BITS) + len(item)
+        return True
+
+    @property
+    def has_results(self) -> bool:
+        """Whether the page has results that were not sent yet."""
+        return self._words[_RESULTS] != 0
+
+    def frame(self) -> memoryview:
+        """All unsent results as one frame. The length and msgpack's array header are written in front of them.
+
+        So the results are sent without being copied.
+        """
+        count, length = divmod(self._words[_RESULTS], 1 << _LENGTH_BITS)
+        head = (length + _ARRAY_HEAD).to_bytes(HEAD_BYTES, "big") + b"\xdd" + count.to_bytes(4, "big")
+        start = _ITEMS - len(head)
+        self._memory[start:_ITEMS] = head
+        return self._view[start : _ITEMS + length]
+
+    def forget(self) -> None:
+        """Clear the results after they were sent."""
+        self._words[_RESULTS] = 0
+
+    # -- Read by the pool ----------------------------------------------------------------------------------------------
+
+    @property
+    def step(self) -> str:
+        """The step of loading that the process was taking, if any."""
+        return self._memory[_ITEMS : _ITEMS + min(self._words[_STEP], 1024)].decode(errors="replace")
+
+    @property
+    def last_started(self) -> int:
+        """The number of the call that started last."""
+        return self._words[_BEGUN]
+
+    @property
+    def started_utc(self) -> float:
+        """When the last call started (UTC)."""
+        return self._times[_STARTED]
+
+    @property
+    def output_from(self) -> tuple[int, int]:
+        """The offsets in stdout and stderr at which the output of the last call starts."""
+        return self._words[_STDOUT], self._words[_STDERR]
+
+    def results(self) -> list[Done]:
+        """The results that the process did not send. Empty if the process has corrupted them."""
+        try:
+            return decode_done(self.frame()[HEAD_BYTES:]) if self.has_results else []
+        except (msgspec.DecodeError, OverflowError, ValueError):
+            return []

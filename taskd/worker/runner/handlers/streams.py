@@ -1,0 +1,56 @@
+"""Notices what a call has done to `sys.stdout` and `sys.stderr`, which later calls of its process need too.
+
+The streams are never put back. A replacement that is dropped would close the descriptor or the buffer that it shares.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import sys
+from io import TextIOWrapper
+from typing import TextIO
+
+from taskd.worker.runner.output.memory_capture import STDERR, STDOUT
+
+REPLACED_WARNING = (
+    "output may be missing: this call or another one of its process has replaced sys.stdout or sys.stderr"
+)
+
+
+class StandardStreams:
+    """The streams of this process, as they are once the application is loaded."""
+
+    def __init__(self) -> None:
+        self.are_closed = False  # True: later calls could not print, so the process has to be replaced.
+        self._loaded = (sys.stdout, sys.stderr)
+        for stream in self._loaded:
+            if isinstance(stream, TextIOWrapper):
+                # Line buffering keeps the last output of a process that crashes.
+                stream.reconfigure(encoding="utf-8", errors="backslashreplace", line_buffering=True)
+
+    def flush(self) -> tuple[str, ...]:
+        """Flush the streams after a call, and set `are_closed` if one was closed.
+
+        Returns a warning if a stream was replaced by one whose output the worker does not capture.
+        """
+        current = (sys.stdout, sys.stderr)
+        for stream, descriptor in zip(current, (STDOUT, STDERR), strict=True):
+            try:
+                fcntl.fcntl(descriptor, fcntl.F_GETFD)  # Raises OSError if the descriptor is closed.
+                stream.flush()
+            except Exception as error:  # The stream may be any object of the application.
+                self.are_closed |= isinstance(error, OSError | ValueError)
+        if current == self._loaded:
+            return ()
+        for stream in self._loaded:
+            with contextlib.suppress(Exception):  # Its replacement may have detached it.
+                stream.flush()
+        return () if all(map(self._is_captured, current)) else (REPLACED_WARNING,)
+
+    def _is_captured(self, stream: TextIO) -> bool:
+        """Whether text written to this stream reaches the task's output."""
+        try:
+            return stream in self._loaded or stream.fileno() in (STDOUT, STDERR)
+        except Exception:
+            return False

@@ -1,0 +1,113 @@
+"""Writes the records of handlers, and the output of shared processes, to the worker's log at a limited rate."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import time
+
+from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
+from taskd.transport.token_bucket import TokenBucket
+from taskd.util.system.linux import drop_before
+from taskd.worker.runner.base import say
+from taskd.worker.runner.handlers.messages import TEXT_CHARS_MAX, Logged
+
+RECORDS_PER_S = 200
+RECORDS_AT_ONCE = 2000
+# The output of a shared process is read at this interval. While there is none, the interval doubles.
+READ_S_MIN = 0.1
+READ_S_MAX = 2.0
+
+
+class HandlerLog:
+    """The records of all handler processes of a worker. The next record counts those that were dropped."""
+
+    def __init__(self) -> None:
+        self._bucket = TokenBucket(RECORDS_PER_S, RECORDS_AT_ONCE, time.monotonic())
+        self._dropped = 0
+        self._dropped_bytes = 0  # of output that was never read
+
+    def write(self, record: Logged) -> None:
+        """Log a handler's record or the error of a failed call, unless the rate limit drops it."""
+        fields = self._admit()
+        if fields is None:
+            return
+        if record.task_id:
+            fields |= {"handler": record.handler, "task": record.task_id}
+        # The text is a field, because the log has fixed events, and escapes the values of fields.
+        if record.logger:
+            level = min(max(record.level // 10 * 10, logging.DEBUG), logging.ERROR)  # a standard level
+            say(level, "handler log", **fields, logger=record.logger, text=record.text)
+        else:
+            say(logging.WARNING, "a call has failed", **fields, error=record.text)
+
+    def write_output(self, stream: str, data: bytes, skipped_bytes: int) -> None:
+        """Write one record for each line that a shared process has printed."""
+        self._dropped_bytes += skipped_bytes
+        for line in data.splitlines():
+            if (fields := self._admit()) is not None:
+                text = line.decode(errors="replace")[:TEXT_CHARS_MAX]
+                say(logging.INFO, "handler output", **fields, stream=stream, text=text)
+
+    def _admit(self) -> dict[str, object] | None:
+        """Count one record against the rate limit. Returns None if it has to be dropped.
+
+        Otherwise returns extra log fields that say how much was dropped since the last record, and resets these counts.
+        """
+        if not self._bucket.take(time.monotonic()):
+            self._dropped += 1
+            return None
+        counts = {"records_dropped": self._dropped, "bytes_dropped": self._dropped_bytes}
+        self._dropped = 0
+        self._dropped_bytes = 0
+        return {name: count for name, count in counts.items() if count}
+
+
+class LoggedOutput:
+    """Passes what a shared process prints to the log. The worker reads it, so a crash or a blocked loop loses nothing.
+
+    `stdout` and `stderr` are the descriptors of the files in memory to which the process writes.
+    """
+
+    def __init__(self, log: HandlerLog, stdout: int, stderr: int) -> None:
+        self._log = log
+        self._descriptors = {"stdout": stdout, "stderr": stderr}
+        self._offsets = dict.fromkeys(self._descriptors, 0)
+        self._loop = asyncio.get_running_loop()
+        self._pause_s = READ_S_MIN
+        self._timer = self._loop.call_later(self._pause_s, self._keep_reading)
+
+    def expect_output(self) -> None:
+        """Read soon, because the process gets new calls."""
+        if self._pause_s > READ_S_MIN:
+            self._timer.cancel()
+            self._pause_s = READ_S_MIN
+            self._timer = self._loop.call_later(self._pause_s, self._keep_reading)
+
+    def close(self) -> None:
+        """Read the rest, because the process has ended."""
+        self._timer.cancel()
+        self._read()
+
+    def _keep_reading(self) -> None:
+        """Log new output, and schedule the next read. The interval grows while the process prints nothing."""
+        self._pause_s = READ_S_MIN if self._read() else min(2 * self._pause_s, READ_S_MAX)
+        self._timer = self._loop.call_later(self._pause_s, self._keep_reading)
+
+    def _read(self) -> bool:
+        """Log the new output, or its last OUTPUT_TAIL_BYTES. Returns whether there was any."""
+        before = dict(self._offsets)
+        for stream, descriptor in self._descriptors.items():
+            with contextlib.suppress(OSError):  # The process chooses the size of the file.
+                size = os.fstat(descriptor).st_size
+                if size == before[stream]:
+                    continue
+                offset = before[stream] if before[stream] < size else 0  # `> /dev/stdout` truncates the file.
+                start = max(offset, size - OUTPUT_TAIL_BYTES)
+                self._offsets[stream] = size
+                self._log.write_output(stream, os.pread(descriptor, size - start, start), start - offset)
+                if size > 2 * OUTPUT_TAIL_BYTES:  # The tail stays, to explain a process that fails to load.
+                    drop_before(descriptor, size - OUTPUT_TAIL_BYTES)
+        return self._offsets != before

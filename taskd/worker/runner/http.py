@@ -1,0 +1,479 @@
+"""Runs `http` tasks: calls to services, so that any language can implement a task behind a URL.
+
+The body of the request is the task's params as JSON; the JSON of a good answer is the result, any other text becomes a
+JSON string. A good answer that cannot be kept is a success without a result. A service can explain a failure with
+`{"error": {"type": "...", "message": "..."}}`.
+
+In headers `${NAME}` stands for the secret that the task has under this name.
+
+A call goes only to the host of its URL: no proxy from the environment, and no cookies. A redirect is followed only
+within the same origin, and only if it repeats the request unchanged. The core limits the duration of a call; this
+module limits only the time to connect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import contextlib
+import os
+import socket
+import string
+import time
+import zlib
+from functools import partial
+from http import HTTPStatus
+from typing import Annotated, Any, Protocol
+from urllib.parse import quote, urljoin, urlsplit
+
+import aiohttp
+import msgspec
+from msgspec import Meta, Struct
+from multidict import CIMultiDict
+from yarl import URL
+
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import (
+    LATE_SUCCESS,
+    RESULT_BYTES_MAX,
+    SECRET_REFERENCE,
+    ErrorInfo,
+    HttpCall,
+    Outcome,
+    Report,
+    TaskSpec,
+    error_info,
+)
+from taskd.errors import NO_ANSWER_TYPE
+from taskd.protocol.messages import AttemptKey, AttemptStarted
+from taskd.util.formats.urls import public_url
+from taskd.util.formats.values import retry_after_s
+from taskd.version import VERSION
+from taskd.worker.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
+from taskd.worker.supervisor.shim.task_files import ERROR_BYTES_MAX, Fault
+
+CONNECT_S_MAX = 30.0
+CONNECTION_CHECK_S = 1.0  # How often the connection is checked while no part of the body arrives.
+REDIRECTS_MAX = 5
+HEADER_BYTES_MAX = 64 << 10  # one header of an answer
+EXCERPT_BYTES = 1024  # How much of an error response is shown.
+DISCARDED_BYTES_MAX = 64 << 20  # How much is read of a good answer that is too large to keep.
+RETRY_AFTER_S_MAX = 86400.0
+WARNING_CHARS_MAX = 200
+NO_ANSWER = ErrorInfo(NO_ANSWER_TYPE, "the service may still be working, so a later call may overlap with this one")
+FINISHED_LATE = ErrorInfo(LATE_SUCCESS, "the call should have stopped, but the service finished it anyway")
+_BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
+_HOST_NAME_CODECS = ("idna", "punycode")  # They are not charsets, and take minutes for a megabyte.
+_COMPRESSIONS = ("gzip", "deflate", "br", "zstd", "compress")
+_UNAVAILABLE = (502, 503)  # What a proxy answers while the application behind it is down.
+_BAD_REQUEST = (400, 422)  # The same request would fail again.
+# A machine that loses its power closes no connection. These options end a call to it after a minute.
+_KEEPALIVE = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
+
+
+class CallResult(Struct, frozen=True):
+    """How a call has ended.
+
+    Attributes:
+        result: JSON; empty if there is none.
+        error: None for a success.
+        warning: What is wrong with the body of a good answer.
+        retry_after_s: The wait that the service has asked for.
+        is_sent: False if the service has certainly not got the request.
+        has_answered: Whether the whole answer has arrived, with any status.
+        is_unavailable: Whether the cause is the service or the way to it, and not this request.
+        status: The HTTP status of a failed answer; otherwise 0.
+    """
+
+    result: bytes = b""
+    error: ErrorInfo | None = None
+    warning: Annotated[str, Meta(max_length=WARNING_CHARS_MAX)] = ""
+    retry_after_s: Annotated[float, Meta(ge=0, le=RETRY_AFTER_S_MAX)] | None = None
+    is_sent: bool = True
+    has_answered: bool = False
+    is_unavailable: bool = False
+    status: int = 0
+
+
+class _FaultAnswer(Struct):
+    error: Fault
+
+
+class _RunningCall(Struct):
+    """One call under way."""
+
+    task: asyncio.Task[CallResult]
+    is_by_type: bool  # The URL comes from this worker's settings, so another worker has another service.
+    started_utc: float
+    timer: asyncio.TimerHandle  # reports the call as started
+    is_in_grace: bool = False  # The call was asked to stop.
+
+
+class HttpCalls(Protocol):
+    """Makes calls: in this process (DirectCalls), or as another user (http_processes.py)."""
+
+    async def open(self) -> None:
+        """Get ready."""
+
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
+        """Make the call of an attempt."""
+
+    async def close(self) -> None:
+        """Close all connections, after all calls have ended."""
+
+
+class DirectCalls:
+    """Makes calls in this process; see HttpCalls."""
+
+    def __init__(self) -> None:
+        self._session: aiohttp.ClientSession | None = None
+
+    async def open(self) -> None:
+        self._session = aiohttp.ClientSession(
+            # Each call has its own connection. A server may close an idle connection just when it is used again, and
+            # then nobody knows whether the request has arrived.
+            connector=aiohttp.TCPConnector(limit=0, force_close=True, socket_factory=_socket_with_keepalive),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S_MAX),
+            trust_env=False,
+            auto_decompress=False,  # aiohttp does not notice a stream that is cut off.
+            max_field_size=HEADER_BYTES_MAX,
+            # A result is at most 1 MiB, and the size of a compressed response is not known in advance.
+            headers={"Accept-Encoding": "identity", "User-Agent": f"taskd/{VERSION}"},
+        )
+        # Otherwise aiohttp sends GET, PUT and DELETE again when the connection breaks. It has no public switch.
+        self._session._retry_connection = False
+
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
+        assert self._session is not None
+        return await _call(self._session, key, spec)
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+
+class HttpRunner:
+    """Runs HTTP calls; see `TaskRunner`. The worker's slots limit how many run at once."""
+
+    def __init__(self, on_progress: OnProgress, calls: HttpCalls) -> None:
+        self._on_progress = on_progress
+        self._end_buffer = EndBuffer(on_progress)
+        self._calls = calls
+        self._running: dict[AttemptKey, _RunningCall] = {}
+
+    async def open(self) -> None:
+        """Get ready to run."""
+        await self._calls.open()
+
+    def start(self, begins: list[Begin]) -> None:
+        """Start these attempts."""
+        loop = asyncio.get_running_loop()
+        started_utc = time.time()
+        for begin in begins:
+            task = asyncio.create_task(self._calls.call(begin.key, begin.spec))
+            started = AttemptStarted(begin.key, started_utc)
+            timer = loop.call_later(STARTED_AFTER_S, self._on_progress, [started], [])
+            self._running[begin.key] = _RunningCall(task, begin.spec.type != "http", started_utc, timer)
+            task.add_done_callback(partial(self._on_call_done, begin.key))
+
+    def terminate(self, key: AttemptKey) -> None:
+        """Keep waiting for the answer. HTTP cannot ask a service to stop, and most services continue when the
+        connection closes. So the call keeps its slot and its limits during the grace period.
+
+        The wait has a bound, because a service that hangs would otherwise hold its slots for ever.
+        """
+        if (running := self._running.get(key)) is not None:
+            running.is_in_grace = True
+
+    def kill(self, key: AttemptKey) -> None:
+        """Close the connection of the call."""
+        if (running := self._running.get(key)) is not None:
+            running.task.cancel()
+
+    async def close(self) -> None:
+        """Cancel the running calls, report their ends, and close all connections."""
+        for key in self._running:
+            self.kill(key)
+        while self._running:
+            await asyncio.wait([running.task for running in self._running.values()])
+        self._end_buffer.close()
+        await self._calls.close()
+
+    def _on_call_done(self, key: AttemptKey, task: asyncio.Task[CallResult]) -> None:
+        """Report the end of an attempt whose call has returned, has raised or was cancelled."""
+        running = self._running.pop(key)
+        running.timer.cancel()
+        if task.cancelled():
+            self._end_buffer.add(ended(key, Outcome.EXCEPTION, Report(error=NO_ANSWER), running.started_utc))
+            return
+        call = task.result() if (error := task.exception()) is None else unexpected_failure(error)
+        if running.is_in_grace and call.error is None:
+            call = msgspec.structs.replace(call, error=FINISHED_LATE)
+        warnings = (call.warning,) if call.warning else ()
+        report = Report(
+            result=call.result,
+            error=call.error,
+            warnings=warnings,
+            retry_after_s=call.retry_after_s,
+            is_unavailable=call.is_unavailable and running.is_by_type,
+            is_final=call.status in _BAD_REQUEST,
+        )
+        outcome = _outcome_of(call, is_by_type=running.is_by_type)
+        self._end_buffer.add(ended(key, outcome, report, 0.0 if outcome is Outcome.RETURNED else running.started_utc))
+
+
+def unexpected_failure(error: BaseException) -> CallResult:
+    """The result of a call that has raised this exception."""
+    return CallResult(error=error_info(type(error).__name__, str(error)))
+
+
+def _outcome_of(call: CallResult, *, is_by_type: bool) -> Outcome:
+    """The outcome of the attempt that made this call.
+
+    `is_by_type` means that the task names a service whose URL is in this worker's settings. If such a service is down,
+    another worker's may be up, so the outcome is one that uses no retry: UNAVAILABLE or RETURNED.
+    """
+    if call.error is None:
+        return Outcome.OK
+    if is_by_type and call.status == HTTPStatus.SERVICE_UNAVAILABLE:
+        return Outcome.UNAVAILABLE
+    if call.is_sent:
+        return Outcome.EXCEPTION
+    if not call.is_unavailable:
+        return Outcome.SPAWN_FAILED
+    return Outcome.RETURNED if is_by_type else Outcome.EXCEPTION
+
+
+def _socket_with_keepalive(address: tuple[Any, ...]) -> socket.socket:
+    """Create a socket with TCP keepalive for an item of `socket.getaddrinfo`, so that a dead peer is noticed."""
+    made = socket.socket(*address[:3])
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in _KEEPALIVE:
+        made.setsockopt(socket.IPPROTO_TCP, option, value)
+    return made
+
+
+async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec) -> CallResult:
+    """Send the request of an attempt, and follow permitted redirects. A failure is returned, not raised."""
+    assert spec.http is not None, key  # A scheduler has checked the task.
+    call = spec.http
+    body = spec.params or (None if call.method.upper() in _BODYLESS else b"{}")
+    call_text = f"{call.method} {public_url(call.url)}"
+    headers = _headers(key, call, spec.secrets)
+    is_redirected = False
+    try:
+        url = _url_as_given(call.url)
+        for _ in range(REDIRECTS_MAX + 1):
+            async with session.request(call.method, url, data=body, headers=headers, allow_redirects=False) as response:
+                if response.status in (call.expect_status or range(200, 300)):
+                    return await _success(response)
+                if (target := _redirect(call, url, response)) is None:
+                    return await _failure(call_text, response)
+            url, is_redirected = target, True
+    except (aiohttp.ClientError, OSError, ValueError) as error:  # ValueError: an invalid header or host name.
+        is_connect_error = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
+        return CallResult(
+            error=error_info(type(error).__name__, f"{call_text} failed: {_cause_of(error)}"),
+            is_sent=is_redirected or not is_connect_error,
+            is_unavailable=is_connect_error or not isinstance(error, ValueError | aiohttp.ClientResponseError),
+        )
+    too_many = error_info("TooManyRedirects", f"{call_text}: redirected more than {REDIRECTS_MAX} times")
+    return CallResult(error=too_many, has_answered=True)
+
+
+def _cause_of(error: Exception) -> str:
+    """The text of an error. Some errors of aiohttp have the whole URL in theirs, which may contain a secret."""
+    if isinstance(error, aiohttp.ConnectionTimeoutError):
+        return f"no connection within {CONNECT_S_MAX:.0f} s"
+    if isinstance(error, aiohttp.ServerDisconnectedError):  # Its text may list the headers that have arrived.
+        return "the service closed the connection without a complete answer"
+    if isinstance(error, aiohttp.ClientResponseError):
+        return f"the answer cannot be read as HTTP: {error.message}"
+    if isinstance(error, aiohttp.ClientOSError) and not isinstance(error, aiohttp.ClientConnectorError):
+        return os.strerror(error.errno) if error.errno else "the connection was broken"
+    return "the URL is not valid" if isinstance(error, aiohttp.InvalidURL) else str(error)
+
+
+def _url_as_given(url: str) -> URL:
+    """Parse a URL without normalizing its percent-escapes, because that could invalidate a signed URL.
+
+    Only characters that HTTP cannot carry are escaped.
+    """
+    parts = urlsplit(url)
+    path, query = (quote(part, string.punctuation, errors="surrogateescape") for part in (parts.path, parts.query))
+    return URL.build(scheme=parts.scheme, authority=URL(url).raw_authority, path=path, query_string=query, encoded=True)
+
+
+def _headers(key: AttemptKey, call: HttpCall, secrets: dict[str, str]) -> CIMultiDict[str]:
+    """The headers of a request: the task's own with secrets filled in, defaults, and those that name the attempt."""
+    headers = CIMultiDict(call.headers)
+    if secrets:
+        for name, text in call.headers.items():
+            headers[name] = SECRET_REFERENCE.sub(lambda found: secrets.get(found[1], found[0]), text)
+    headers.setdefault("Content-Type", "application/json")
+    headers.setdefault("Accept", "application/json, */*;q=0.5")
+    headers["X-Taskd-Task-Id"] = key.task_text
+    headers["X-Taskd-Attempt"] = str(key.number)
+    headers["X-Taskd-Fence"] = key.fence
+    return headers
+
+
+def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL | None:
+    """The URL to follow. None without a redirect, or if it would change the request or the origin."""
+    keeps_request = response.status in (307, 308) or (
+        response.status in (301, 302, 303) and call.method.upper() == "GET"
+    )
+    location = response.headers.get("Location")
+    if not keeps_request or location is None:
+        return None
+    try:
+        target = _url_as_given(urljoin(str(url), location))
+        if target.origin() != url.origin():
+            return None
+    except ValueError:
+        return None
+    return target.with_user(url.user).with_password(url.password) if url.user else target
+
+
+async def _success(response: aiohttp.ClientResponse) -> CallResult:
+    """Read the body of a response with an expected status, and make it the result.
+
+    The service has done its work, so a body that cannot be kept is only a warning.
+    """
+    protocol = response.connection.protocol if response.connection else None  # aiohttp drops it after the body.
+    body = await _read(response, RESULT_BYTES_MAX + 1)
+    # Read and discard the rest, because a service may stop its work when the connection closes.
+    while response.content.total_bytes < DISCARDED_BYTES_MAX and await _next_part(response):
+        pass
+    if protocol is not None and _ends_with_connection(response):
+        # aiohttp takes such a body for complete even if the connection was reset, or the service's machine has died.
+        error = protocol.exception()
+        if isinstance(error, OSError):
+            raise error
+    try:
+        body = _decompressed(body, response)
+    except zlib.error:
+        return CallResult(warning="the answer is not kept, because it cannot be decompressed", has_answered=True)
+    result, warning = _as_json(body, response) if len(body) <= RESULT_BYTES_MAX else (body, "")
+    if len(result) > RESULT_BYTES_MAX:
+        return CallResult(warning="the answer is not kept, because it is larger than 1 MiB", has_answered=True)
+    return CallResult(result, warning=warning, has_answered=True)
+
+
+def _ends_with_connection(response: aiohttp.ClientResponse) -> bool:
+    """Whether only the end of the connection marks the end of the body, as is usual in HTTP/1.0."""
+    return "Content-Length" not in response.headers and "Transfer-Encoding" not in response.headers
+
+
+def _decompressed(body: bytes, response: aiohttp.ClientResponse) -> bytes:
+    """The body, decompressed if the server compressed it although it was asked not to. Raises zlib.error.
+
+    Decompression stops at RESULT_BYTES_MAX + 1 bytes, which is enough to see that the body is too large.
+    """
+    encoding = response.headers.get("Content-Encoding", "").lower()
+    is_compressed = any(name in encoding for name in _COMPRESSIONS)
+    if not body or not is_compressed:
+        return body
+    stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # with the header of gzip or of zlib
+    plain = stream.decompress(body, RESULT_BYTES_MAX + 1)
+    if len(plain) <= RESULT_BYTES_MAX and (not stream.eof or stream.unused_data):
+        raise zlib.error("not one whole stream")
+    return plain
+
+
+def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]:
+    """Convert a body to a result: JSON stays JSON, and other text becomes a JSON string.
+
+    Returns the result and a warning for the user. Both can be empty.
+    """
+    stripped = body.removeprefix(b"\xef\xbb\xbf").strip()  # the byte order mark of UTF-8
+    if not stripped:
+        return b"", ""
+    claims_json = response.content_type == "application/json" or response.content_type.endswith("+json")
+    with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        value = msgspec.json.decode(stripped)
+        # Text such as the version 1.10 or the hash 12345e67 would change as a number.
+        if claims_json or not isinstance(value, float) or repr(value).encode() == stripped:
+            return msgspec.json.format(stripped, indent=-1), ""  # The API sends one result per line.
+    try:
+        text = msgspec.json.encode(stripped.decode(_charset(response)))
+    except (UnicodeError, LookupError):
+        return b"", "the answer is not kept, because it is neither JSON nor text in UTF-8 or in its stated charset"
+    warning = "the answer is kept as text, because it is not valid JSON, or a number or its depth is too large"
+    return text, warning if claims_json else ""
+
+
+def _charset(response: aiohttp.ClientResponse) -> str:
+    """The codec for the text of a response: its stated charset, or UTF-8. Raises LookupError if it is unknown."""
+    charset = codecs.lookup(response.charset or "utf-8").name
+    return "utf-8" if charset in _HOST_NAME_CODECS else charset
+
+
+async def _failure(call_text: str, response: aiohttp.ClientResponse) -> CallResult:
+    """The result for a response with an unexpected status. `call_text` describes the call."""
+    return CallResult(
+        error=await _error(call_text, response),
+        retry_after_s=_wanted_wait_s(response),
+        has_answered=True,
+        is_unavailable=response.status in _UNAVAILABLE,
+        status=response.status,
+    )
+
+
+async def _error(call_text: str, response: aiohttp.ClientResponse) -> ErrorInfo:
+    """Describe a failed response: with the service's own JSON error, or else with its status and an excerpt."""
+    try:
+        body = _decompressed(await _read(response, ERROR_BYTES_MAX), response)[:ERROR_BYTES_MAX]
+    except (aiohttp.ClientError, OSError, zlib.error):
+        body = b""  # Only the status is reported.
+    fault = Fault()
+    with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        fault = msgspec.json.decode(body, type=_FaultAnswer).error
+    if fault.message:
+        return error_info(fault.type or "ServiceError", fault.message, fault.traceback)
+    message = f"{call_text}: {response.status} {response.reason or ''}".rstrip()
+    if location := response.headers.get("Location"):
+        # The body of a redirect repeats the location, and that often repeats the query of the request.
+        return error_info("HttpStatus", f"{message}, to {public_url(location)}, which is not followed")
+    if response.status in _UNAVAILABLE and body.lstrip().lower().startswith((b"<html", b"<!doctype")):
+        return error_info("HttpStatus", message)  # The page of a proxy only repeats the status.
+    try:
+        excerpt = body[:EXCERPT_BYTES].decode(_charset(response), "replace").strip()
+    except (UnicodeError, LookupError):
+        excerpt = body[:EXCERPT_BYTES].decode(errors="replace").strip()
+    return error_info(fault.type or "HttpStatus", f"{message}: {excerpt}" if excerpt else message, fault.traceback)
+
+
+def _wanted_wait_s(response: aiohttp.ClientResponse) -> float | None:
+    try:
+        return min(retry_after_s(response.headers.get("Retry-After", ""), time.time()), RETRY_AFTER_S_MAX)
+    except ValueError:
+        return None
+
+
+async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
+    """The body, or its first `bytes_max` bytes: the rest is never read."""
+    body = bytearray()
+    while part := await _next_part(response):
+        body += part
+        if len(body) >= bytes_max:
+            break
+    return bytes(body[:bytes_max])
+
+
+async def _next_part(response: aiohttp.ClientResponse) -> bytes:
+    """Wait for the next bytes of the body. They are empty at its end.
+
+    After a malformed chunk, aiohttp closes the connection without waking the reader, which would wait for ever. Only a
+    new read notices the closed connection, so the read is restarted regularly.
+    """
+    while True:
+        try:
+            async with asyncio.timeout(CONNECTION_CHECK_S) as timeout:
+                return await response.content.readany()
+        except TimeoutError:
+            if not timeout.expired():  # It comes from the connection, and each further read would raise it at once.
+                raise
+        except RuntimeError as error:  # aiohttp's error for a read from a closed connection
+            raise aiohttp.ClientPayloadError("the body of the answer cannot be read as HTTP") from error

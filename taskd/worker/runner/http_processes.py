@@ -1,0 +1,194 @@
+"""Makes HTTP calls in processes of the task user, on workers where that is not the daemon's user.
+
+The kernel and local services decide by the user of a connection what it may do, so the daemon must not connect for a
+task. Each pair of owner and origin has one process (http_program.py), which makes any number of calls at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+
+import msgspec
+
+from taskd.core.tasks.spec import ErrorInfo, Outcome, TaskSpec, decode_report, error_info
+from taskd.protocol.messages import AttemptKey
+from taskd.util.system import subprograms
+from taskd.util.system.hangs import HangDetector
+from taskd.worker.runner.base import WorkerContext, say
+from taskd.worker.runner.http import CallResult
+from taskd.worker.runner.http_program import CallEnded, CancelCall, StartCall
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.runner.task_process import TaskProcess
+from taskd.worker.supervisor.machine_check import error_type
+from taskd.worker.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
+
+IDLE_S = 60.0
+IDLE_PROCESSES_MAX = 4  # Each process takes about 40 MB. The number of busy processes is limited by the worker's slots.
+CLOSE_S_MAX = 5.0
+UNSENT_BYTES_MAX = 64 << 20  # Requests that a process has not read must not pile up after their calls have ended.
+PRINTED_BYTES_MAX = 4096  # How much of the output of a dead process is shown.
+# These variables name the certificate authorities that the operator has chosen for the daemon.
+TRUST_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(CallEnded).decode
+
+
+class CallsAsTaskUser:
+    """The processes of one worker; see `HttpCalls` in http.py."""
+
+    def __init__(self, context: WorkerContext, supervisor: SupervisorClient) -> None:
+        self._context = context
+        self._supervisor = supervisor
+        self._processes: list[HttpProcess] = []  # oldest first
+        self._started_count = 0
+
+    async def open(self) -> None:
+        """Nothing is started before it is needed."""
+
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
+        """Make the call of an attempt in the process for its owner and origin."""
+        # The URL of a service may contain a password. Without an origin, the process runs as the user of handlers, so
+        # that the owner's commands cannot read its memory.
+        origin = spec.origin if spec.type == "http" else ""
+        try:
+            process = self._process_for(spec.owner, origin)
+        except OSError as error:
+            return CallResult(
+                error=error_info(error_type(error), f"the worker cannot start it: {error}"), is_sent=False
+            )
+        return await process.call(key, spec)
+
+    async def close(self) -> None:
+        """End all processes."""
+        for process in self._processes:
+            process.stop()
+        if self._processes:
+            await asyncio.wait([process.gone for process in self._processes], timeout=CLOSE_S_MAX)
+
+    def _process_for(self, owner: str, origin: str) -> HttpProcess:
+        """Find or start the process for this owner and origin. Raises OSError.
+
+        Before a start, all idle processes except the newest IDLE_PROCESSES_MAX are stopped, to save memory.
+        """
+        usable = [process for process in self._processes if process.is_usable]
+        for process in usable:
+            if (process.owner, process.origin) == (owner, origin):
+                return process
+        idle = [process for process in usable if process.is_idle]
+        for process in idle[:-IDLE_PROCESSES_MAX]:
+            process.stop()
+        self._started_count += 1
+        name = f"{self._context.worker}.http.{self._started_count}"
+        process = HttpProcess(self._supervisor, name, owner, origin, self._processes.remove)
+        self._processes.append(process)
+        return process
+
+
+class HttpProcess:
+    """One process and its calls. Its answers are not trusted, because it runs as the same user as other tasks."""
+
+    def __init__(
+        self, supervisor: SupervisorClient, name: str, owner: str, origin: str, on_exit: Callable[[HttpProcess], None]
+    ) -> None:
+        """Ask the supervisor to start the process. Raises OSError."""
+        self.owner = owner
+        self.origin = origin
+        self.is_usable = True
+        self._has_failed_to_start = False
+        self._on_exit = on_exit
+        self._loop = asyncio.get_running_loop()
+        self.gone = self._loop.create_future()
+        self._calls: dict[int, asyncio.Future[CallResult]] = {}
+        self._last_number = 0
+        self._answer_count = 0
+        self._idle_timer: asyncio.TimerHandle | None = None
+        variables = {variable: os.environ[variable] for variable in TRUST_VARIABLES if variable in os.environ}
+        variables["PYTHONNOUSERSITE"] = "1"  # Tasks may be able to write modules into the home of this user.
+        line = CommandLine(tuple(subprograms.command("http")), variables)
+        with TaskProcess(supervisor, name, "http") as process:
+            process.add_answers(self._on_answer, self.stop)
+            self._requests = process.add_requests()
+            process.start(StartProcess(name, _encode(line), owner=owner, origin=origin), self)
+        self._process = process
+        self._hang_detector = HangDetector(self._progress_if_read_is_due, self._on_hung)
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._calls
+
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
+        """Send a call to the process, and wait for its result. A cancellation is passed on to the process."""
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._last_number += 1
+        number = self._last_number
+        self._calls[number] = self._loop.create_future()
+        try:
+            self._requests.send(_encode(StartCall(number, key.without_signature, spec)))
+            return await self._calls[number]
+        except asyncio.CancelledError:
+            if self._requests.unsent_bytes > UNSENT_BYTES_MAX:
+                # The process does not read its requests. Another task of its user may have suspended it.
+                self.stop()
+            elif self.is_usable:
+                self._requests.send(_encode(CancelCall(number)))
+            raise
+        finally:
+            del self._calls[number]
+            if self.is_idle and self.is_usable:
+                self._idle_timer = self._loop.call_later(IDLE_S, self.stop)
+
+    def stop(self) -> None:
+        """Kill the process. Its calls fail."""
+        self.is_usable = False
+        self._process.kill()
+
+    def _progress_if_read_is_due(self) -> int | None:
+        """For the HangDetector: the number of answers so far while a request is unread, otherwise None.
+
+        A healthy process reads requests at once, even during other calls. Before its first answer it may still be
+        starting, so it is not watched.
+        """
+        return self._answer_count if self._answer_count > 0 and self._requests.is_unread else None
+
+    def _on_hung(self) -> None:
+        say(
+            logging.WARNING,
+            "a process for HTTP calls accepts no calls, and is being replaced",
+            process=self._process.name,
+        )
+        self.stop()
+
+    def _on_answer(self, frame: bytes) -> None:
+        ended = _decode(frame)
+        self._answer_count += 1
+        if (call := self._calls.get(ended.number)) is not None and not call.done():
+            call.set_result(ended.result)
+
+    def on_began(self, began: ProcessBegan) -> None:
+        """Ignore the start of the process: requests wait in its socket until it reads them."""
+
+    def on_ended(self, ended: ProcessEnded) -> None:
+        """Read the last answers of the process, and fail the remaining calls with the reason for its exit."""
+        self._process.read_rest()
+        self._has_failed_to_start = ended.outcome == Outcome.SPAWN_FAILED
+        printed = os.pread(self._process.stderr, PRINTED_BYTES_MAX, 0).decode(errors="replace")
+        died = ErrorInfo("ProcessEnded", "the process that makes HTTP calls has died", printed)
+        self.on_lost(ended.name, decode_report(ended.report).error or died)
+
+    def on_lost(self, name: str, error: ErrorInfo) -> None:
+        """Clean up after the process is gone, and fail its unanswered calls with `error`."""
+        self.is_usable = False
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._hang_detector.close()
+        self._process.close()
+        for call in self._calls.values():
+            if not call.done():
+                call.set_result(CallResult(error=error, is_sent=not self._has_failed_to_start))
+        self._on_exit(self)
+        self.gone.set_result(None)

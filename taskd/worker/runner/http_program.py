@@ -1,0 +1,83 @@
+"""The process that makes the HTTP calls of one owner as the task user, and its messages.
+
+It reads requests from a socket, answers through a pipe, and exits when the worker closes the socket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+import msgspec
+from msgspec import Struct
+
+from taskd.core.tasks.spec import TaskSpec
+from taskd.protocol.messages import AttemptKey
+from taskd.util.ipc.asyncio_loop import AsyncioWatcher
+from taskd.util.ipc.frames import FrameStream, framed, write_all
+from taskd.util.ipc.loop import FrameChannel
+from taskd.util.system import linux
+from taskd.worker.runner.http import CallResult, DirectCalls, unexpected_failure
+
+ANSWERS_FD = 3
+REQUESTS_FD = 4
+
+
+class StartCall(Struct, frozen=True, tag=True):
+    """Make the call of an attempt. The answer has the same number."""
+
+    number: int
+    key: AttemptKey
+    spec: TaskSpec
+
+
+class CancelCall(Struct, frozen=True, tag=True):
+    """Close the connection of a call. The process does not answer this message."""
+
+    number: int
+
+
+class CallEnded(Struct, frozen=True):
+    """The answer to StartCall."""
+
+    number: int
+    result: CallResult
+
+
+_decode = msgspec.msgpack.Decoder(StartCall | CancelCall).decode
+
+
+def main(_arguments: list[str]) -> None:
+    """Run the program."""
+    linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read secrets from our memory.
+    asyncio.run(_serve(socket.socket(fileno=REQUESTS_FD)))
+
+
+async def _serve(worker: socket.socket) -> None:
+    """Start and cancel calls as the worker requests, until it closes the socket."""
+    calls = DirectCalls()
+    running: dict[int, asyncio.Task[None]] = {}
+    is_closed = asyncio.Event()
+
+    async def call_and_answer(start: StartCall) -> None:
+        try:
+            ended = CallEnded(start.number, await calls.call(start.key, start.spec))
+        except Exception as error:  # The exception becomes the error of the task.
+            ended = CallEnded(start.number, unexpected_failure(error))
+        running.pop(start.number, None)
+        write_all(ANSWERS_FD, framed(msgspec.msgpack.encode(ended)))
+
+    def on_frames(frames: list[bytes]) -> None:
+        for message in map(_decode, frames):
+            if isinstance(message, StartCall):
+                running[message.number] = group.create_task(call_and_answer(message))
+            elif message.number in running:
+                running.pop(message.number).cancel()
+
+    await calls.open()
+    async with asyncio.TaskGroup() as group:
+        FrameChannel(AsyncioWatcher(), FrameStream(worker), on_frames, lambda _reason: is_closed.set())
+        await is_closed.wait()
+        for task in running.values():
+            task.cancel()
+    await calls.close()

@@ -1,0 +1,39 @@
+"""The result of an entry of `--each` that writes no result file: its last line of output, if that is a JSON object."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import Report
+from taskd.util.formats.python_json import standard_json
+
+LINE_BYTES_MAX = 4 << 10
+NOT_A_RESULT = (
+    "the last line of output is not a JSON object of at most 4 KiB on one line, so it is not a result: "
+    "print it with json.dumps, or write it to $TASKD_RESULT_FILE"
+)
+
+
+def printed_result(stdout_tail: bytes) -> bytes:
+    """The last line as JSON; empty if it is not an object of at most LINE_BYTES_MAX."""
+    line = _last_line(stdout_tail)
+    if not line.startswith(b"{") or len(line) > LINE_BYTES_MAX:
+        return b""
+    try:
+        return standard_json(line)
+    except (ValueError, RecursionError):
+        return b""
+
+
+def with_printed_result(report: Report) -> Report:
+    """The report with its last line as the result. A line that was probably meant as a result gives a warning."""
+    if result := printed_result(report.stdout_tail):
+        return replace(report, result=result)
+    if not _last_line(report.stdout_tail).endswith(b"}"):
+        return report
+    return replace(report, warnings=(*report.warnings, NOT_A_RESULT))
+
+
+def _last_line(output: bytes) -> bytes:
+    """The last line that is not blank. A carriage return, as progress bars print it, also starts a line."""
+    return output.rstrip().rpartition(b"\n")[2].rpartition(b"\r")[2].lstrip()

@@ -1,0 +1,118 @@
+"""Keeps long outputs of ended attempts on the worker, until daemon/worker/evictor.py removes them.
+
+Short outputs are stored completely in the report of their attempt. The modification time of a file is the end of its
+attempt. An index next to the directory has the owner of each file, and how long its command ran.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from taskd.files.eviction import Rank, StoredItem
+from taskd.files.left_files import DiskUsage
+from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
+
+Stream = Literal["stdout", "stderr"]
+STREAMS: tuple[Stream, ...] = ("stdout", "stderr")
+POINTS_SUFFIX = ".points"  # for the cached points of the curves in an output
+
+
+class OutputAuthor(NamedTuple):
+    """The command that has written an output. The defaults are for one that was lost, and may have run for days."""
+
+    owner: str = ""  # as in StoredItem
+    ran_s: float = math.inf
+
+
+UNKNOWN_AUTHOR = OutputAuthor()
+
+
+class OutputRetention:
+    """The files in `directory`. The methods that block run in one thread at a time, the others on the event loop."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.on_kept: Callable[[], object] = lambda: None
+        self._index_path = directory.with_name(f"{directory.name}.index")
+        self._authors: dict[str, OutputAuthor] = {}  # by file name
+        self._is_saved = True
+        # The disk usage is the difference of these counters. There are two so that each has one writing thread.
+        self._kept_bytes = 0  # the sum of all files that `keep` has added
+        self._removed_bytes = 0  # that sum minus what `items` last found on disk
+
+    def open(self) -> None:
+        """Read what earlier daemons have kept. Blocks. Raises OSError."""
+        known = {}
+        with contextlib.suppress(OSError, ValueError):
+            known = msgspec.msgpack.decode(self._index_path.read_bytes(), type=dict[str, OutputAuthor])
+        self._authors = {it.name: known.get(it.name, UNKNOWN_AUTHOR) for it in self.items() if it.rank is Rank.RESULT}
+
+    def path(self, task_id: bytes, number: int, stream: Stream) -> str:
+        """The path of an output. The file may not exist."""
+        return f"{self.directory}/{task_id.hex()}.{number}.{stream}"
+
+    def keep(
+        self, path: str, task_id: bytes, number: int, stream: Stream, author: OutputAuthor = UNKNOWN_AUTHOR
+    ) -> None:
+        """Move a file into the directory. Raises OSError."""
+        os.makedirs(self.directory, 0o700, exist_ok=True)
+        os.utime(path)
+        size_bytes = os.stat(path).st_blocks * 512
+        kept = self.path(task_id, number, stream)
+        os.rename(path, kept)
+        self._authors[os.path.basename(kept)] = author
+        self._is_saved = False
+        self._kept_bytes += size_bytes
+        self.on_kept()
+
+    def is_too_much(self, bytes_max: int) -> bool:
+        """Whether there are too many files, or they take more than `bytes_max`."""
+        return len(self._authors) > KEPT_PER_WORKER_MAX or self._kept_bytes - self._removed_bytes > bytes_max
+
+    def items(self) -> list[StoredItem]:
+        """List all files as candidates for eviction, and correct the index and the disk usage to match.
+
+        Cached points of curves rank as a cache, because they can be computed again. Blocks. Raises OSError.
+        """
+        kept_bytes = self._kept_bytes
+        known = set(self._authors)
+        names = []
+        if self.directory.exists():
+            names = os.listdir(self.directory)
+        found = []
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                status = os.stat(f"{self.directory}/{name}")
+                rank = Rank.RESULT if name.endswith(STREAMS) else Rank.CACHE
+                usage = DiskUsage(status.st_blocks * 512, 1)
+                owner, ran_s = self._authors.get(name, UNKNOWN_AUTHOR)
+                found.append(StoredItem("output", name, rank, usage, status.st_mtime, owner=owner, ran_s=ran_s))
+        for name in known.difference(item.name for item in found):
+            del self._authors[name]
+        self._removed_bytes = kept_bytes - sum(item.usage.size_bytes for item in found)
+        return found
+
+    def remove(self, names: Iterable[str]) -> None:
+        """Delete these files, each with the cached points of its curves. Blocks. Raises OSError."""
+        for name in names:
+            (self.directory / name).unlink(missing_ok=True)
+            (self.directory / f"{name}{POINTS_SUFFIX}").unlink(missing_ok=True)
+
+    def save(self) -> None:
+        """Write the index if outputs were added since the last write. After an error, the next call retries. Blocks."""
+        if self._is_saved:
+            return
+        self._is_saved = True
+        new = self._index_path.with_suffix(".new")
+        try:
+            new.write_bytes(msgspec.msgpack.encode(self._authors.copy()))
+            new.replace(self._index_path)
+        except OSError:
+            self._is_saved = False

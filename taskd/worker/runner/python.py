@@ -1,0 +1,393 @@
+"""Runs tasks of the type `python`: calls of functions that a `taskd.Executor` sends. Processes are reused.
+
+A process serves one Executor, and has one owner, interpreter, environment and archive of modules. It makes the calls of
+one task at a time, and never has another user's modules or secrets in memory. There is at most one process per slot.
+The processes run python_program.py. The worker itself unpickles nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from operator import attrgetter
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct, structs
+
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import (
+    OUTPUT_TAIL_BYTES,
+    ErrorInfo,
+    FilesSpec,
+    Outcome,
+    Report,
+    TaskSpec,
+    decode_report,
+    error_info,
+)
+from taskd.errors import DiskHangs
+from taskd.files.keys import task_key
+from taskd.files.staging import FileTransfer
+from taskd.protocol.messages import AttemptKey, AttemptStarted
+from taskd.util.ipc.frames import close_all
+from taskd.util.system.hangs import HangDetector
+from taskd.util.system.named_path import NamedPath
+from taskd.util.system.programs import find_pythons
+from taskd.worker.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, WorkerContext, ended, not_started, say
+from taskd.worker.runner.handlers.process_manager import status_words
+from taskd.worker.runner.output.memory_capture import MemoryCapture
+from taskd.worker.runner.start_message import command_line, start_message
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.runner.task_process import TaskProcess
+from taskd.worker.supervisor.machine_check import error_type
+from taskd.worker.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded
+
+PROGRAM = Path(__file__).with_name("python_program.py")
+# The program gets its own namespace, because the user's functions may look up their globals in `__main__`.
+START = 'exec(compile(open(5).read(), "taskd", "exec"), {"__name__": "taskd"})'
+IDLE_S = 60.0
+# Idle time after which a process with reserved memory or GPUs exits. Other tasks may already need these resources.
+RESERVED_IDLE_S = 5.0
+LEAVE_S_MAX = 5.0  # Time for the exit hooks of libraries.
+CLOSE_S_MAX = 15.0
+# The most stderr that a task sends to the client. In base64, this and 256 KiB of outcomes fit into one result.
+# The shim keeps at least as much: half of CALL_OUTPUT_BYTES_MAX.
+STDERR_BYTES_MAX = 512 << 10
+UNREADABLE_ANSWER = ErrorInfo(
+    "UnreadableAnswer", "the function has written to descriptor 3, through which its process answers the worker"
+)
+
+
+class Params(Struct, frozen=True):
+    """The params of a task that the worker reads. Only the Python process reads the other params."""
+
+    python: str = ""  # "3.11", or a path
+    executor: str = ""
+    modules: str = ""
+    send: tuple[str, ...] = ()  # the archives among the task's files that are unpacked in the process's directory
+
+
+class ProcessKind(Struct, frozen=True, array_like=True):
+    """Two tasks can use the same process if they have the same ProcessKind."""
+
+    owner: str
+    origin: str
+    line: CommandLine
+    resources: dict[str, int]
+    executor: str
+    modules: str
+    stored: tuple[str, ...]  # the archives that the shim gets, in the order of `FilesSpec.needed`
+
+
+class CallsReply(Struct, frozen=True):
+    """The reply of a process after it has made the calls of a task."""
+
+    took: float = 0.0
+    calls: str = ""  # The pickled outcomes, for the client. Empty: the process cannot be used again.
+    error: ErrorInfo | None = None
+
+
+_encode_json = msgspec.json.Encoder().encode
+_decode_params = msgspec.json.Decoder(Params).decode
+_decode_answer = msgspec.json.Decoder(CallsReply).decode
+
+
+class PythonRunner:
+    """The Python processes of one worker; see `TaskRunner`."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        on_progress: OnProgress,
+        supervisor: SupervisorClient,
+        files: tuple[str, str],
+        processes_max: int,
+        path: str,
+    ) -> None:
+        """`files` are the socket for files and the secret for keys of tasks, `path` is the PATH of tasks."""
+        self.pythons: dict[str, str] = {}  # programs by version
+        self.path_disk = NamedPath("a directory in PATH", "this worker offers no Python")
+        self._path = path
+        self.on_progress = on_progress
+        self.files = files
+        self.context = context
+        self.supervisor = supervisor
+        self._processes_max = processes_max
+        self.ends = EndBuffer(on_progress)
+        self.processes: list[PythonProcess] = []
+        self._started_count = 0  # how many processes were started
+
+    async def open(self) -> None:
+        """Find the versions of Python. No process is started before it is needed."""
+
+        def find() -> None:
+            self.pythons = find_pythons(self._path)
+
+        with suppress(DiskHangs):  # The search continues in its thread, and sets `pythons` when it ends.
+            await self.path_disk.run(find)
+
+    def start(self, begins: list[Begin]) -> None:
+        """Start these attempts."""
+        for begin in begins:
+            self.start_with_files(begin, ())
+
+    def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
+        """Start an attempt. `stored` are the open files of `spec.files.needed`, and then that of TASKD_INPUTS if the
+        task has one. The caller closes them."""
+        names = begin.spec.files.needed if begin.spec.files is not None else ()
+        archives = stored[: len(names)]
+        files: list[int] = []
+        try:
+            for descriptor in archives:
+                files.append(os.dup(descriptor))
+            process = self._process_for(begin.spec, dict(zip(names, archives, strict=True)), stored[len(names) :])
+        except (msgspec.DecodeError, ValueError, OSError) as error:
+            close_all(files)
+            self.ends.add(not_started(begin.key, error_info(error_type(error), str(error))))
+        else:
+            process.make(begin, files)
+
+    def end_executor(self, executor_id: str) -> None:
+        """End the processes of an Executor that was shut down. They finish the calls that they have."""
+        for process in self.processes:
+            if process.kind.executor == executor_id and not process.is_leaving:
+                process.leave()
+
+    def terminate(self, key: AttemptKey, number: int = signal.SIGTERM) -> None:
+        """End the process of this attempt: a function that runs cannot be ended in another way."""
+        for process in self.processes:
+            if process.begin is not None and process.begin.key == key:
+                process.signal(number)
+
+    def kill(self, key: AttemptKey) -> None:
+        """Kill the process of this attempt, with its descendants."""
+        self.terminate(key, signal.SIGKILL)
+
+    async def close(self) -> None:
+        """Kill all processes, and report the ends of their attempts."""
+        for process in self.processes:
+            process.signal(signal.SIGKILL)
+        if self.processes:
+            await asyncio.wait([process.gone for process in self.processes], timeout=CLOSE_S_MAX)
+        for process in tuple(self.processes):
+            process.on_lost("", error_info("Unkillable", "its process was killed but has not exited"))
+        self.ends.close()
+
+    def _kind_of(self, spec: TaskSpec) -> ProcessKind:
+        """Describe the process that this task needs, so that a matching one can be reused.
+
+        Raises msgspec.DecodeError or ValueError if the params are not valid.
+        """
+        params = _decode_params(spec.params)
+        files = spec.files or FilesSpec()
+        if not set(params.send) <= set(files.send):
+            raise ValueError("the params name an archive that is not in `send`")
+        stored = structs.replace(files, send=params.send).needed
+        python = params.python
+        # `python` is a path, a version such as "3.11", or empty for `python3`.
+        program = python if "/" in python else self.pythons.get(python, f"python{python or 3}")
+        if files.environment:
+            program = "python3"  # The shim puts the project's environment first in PATH.
+        transfer = FileTransfer(socket="", key="", data=files.data_parts, project=files.project, names=stored)
+        line = command_line(spec, (program, "-c", START), transfer if stored else None, self.context, self.supervisor)
+        return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules, stored)
+
+    def _process_for(self, spec: TaskSpec, files: Mapping[str, int], inputs: Sequence[int]) -> PythonProcess:
+        """Find an idle process that suits the task, or start one. At the limit, the least recently used one exits.
+
+        `files` are the task's open archives by name, and `inputs` has the descriptor of TASKD_INPUTS, if any. Raises
+        OSError, and what `_kind_of` raises.
+        """
+        kind = self._kind_of(spec)
+        staying = [process for process in self.processes if not process.is_leaving]
+        idle_by_last_use = sorted(
+            (process for process in staying if process.begin is None), key=attrgetter("started_utc")
+        )
+        for process in reversed(idle_by_last_use):  # Prefer the most recently used process.
+            if process.kind == kind:
+                return process
+        if idle_by_last_use and len(staying) >= self._processes_max:
+            idle_by_last_use[0].leave()
+        self._started_count += 1
+        stored = [*(files[name] for name in kind.stored), *inputs]
+        process = PythonProcess(self, f"{self.context.worker}.python.{self._started_count}", spec, kind, stored)
+        self.processes.append(process)
+        return process
+
+
+class PythonProcess:
+    """One process, and the attempt whose calls it makes."""
+
+    def __init__(
+        self, owner: PythonRunner, name: str, spec: TaskSpec, kind: ProcessKind, stored: Sequence[int]
+    ) -> None:
+        """Ask the supervisor to start the process. Raises OSError.
+
+        `spec` is its first task. `stored` are the open files for its shim; the caller closes them.
+        """
+        self.kind = kind
+        self.begin: Begin | None = None
+        self.is_leaving = False  # True: the process gets no more calls.
+        self._was_signalled = False
+        self._has_hung = False
+        self._error: ErrorInfo | None = None  # why the worker has killed the process
+        self._answer_count = 0
+        self.started_utc = 0.0  # when the last attempt started
+        self._runner = owner
+        self._loop = asyncio.get_running_loop()
+        self.gone = self._loop.create_future()
+        self._timer: asyncio.TimerHandle | None = None
+        with TaskProcess(owner.supervisor, name, "python") as process:
+            self._answers = process.add_answers(self._on_answer, self._on_unreadable)
+            self._requests = process.add_requests()
+            process.add_file(os.open(PROGRAM, os.O_RDONLY | os.O_CLOEXEC))
+            process.start(start_message(name, spec, kind.line, stored, owner.context), self, stored)
+        self._process = process
+        self._output_capture = MemoryCapture(process.stdout, process.stderr)
+        self._hang_detector = HangDetector(self._progress_if_read_is_due, self._on_hung)
+
+    def make(self, begin: Begin, files: list[int]) -> None:
+        """Send an attempt to the process, which makes its calls. This method takes ownership of the open `files`."""
+        self.begin = begin
+        self.started_utc = time.time()
+        started = AttemptStarted(begin.key, self.started_utc)
+        self._set_timer(STARTED_AFTER_S, partial(self._runner.on_progress, [started], []))
+        variables = self._runner.context.environment(begin.key.without_signature, begin.spec.entry)
+        files_socket, secret = self._runner.files
+        spec = begin.spec
+        task = {
+            "params": msgspec.Raw(spec.params),
+            "variables": variables,
+            "files": spec.files.needed if spec.files else (),
+            "store": (files_socket, task_key(secret, spec.owner, spec.origin, begin.key)),
+        }
+        self._requests.send(_encode_json(task), files)
+
+    def signal(self, number: int) -> None:
+        """End the process with TERM or KILL."""
+        self.is_leaving = True
+        self._was_signalled = True
+        if number == signal.SIGKILL:
+            self._process.kill()
+        else:
+            self._process.terminate()
+
+    def leave(self) -> None:
+        """Let the process exit as soon as it is idle."""
+        self.is_leaving = True
+        if self.begin is None:
+            self._requests.end_sending()
+            self._set_timer(LEAVE_S_MAX, partial(self.signal, signal.SIGKILL))
+
+    def _set_timer(self, delay_s: float, call: Callable[[], object]) -> None:
+        """Replace the one timer of this process: for reporting a start, for idleness, or for a slow exit."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_later(delay_s, call)
+
+    def _progress_if_read_is_due(self) -> int | None:
+        """For the HangDetector: the number of answers so far while a task is unread, otherwise None.
+
+        The process is not watched before its first answer, or once it has read its task, because both its setup and its
+        calls may take any time.
+        """
+        is_due = self._answer_count > 0 and self.begin is not None and self._requests.is_unread
+        return self._answer_count if is_due else None
+
+    def _on_hung(self) -> None:
+        say(
+            logging.WARNING,
+            "a process of an Executor accepts no calls, and is being replaced",
+            process=self._process.name,
+        )
+        self._has_hung = True
+        self.signal(signal.SIGKILL)
+
+    # -- Messages from the process -------------------------------------------------------------------------------------
+
+    def _on_answer(self, frame: bytes) -> None:
+        """End the current attempt with the answer of the process. Then let the process wait for another, or exit.
+
+        The process sends exactly one answer for each task, after it has read that task. Any other frame was written by
+        the user's code.
+        """
+        if self.begin is None or self._requests.is_unread:
+            self._on_unreadable()
+            return
+        answer = _decode_answer(frame)
+        self._answer_count += 1
+        error = answer.error and error_info(answer.error.type, answer.error.message, answer.error.traceback)
+        if self._was_signalled:  # The function has handled the signal, and its work is not complete.
+            self._finish(Outcome.PREEMPTED, Report())
+        else:
+            self._finish(Outcome.OK if error is None else Outcome.EXCEPTION, Report(error=error), answer)
+        if self.is_leaving or not answer.calls:
+            self.leave()
+        else:
+            self._set_timer(IDLE_S if self.kind.resources.keys() <= {"cpus"} else RESERVED_IDLE_S, self.leave)
+
+    def _on_unreadable(self) -> None:
+        """Kill the process, because the user's code has written into its pipe for answers."""
+        self._error = UNREADABLE_ANSWER
+        self._answers.close()
+        self.signal(signal.SIGKILL)
+
+    def _finish(self, outcome: Outcome, report: Report, answer: CallsReply | None = None) -> None:
+        """Report the end of the current attempt, with its output.
+
+        The outcomes in `answer` become the task's result, together with the stderr that the client prints.
+        """
+        assert self.begin is not None
+        key = self.begin.key
+        self.begin = None
+        written = self._output_capture.take(STDERR_BYTES_MAX)
+        if answer is not None and answer.calls:
+            result: dict[str, object] = {"took": answer.took, "calls": answer.calls}
+            if written.stderr_bytes:
+                result |= {"stderr": written.stderr_tail, "stderr_bytes": written.stderr_bytes}
+            report = structs.replace(report, result=_encode_json(result))
+        written = written._replace(stderr_tail=written.stderr_tail[-OUTPUT_TAIL_BYTES:])
+        report = structs.replace(report, **written._asdict())
+        self._runner.ends.add(ended(key, outcome, report, self.started_utc))
+
+    # -- Exit ----------------------------------------------------------------------------------------------------------
+
+    def on_began(self, began: ProcessBegan) -> None:
+        """Report the progress of the process's setup as the progress of its first attempt."""
+        if self.begin is not None and began.progress is not None:
+            self._runner.on_progress([AttemptStarted(self.begin.key, self.started_utc, began.progress)], [])
+
+    def on_ended(self, end: ProcessEnded) -> None:
+        """Handle the exit of the process. An attempt that it has not answered fails, even after exit code 0."""
+        self._process.read_rest()
+        outcome = Outcome(end.outcome)
+        report = decode_report(end.report)
+        if outcome is not Outcome.SPAWN_FAILED:
+            status = report.exit_code if report.exit_code is not None else -(report.signal or signal.SIGKILL)
+            problem = error_info("ProcessEnded", f"the process of the function died: {status_words(status)}")
+            report = structs.replace(report, error=self._error or report.error or problem)
+        self._on_exit(Outcome.EXIT_NONZERO if outcome is Outcome.OK else outcome, report)
+
+    def on_lost(self, name: str, error: ErrorInfo) -> None:
+        """Give up the process, and end its attempt as lost."""
+        self._on_exit(Outcome.LOST, Report(error=error))
+
+    def _on_exit(self, outcome: Outcome, report: Report) -> None:
+        """End the attempt that the process still had, if any, and release the resources of the process."""
+        self._hang_detector.close()
+        if self.begin is not None and self._has_hung and self._requests.is_unread:
+            self._finish(Outcome.PREEMPTED, Report())  # The task runs again, and uses none of its retries.
+        elif self.begin is not None:
+            self._finish(outcome, report)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._runner.processes.remove(self)
+        self.gone.set_result(None)
+        self._process.close()

@@ -1,0 +1,152 @@
+"""The secrets of a worker: small files that tasks cannot read directly. A task names a secret to get its value.
+
+`NAME` holds the value, `NAME.access` says whose tasks may have it, as TOML:
+
+    users = ["alice", "backup"]     # owners of tasks; "*" for anybody
+    types = ["command", "resize"]   # types of tasks; left out: all
+    origin = "scheduler"            # only tasks submitted at a node with the scheduler key; left out: all
+
+Without the second file, no task gets the secret. A task contains only the name, so the value is never in a spec, a
+record, the database or a message between nodes. The worker inserts the value when the attempt starts.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+from msgspec import Struct, structs
+
+from taskd.core.tasks.spec import TaskSpec
+from taskd.util.system.named_path import NamedPath
+
+VALUE_BYTES_MAX = 64 << 10
+ACCESS_SUFFIX = ".access"
+ANYBODY = "*"
+# Mode bits of group and others. The group counts, because all users who may submit are in taskd's group.
+_OTHERS = 0o077
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+
+
+class _Access(Struct, forbid_unknown_fields=True):
+    """The content of NAME.access."""
+
+    users: tuple[str, ...]
+    types: tuple[str, ...] = (ANYBODY,)
+    origin: Literal["scheduler"] | None = None
+
+
+class SecretRefused(Exception):
+    """A task cannot have a secret. The message has the reason, and never the value."""
+
+
+class Secrets:
+    """The secrets in one directory. The files are read for each attempt, so changes apply at once."""
+
+    def __init__(self, directory: Path) -> None:
+        self.disk = NamedPath(str(directory), "tasks with secrets do not start here")
+        self._directory = directory
+
+    async def into(self, spec: TaskSpec) -> TaskSpec:
+        """The spec with the names of its secrets replaced by their values. Raises SecretRefused, DiskHangs, OSError."""
+        if not spec.secrets:
+            return spec
+        return structs.replace(spec, secrets=await self.disk.run(partial(self.values, spec)))
+
+    def values(self, spec: TaskSpec) -> dict[str, str]:
+        """The values of the task's secret variables. Blocks if the disk hangs. Raises SecretRefused."""
+        directory = self._open()
+        try:
+            return {variable: _value(directory, name, spec) for variable, name in spec.secrets.items()}
+        finally:
+            os.close(directory)
+
+    def _open(self) -> int:
+        """Open the directory of the secrets, and check its owner and mode. Raises SecretRefused."""
+        try:
+            directory = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            raise SecretRefused(f"this worker has no secrets: there is no directory {self._directory}") from None
+        except OSError as error:
+            raise SecretRefused(f"the secrets of this worker cannot be read: {error.strerror}") from None
+        try:
+            _check_owner(os.fstat(directory), str(self._directory))
+        except SecretRefused:
+            os.close(directory)
+            raise
+        return directory
+
+
+def _value(directory: int, name: str, spec: TaskSpec) -> str:
+    """The value of one secret, without its final newline. Raises SecretRefused if the task cannot have it."""
+    if _NAME.fullmatch(name) is None or name.endswith(ACCESS_SUFFIX):
+        raise SecretRefused(f"{name!r} cannot be the name of a secret")
+    raw = _read(directory, name)
+    if raw is None:
+        raise SecretRefused(f"there is no secret {name!r} on this worker")
+    _check_access(directory, name, spec)
+    try:
+        value = raw.decode().removesuffix("\n")
+    except UnicodeDecodeError:
+        raise SecretRefused(f"the secret {name!r} is not text: store it in base64") from None
+    if "\0" in value:
+        raise SecretRefused(f"the secret {name!r} contains a NUL character, which is not allowed in a variable")
+    return value
+
+
+def _check_access(directory: int, name: str, spec: TaskSpec) -> None:
+    """Raise SecretRefused unless NAME.access permits the owner, the type and the origin of this task."""
+    raw = _read(directory, name + ACCESS_SUFFIX)
+    if raw is None:
+        advice = f'write users = ["NAME"] into {name}{ACCESS_SUFFIX}, and give that file the mode 600'
+        raise SecretRefused(f"no user may use the secret {name!r}: {advice}")
+    try:
+        access = msgspec.toml.decode(raw, type=_Access)
+    except (msgspec.DecodeError, ValueError):
+        problem = 'must contain users = ["…"], may contain types = ["…"] and origin = "scheduler", and nothing else'
+        raise SecretRefused(f"the secret {name!r} cannot be used: {name}{ACCESS_SUFFIX} {problem}") from None
+    if spec.owner not in access.users and ANYBODY not in access.users:
+        raise SecretRefused(f"tasks of {spec.owner!r} may not use the secret {name!r}")
+    if spec.type not in access.types and ANYBODY not in access.types:
+        raise SecretRefused(f"tasks of type {spec.type!r} may not use the secret {name!r}")
+    if access.origin and spec.origin != "scheduler":
+        raise SecretRefused(f"the secret {name!r} is only for tasks submitted on a scheduler's machine")
+
+
+def _read(directory: int, name: str) -> bytes | None:
+    """The content of a file, after checking its owner and mode. None if it does not exist. Raises SecretRefused."""
+    try:
+        # Only a regular file is allowed: do not follow a link, and do not block on a named pipe.
+        descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=directory)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise SecretRefused(f"the secret file {name!r} cannot be read: {error.strerror}") from None
+    try:
+        status = os.fstat(descriptor)
+        if not stat.S_ISREG(status.st_mode):
+            raise SecretRefused(f"the secret file {name!r} is not a file")
+        _check_owner(status, name)
+        raw = os.read(descriptor, VALUE_BYTES_MAX + 1)
+    except OSError as error:
+        raise SecretRefused(f"the secret file {name!r} cannot be read: {error.strerror}") from None
+    finally:
+        os.close(descriptor)
+    if len(raw) > VALUE_BYTES_MAX:
+        raise SecretRefused(f"the secret file {name!r} is larger than {VALUE_BYTES_MAX} bytes")
+    return raw
+
+
+def _check_owner(status: os.stat_result, what: str) -> None:
+    """Raises SecretRefused if other users could read or write this file or directory."""
+    if status.st_uid not in (0, os.geteuid()) or status.st_mode & _OTHERS:
+        mode = "700" if stat.S_ISDIR(status.st_mode) else "600"
+        raise SecretRefused(
+            f"{what} must belong to root or taskd, and be accessible only to its owner: give it the mode {mode}, "
+            "see docs/how-to/configuration.md"
+        )

@@ -1,0 +1,76 @@
+"""From the spec of a task to the message that starts its process. Commands and functions both go this way."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from taskd.core.tasks.spec import NOTIFY, THOUSANDTHS_PER_UNIT, TaskSpec
+from taskd.files.staging import FileTransfer
+from taskd.worker.runner.base import WorkerContext
+from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.messages import UMASK_DEFAULT, CommandLine, ProcessLimits, StartProcess, encode
+from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
+from taskd.worker.supervisor.shim.task_setup import cache_keys
+
+
+def command_line(
+    spec: TaskSpec,
+    argv: Sequence[str],
+    files: FileTransfer | None,
+    context: WorkerContext,
+    supervisor: SupervisorClient,
+) -> CommandLine:
+    """What the shim runs for a task. Two tasks with equal values can share a process."""
+    is_same_user = context.runs_as_submitter or spec.owner == supervisor.user
+    return CommandLine(
+        argv=tuple(argv),
+        environment={**spec.env, **spec.secrets},
+        cwd=spec.cwd,
+        submit_dir=spec.submit_dir,
+        runs_as_submitter=is_same_user,
+        needs_home=is_same_user and spec.type != NOTIFY and "HOME" not in spec.env,
+        has_inputs=INPUTS_VARIABLE in spec.env,
+        has_secret_path="PATH" in spec.secrets,
+        umask=UMASK_DEFAULT if spec.umask is None else spec.umask,
+        input=spec.input,
+        files=files,
+        has_terminal=spec.terminal,
+        has_port=spec.port,
+        software=spec.software,
+        is_slurm_job=bool(spec.job_number),
+    )
+
+
+def start_message(
+    name: str, spec: TaskSpec, line: CommandLine, stored: Sequence[int], context: WorkerContext
+) -> StartProcess:
+    """Build the request that makes the supervisor start a task's process. Raises OSError.
+
+    `stored` are the descriptors of the task's archives, followed by that of TASKD_INPUTS if `line.has_inputs`. The
+    archives are only measured here: the caller fills in the fields about open files.
+    """
+    archives = stored[: len(stored) - line.has_inputs]
+    return StartProcess(
+        name=name,
+        command=encode(line),
+        limits=limits(spec.resources),
+        user=spec.owner if context.runs_as_submitter else "",
+        owner=spec.owner,
+        origin=spec.origin,
+        grace_s=spec.grace_s,
+        cached=cache_keys(line.files, archives) if line.files is not None else {},
+    )
+
+
+def limits(resources: dict[str, int]) -> ProcessLimits | None:
+    """The limits for a spec's resources, which are in thousandths. None if the resources imply no limit."""
+    memory = resources.get("memory")
+    cpus = resources.get("cpus")
+    pids = resources.get("pids")
+    if not (memory or cpus or pids):
+        return None
+    return ProcessLimits(
+        memory_bytes=memory // THOUSANDTHS_PER_UNIT if memory else None,
+        cpus=cpus / THOUSANDTHS_PER_UNIT if cpus else None,
+        processes=max(1, pids // THOUSANDTHS_PER_UNIT) if pids else None,
+    )

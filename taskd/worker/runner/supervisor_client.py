@@ -1,0 +1,665 @@
+"""The worker's side of its supervisor: finds it or starts it, and connects again if one of them was replaced.
+
+The *owner* of a process is the object that receives its events. *Held* processes are those that the supervisor already
+had when the worker connected. Each start request carries a *ticket* that only one side can take: the supervisor to
+start the process, or the worker to withdraw the request (worker/supervisor/start_ticket.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import math
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+import msgspec
+
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
+from taskd.errors import ConfigError
+from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
+from taskd.files.eviction import StoredItem
+from taskd.files.left_files import NO_USAGE
+from taskd.util.formats.problem import Problem
+from taskd.util.ipc.asyncio_loop import AsyncioWatcher
+from taskd.util.ipc.frames import FrameStream, close_all
+from taskd.util.ipc.loop import FrameChannel
+from taskd.util.system import subprograms
+from taskd.worker.runner.base import say
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
+from taskd.worker.supervisor.main import SupervisorSettings
+from taskd.worker.supervisor.start_ticket import make_ticket, take_ticket
+
+ADDRESS_VARIABLE = "TASKD_SUPERVISOR"  # The socket of a supervisor that runs as a service.
+CONNECT_S_MAX = 30.0  # A machine that has just been switched on is slow.
+# A Welcome has a note for each attempt that the supervisor holds, and refusing it would lose them all.
+WELCOME_BYTES_MAX = 1 << 32
+RETRY_S = 0.02
+LEAVE_S_MAX = 2.0
+DISMISS_AGAIN_S = 30.0
+PROBE_S = 1.0
+# A supervisor counts as silent after this many intervals of PROBE_S. Intervals are counted instead of time, so a long
+# pause of the worker counts only once.
+SILENT_PROBES_MAX = 10
+RECONNECT_S_MAX = 10.0  # A lost connection is a problem after this time.
+FROM_BEFORE_UPGRADE = "the task supervisor is from before the upgrade, and has to finish its tasks first"
+# Forget is delayed so that it can travel with the next start, because waking the supervisor is expensive.
+FORGET_S = 0.1
+SOCKET_NAME = "tasks.sock"
+
+
+class ProcessOwner(Protocol):
+    """Receives the events of a process."""
+
+    def on_began(self, began: msg.ProcessBegan) -> None:
+        """The process runs, or reports progress."""
+
+    def on_ended(self, ended: msg.ProcessEnded) -> None:
+        """The process and its descendants have ended."""
+
+    def on_lost(self, name: str, error: ErrorInfo) -> None:
+        """The supervisor is gone, and the process with it."""
+
+
+class SupervisorClient:
+    """The processes that the supervisor runs for this worker."""
+
+    def __init__(
+        self, directory: Path, connect: msg.Connect, configure: msg.Configure, settings: SupervisorSettings
+    ) -> None:
+        """`directory` is the worker's state directory. `settings` are for a supervisor that it has to start."""
+        self.version = ""  # the supervisor's version
+        self.pid = 0
+        self.user = ""  # the user that runs tasks
+        self.trouble = ""  # why the supervisor does not work at the moment
+        self.no_groups_because = ""  # why the supervisor has no control groups to enforce limits
+        self.held: dict[str, msg.HeldProcess] = {}  # the supervisor's processes when the worker started
+        self.on_room_wanted: Callable[[msg.RoomWanted], None] = self._decline_room_request
+        self._connect_message = connect
+        self._configure_message = configure
+        self._service_socket = os.environ.get(ADDRESS_VARIABLE, "")
+        self._directory = directory
+        self._settings = msgspec.structs.replace(settings, socket=str(directory.absolute() / SOCKET_NAME))
+        self._channel: FrameChannel | None = None
+        self._process: subprocess.Popen[bytes] | None = None
+        self._owners: dict[str, ProcessOwner] = {}
+        self._early_ends: dict[str, msg.ProcessEnded] = {}  # ends that arrived before `resume` was called
+        self._early_progress: dict[str, list[msg.ProcessBegan]] = {}  # likewise
+        # messages and their open files, kept until a supervisor is connected
+        self._unsent_messages: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []
+        # the last signal for each process, kept so that it can be sent again
+        self._last_signals: dict[str, msg.SupervisorMessage] = {}
+        self._abandoned: set[str] = set()  # processes that were reported as lost, and were found again
+        self._to_forget: list[str] = []  # processes whose ends are in the journal
+        self._on_gpus: Callable[[msg.GpusChecked], None] = lambda report: None
+        self._reconnect_task: asyncio.Task[None] | None = None
+        self._connection_lost = asyncio.Event()
+        self._dismiss_again_at = -math.inf  # monotonic
+        self._protocol = 0  # the supervisor's protocol version
+        self._is_outdated = False  # True: the supervisor runs other code than this worker.
+        # start tickets (start_ticket.py) of the processes that are not known to have started
+        self._start_tickets: dict[str, int] = {}
+        self._machine_check: asyncio.Future[list[Problem]] | None = (
+            None  # the check that the supervisor has not yet answered
+        )
+        self._pending_answers: dict[int, asyncio.Future[list[Any]]] = {}  # by call
+        self._call_numbers = itertools.count()
+        self._silent_probes = 0
+        self._disconnected_at = 0.0  # monotonic
+
+    @property
+    def is_service(self) -> bool:
+        """Whether the supervisor is a service of the machine, and not started by this worker."""
+        return bool(self._service_socket)
+
+    @property
+    def is_for_others(self) -> bool:
+        """Whether tasks run as another user than this worker."""
+        return self.is_service or bool(self._settings.user)
+
+    @property
+    def shared_user(self) -> str:
+        """The one user that runs all tasks, if the settings choose that instead of the service's user per owner.
+
+        Otherwise empty.
+        """
+        is_named = self._connect_message.user == self.user
+        return self.user if self.is_service and is_named else ""
+
+    @property
+    def _has_other_protocol(self) -> bool:
+        """Whether the connected supervisor speaks another protocol version, and so cannot start our tasks."""
+        return self._channel is not None and self._protocol != msg.PROTOCOL
+
+    @property
+    def _has_dismissed(self) -> bool:
+        """Whether an outdated supervisor was already asked to exit, and it is too early to ask again."""
+        return time.monotonic() < self._dismiss_again_at
+
+    async def open(self) -> None:
+        """Connect to the supervisor, or start one. Raises ConfigError if none works."""
+        self._loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(CONNECT_S_MAX):
+                welcome = await self._connect()
+        except (OSError, EOFError, ValueError, TimeoutError) as error:
+            self._disconnect()
+            what = (
+                f"the service that starts tasks ({self._service_socket})"
+                if self._service_socket
+                else "the task supervisor"
+            )
+            raise ConfigError(f"{what} does not answer: {_describe_error(error)}") from None
+        self.held = {process.name: process for process in welcome.held}
+        if self._service_socket or self._settings.user:
+            say(logging.INFO, "tasks run as another user", user=self.user)
+        if why := self.no_groups_because:
+            say(logging.INFO, "tasks can take more memory and CPU time than they reserved", reason=why)
+        if not self._is_current(welcome):
+            say(logging.WARNING, "the task supervisor is from before the upgrade; it is replaced when it is idle")
+        if welcome.killed:
+            say(logging.WARNING, "processes of an earlier supervisor were ended", killed=welcome.killed)
+        self._reconnect_task = asyncio.create_task(self._keep_connected())
+
+    async def close(self) -> None:
+        """Disconnect. A supervisor that is not a service exits if it has no tasks."""
+        if self._reconnect_task is not None:
+            self._reconnect_task.cancel()
+            await asyncio.wait([self._reconnect_task])
+        self._forget_ended()
+        if not self._service_socket:
+            self._send(msg.Leave())
+        if not self._service_socket and not self._owners and self._channel is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LEAVE_S_MAX):
+                    await self._connection_lost.wait()
+                    while self._process is not None and self._process.poll() is None:  # noqa: ASYNC110
+                        await asyncio.sleep(RETRY_S)
+        self._disconnect()
+        close_all(self._start_tickets.values())
+        self._start_tickets.clear()
+
+    def limit_data(self, bytes_max: int) -> None:
+        """Change the limit for unpacked data."""
+        self._configure(msgspec.structs.replace(self._configure_message, data_bytes_max=bytes_max))
+
+    def name_gpus(self, names: tuple[str, ...] | None) -> None:
+        """Tell the supervisor which GPUs the settings name. None means all that it finds."""
+        self._configure(msgspec.structs.replace(self._configure_message, gpus=names))
+
+    def _configure(self, message: msg.Configure) -> None:
+        """Keep these settings for future connections, and send them now if the supervisor can read them."""
+        self._configure_message = message
+        if self._channel is not None and not self._has_other_protocol:
+            self._send(self._configure_message)
+
+    # -- Kept directories ----------------------------------------------------------------------------------------------
+
+    async def directory_states(self, query: StateQuery) -> list[DirectoryState]:
+        """Ask for the states of kept task directories, and have them removed if the query says so.
+
+        The caller needs a timeout: see `_ask`.
+        """
+        return await self._ask(msg.CheckDirectories(next(self._call_numbers), query))
+
+    async def last_uses(self, query: UseQuery) -> list[LastUse | None]:
+        """Ask for the last use of kept task directories. The caller needs a timeout: see `_ask`."""
+        return await self._ask(msg.FindUses(next(self._call_numbers), query))
+
+    async def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
+        """Ask which of these data archives are unpacked in the cache. The caller needs a timeout: see `_ask`."""
+        return await self._ask(msg.FindParts(next(self._call_numbers), parts))
+
+    async def _ask(self, question: msg.CheckDirectories | msg.FindUses | msg.FindParts | msg.ListStored) -> list[Any]:
+        """Send a question to the supervisor, and wait for the answer with the same call number.
+
+        The caller needs a timeout, because no answer comes if the connection is lost.
+        """
+        self._pending_answers[question.call] = self._loop.create_future()
+        self._send(question)
+        try:
+            return await self._pending_answers[question.call]
+        finally:
+            del self._pending_answers[question.call]
+
+    async def list_stored(self, needs: list[msg.TaskNeeds]) -> list[msg.DiskContent]:
+        """Ask what the supervisor stores on each disk, so that the worker can choose what to evict.
+
+        Items in `needs` count as in use. Empty if the supervisor cannot be asked. The caller needs a timeout.
+        """
+        if self._channel is None or self.problem() is not None:
+            return []
+        return await self._ask(msg.ListStored(next(self._call_numbers), needs))
+
+    def remove_stored(self, device: int, items: list[StoredItem]) -> None:
+        """Ask the supervisor to delete evicted items from one disk, unless they were used since `list_stored`."""
+        if self._channel is not None:
+            self._send(msg.RemoveStored(device, items))
+
+    def report_room(self, answer: msg.RoomMade) -> None:
+        """Answer the supervisor's request for free disk space, which `on_room_wanted` has received."""
+        if self._channel is not None:
+            self._send(answer)
+
+    def _decline_room_request(self, request: msg.RoomWanted) -> None:
+        """The default for `on_room_wanted`: answer that the worker has nothing to delete."""
+        self.report_room(msg.RoomMade(request.call, NO_USAGE))
+
+    # -- Processes -----------------------------------------------------------------------------------------------------
+
+    def start(self, message: msg.StartProcess, owner: ProcessOwner, files: Sequence[int] = ()) -> None:
+        """Start a process. This method takes ownership of the open `files`."""
+        self._owners[message.name] = owner
+        self._forget_ended()
+        self._send_start(message, files)
+
+    def withdraw_starts(self, reason: str) -> None:
+        """End the processes that the supervisor has not taken yet, with MACHINE_ERROR. They will never start."""
+        for name in list(self._owners):
+            if self._withdraw(name):
+                self._end_unstarted(name, reason)
+
+    def _send_start(self, message: msg.StartProcess, files: Sequence[int]) -> None:
+        """Send a start request with a new ticket. Without a connection, queue it: it gets its ticket later."""
+        if self._has_other_protocol:
+            close_all(files)
+            self._loop.call_soon(self._end_unstarted, message.name, FROM_BEFORE_UPGRADE)
+            return
+        if self._channel is None:
+            self._send(message, files)
+            return
+        try:
+            ours, theirs = make_ticket()
+        except OSError as error:
+            close_all(files)
+            self._loop.call_soon(self._end_unstarted, message.name, f"the worker cannot start it: {error.strerror}")
+            return
+        self._start_tickets[message.name] = ours
+        self._send(message, [*files, theirs])
+
+    def _withdraw(self, name: str) -> bool:
+        """Cancel the start of a process. Returns False if the supervisor has already taken it."""
+        if name in self._start_tickets:
+            return take_ticket(self._start_tickets.pop(name))
+        for index, (message, files) in enumerate(self._unsent_messages):
+            if isinstance(message, msg.StartProcess) and message.name == name:
+                close_all(files)
+                del self._unsent_messages[index]
+                return True
+        return False
+
+    def _end_unstarted(self, name: str, reason: str) -> None:
+        """Tell the owner of a process that it could not be started, and that the machine is at fault."""
+        report = encode(Report(error=error_info(MACHINE_ERROR, reason)))
+        self._on_ended(msg.ProcessEnded(name, int(Outcome.SPAWN_FAILED), 0.0, time.time(), report))
+
+    def _drop_ticket(self, name: str) -> None:
+        """Close the ticket of a process that has started or ended, because there is nothing left to withdraw."""
+        if name in self._start_tickets:
+            os.close(self._start_tickets.pop(name))
+
+    def resume(self, name: str, owner: ProcessOwner) -> None:
+        """Send the events of an earlier worker's process to `owner`."""
+        self._owners[name] = owner
+        for began in self._early_progress.pop(name, ()):
+            self._loop.call_soon(owner.on_began, began)
+        if (ended := self._early_ends.pop(name, None)) is not None:
+            self._loop.call_soon(self._on_message, msg.News(ended=(ended,)))
+
+    def terminate(self, name: str) -> None:
+        """Send TERM to a process and its descendants."""
+        self._signal(name, msg.TerminateProcess(name))
+
+    def kill(self, name: str, drops_files_because: str = "") -> None:
+        """Kill a process and its descendants.
+
+        A command's result files are still delivered, unless `drops_files_because` gives users a reason why not.
+        """
+        self._signal(name, msg.KillProcess(name, drops_files_because))
+
+    def pass_to_shim(self, message: msg.SignalProcess | msg.EnterProcess) -> None:
+        """Send a request to the shim of a command, at most once."""
+        self._send(message)
+
+    def check_memory(self, name: str, limit_bytes: int) -> None:
+        """Kill a process and its descendants if together they use more memory than this now."""
+        if self._channel is not None:
+            self._send(msg.CheckMemory(name, limit_bytes))
+
+    def query_gpus(self, message: msg.QueryGpus, on_report: Callable[[msg.GpusChecked], None]) -> None:
+        """Ask the supervisor to check the GPUs. No report comes if it is disconnected or has another protocol."""
+        self._on_gpus = on_report
+        if self._channel is not None and not self._has_other_protocol:
+            self._send(message)
+
+    def _signal(self, name: str, message: msg.SupervisorMessage) -> None:
+        """Send a request to terminate or kill a process, and keep it to send it again after a reconnect."""
+        if name in self._owners:
+            self._last_signals[name] = message
+        self._send(message)
+
+    def forget(self, names: Sequence[str]) -> None:
+        """Let the supervisor forget these processes, because their ends are in the journal."""
+        if not self._to_forget:
+            self._loop.call_later(FORGET_S, self._forget_ended)
+        self._to_forget += names
+
+    def _forget_ended(self) -> None:
+        """Send the names that `forget` has collected, in one message."""
+        if self._to_forget:
+            names = self._to_forget
+            self._to_forget = []
+            self._send(msg.Forget(tuple(names)))
+
+    def _send(self, message: msg.SupervisorMessage, files: Sequence[int] = ()) -> None:
+        if self._channel is None:
+            self._unsent_messages.append((message, files))
+        else:
+            self._channel.send(msg.encode(message), files)
+
+    # -- The connection ------------------------------------------------------------------------------------------------
+
+    async def _connect(self) -> msg.Welcome:
+        """Connect to a supervisor, exchange greetings, and send it the settings. Returns its Welcome.
+
+        An outdated supervisor without tasks is replaced first. Temporary failures are retried without a limit, so the
+        caller needs a timeout. Raises OSError, EOFError or ValueError.
+        """
+        while True:
+            connection = await self._open_socket()
+            stream = FrameStream(connection)
+            try:
+                if self._service_socket and stream.peer_uid != 0:
+                    raise ValueError(f"it runs as user {stream.peer_uid}, not as root")
+                stream.send(msg.encode(self._connect_message))
+                stream.flush()
+                answer, *news = await self._next_messages(stream)
+            except BaseException as error:
+                stream.close()
+                if self._service_socket or not isinstance(error, (EOFError, ConnectionError)):
+                    raise
+                await asyncio.sleep(RETRY_S)
+                continue  # The supervisor of the previous worker was just exiting.
+            if not isinstance(answer, msg.Welcome):
+                stream.close()
+                _raise_unless_temporary(answer)
+                await asyncio.sleep(RETRY_S)
+                continue
+            must_keep = answer.held or self._has_dismissed  # It has tasks, or we have just replaced a supervisor.
+            if self._is_current(answer) or must_keep:
+                self._on_connected(stream, answer, news)
+                return answer
+            await self._dismiss(stream, answer.protocol)
+
+    def _on_connected(
+        self, stream: FrameStream, answer: msg.Welcome, news: Sequence[msg.FromSupervisor | None]
+    ) -> None:
+        """Start using a supervisor that has welcomed us. `news` are the messages that came with its greeting."""
+        self.version = answer.version
+        self.pid = answer.pid
+        self.user = answer.user
+        self.trouble = ""
+        self.no_groups_because = answer.no_groups_because
+        self._protocol = answer.protocol
+        self._is_outdated = not self._is_current(answer)
+        self._channel = FrameChannel(AsyncioWatcher(), stream, self._on_frames, self._on_connection_lost)
+        if not self._has_other_protocol:
+            self._send(self._configure_message)
+        for message in news:
+            self._loop.call_soon(self._on_message, message)
+
+    def _is_current(self, welcome: msg.Welcome) -> bool:
+        """Whether the supervisor runs the same version and installation of taskd as this worker."""
+        own = (self._connect_message.version, msg.PROTOCOL, subprograms.INSTALLED_PATH)
+        return (welcome.version, welcome.protocol, welcome.code_directory) == own
+
+    async def _dismiss(self, stream: FrameStream, protocol: int) -> None:
+        """Ask an idle supervisor from before an upgrade to exit, and wait briefly until it closes the connection."""
+        # It may refuse, because a process is still exiting. We ask again later only if its protocol differs,
+        # because otherwise it can still start our tasks.
+        self._dismiss_again_at = math.inf if protocol == msg.PROTOCOL else time.monotonic() + DISMISS_AGAIN_S
+        stream.send(msg.encode(msg.Leave()))
+        stream.flush()
+        with contextlib.suppress(EOFError, TimeoutError):
+            async with asyncio.timeout(LEAVE_S_MAX):
+                while True:
+                    await self._next_messages(stream)
+        stream.close()
+        self._process = None
+
+    async def _open_socket(self) -> socket.socket:
+        """Connect to the supervisor. Starts a supervisor if none is running."""
+        while True:
+            connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+            connection.setblocking(False)
+            # A long state directory does not fit into a Unix socket address, so use a descriptor.
+            directory = os.open(self._directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+            own = f"/proc/self/fd/{directory}/{SOCKET_NAME}"
+            try:
+                await self._loop.sock_connect(connection, self._service_socket or own)
+                return connection
+            except OSError as error:
+                connection.close()
+                if self._service_socket:
+                    raise
+                if self._process is not None and self._process.poll() is not None:
+                    self._process = None  # The next try starts a new supervisor.
+                    raise ValueError(f"it ended at once; see {self._log_path}") from error
+            finally:
+                os.close(directory)
+            if self._process is None:
+                self._process = self._spawn_supervisor()
+            await asyncio.sleep(RETRY_S)
+
+    @property
+    def _log_path(self) -> Path:
+        return self._directory / "supervisor.log"
+
+    def _spawn_supervisor(self) -> subprocess.Popen[bytes]:
+        with open(self._log_path, "wb") as log:
+            return subprocess.Popen(
+                subprograms.command("supervisor", msgspec.json.encode(self._settings).decode()),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd="/",
+                # `take_loader_variables` has removed those of the executable from here. The supervisor outlives this
+                # process and its unpacked files, so it has to unpack its own.
+                env=os.environ,
+                start_new_session=True,  # Ctrl-C is for the worker, which decides what happens to tasks.
+            )
+
+    async def _next_messages(self, stream: FrameStream) -> list[msg.FromSupervisor]:
+        """Wait for the next messages on a new connection, which has no FrameChannel yet. Raises EOFError."""
+        arrived = asyncio.Event()
+        self._loop.add_reader(stream.fileno(), arrived.set)
+        try:
+            while True:
+                if frames := stream.receive(WELCOME_BYTES_MAX):
+                    decoded = (msg.decode(msg.FROM_SUPERVISOR, frame) for frame in frames)
+                    return [message for message in decoded if message is not None]
+                arrived.clear()
+                await arrived.wait()
+        finally:
+            self._loop.remove_reader(stream.fileno())
+
+    def _disconnect(self) -> None:
+        if self._channel is not None:
+            self._channel.close()
+            self._channel = None
+            self._disconnected_at = time.monotonic()
+            self._end_machine_check([])
+
+    def _on_connection_lost(self, reason: str) -> None:
+        """Record why the connection broke, and wake `_keep_connected` so that it reconnects."""
+        self.trouble = reason
+        self._channel = None
+        self._disconnected_at = time.monotonic()
+        self._end_machine_check([])
+        self._connection_lost.set()
+
+    def _on_frames(self, frames: list[bytes]) -> None:
+        for frame in frames:
+            self._on_message(msg.decode(msg.FROM_SUPERVISOR, frame))
+
+    def _on_message(self, message: msg.FromSupervisor | None) -> None:
+        """Pass a message to whoever waits for it. Any message, even an unknown one (None), is a sign of life."""
+        if self._silent_probes > SILENT_PROBES_MAX:
+            self.trouble = ""
+        self._silent_probes = 0
+        if isinstance(message, msg.MachineChecked):
+            self._end_machine_check(message.problems)
+        elif isinstance(message, msg.DirectoriesChecked | msg.UsesFound | msg.PartsFound | msg.StoredListed):
+            if (answer := self._pending_answers.get(message.call)) is not None and not answer.done():
+                answer.set_result(message.answers)
+        elif isinstance(message, msg.RoomWanted):
+            self.on_room_wanted(message)
+        elif isinstance(message, msg.GpusChecked):
+            self._on_gpus(message)
+        elif isinstance(message, msg.News):
+            for began in message.began:
+                self._drop_ticket(began.name)
+                if (owner := self._owners.get(began.name)) is not None:
+                    owner.on_began(began)
+                elif began.name in self.held:
+                    self._early_progress.setdefault(began.name, []).append(began)
+            for ended in message.ended:
+                self._on_ended(ended)
+
+    def _on_ended(self, ended: msg.ProcessEnded) -> None:
+        """Pass the end of a process to its owner. If `resume` has not named the owner yet, keep the end for it."""
+        self._drop_ticket(ended.name)
+        self._last_signals.pop(ended.name, None)
+        if (owner := self._owners.pop(ended.name, None)) is not None:
+            owner.on_ended(ended)
+        elif ended.name in self._abandoned:
+            self._abandoned.remove(ended.name)
+            self.forget([ended.name])
+        elif ended.name in self.held:
+            self._early_ends[ended.name] = ended
+
+    # -- Health --------------------------------------------------------------------------------------------------------
+
+    def problem(self) -> Problem | None:
+        """The problem, if the supervisor does not answer, has been gone for some time, or cannot start tasks."""
+        if self._channel is None and time.monotonic() - self._disconnected_at > RECONNECT_S_MAX:
+            command = "sudo journalctl -u taskd-tasks" if self._service_socket else f"tail {self._log_path}"
+            text = f"the task supervisor cannot be reached or started: {self.trouble}"
+            return Problem("supervisor", text, f"its log has the reason: {command}")
+        restart = "sudo systemctl restart taskd-tasks" if self._service_socket else f"kill -KILL {self.pid}"
+        if self._channel is not None and self._silent_probes > SILENT_PROBES_MAX:
+            sudo = "sudo " if self._service_socket else ""
+            advice = f"if it was stopped: {sudo}kill -CONT {self.pid}; otherwise end it with its tasks: {restart}"
+            return Problem("supervisor", "the task supervisor does not answer", advice)
+        if self._has_other_protocol:
+            advice = f"wait, or end them, which loses their work since their start or their last copy: {restart}"
+            return Problem("supervisor", FROM_BEFORE_UPGRADE, advice)
+        return None
+
+    def check_machine(self, margin: int) -> asyncio.Future[list[Problem]]:
+        """Ask the supervisor what keeps it from starting processes. Only one check may run at a time.
+
+        The list is empty if the supervisor cannot be asked. For `margin`, see worker/supervisor/machine_check.py.
+        """
+        check = self._machine_check = self._loop.create_future()
+        if self._channel is None:
+            self._end_machine_check([])
+        else:
+            self._send(msg.CheckMachine(margin))
+        return check
+
+    def _end_machine_check(self, problems: list[Problem]) -> None:
+        if self._machine_check is not None:
+            self._machine_check.set_result(problems)
+            self._machine_check = None
+
+    async def _keep_connected(self) -> None:
+        """Connect again when the connection is lost, and notice a supervisor that does not answer. Until cancelled."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(PROBE_S):
+                    await self._connection_lost.wait()
+            if self._connection_lost.is_set():
+                say(logging.ERROR, "the connection to the task supervisor is lost", reason=self.trouble)
+                await self._connect_again()
+            elif self._is_outdated and not self._owners and not self._has_dismissed:
+                self._disconnect()
+                await self._connect_again()  # The supervisor of another version is idle now, so it is replaced.
+            else:
+                self._probe()
+
+    def _probe(self) -> None:
+        """Count one more interval without a message. In the first one, ask the supervisor for a sign of life."""
+        if not self._silent_probes:
+            self._send(msg.Probe())
+        self._silent_probes += 1
+        if self._silent_probes > SILENT_PROBES_MAX:
+            self.trouble = f"it has not answered for {SILENT_PROBES_MAX * PROBE_S:g} s"
+
+    async def _connect_again(self) -> None:
+        """Reconnect, however long it takes, and then send the messages that were queued meanwhile.
+
+        A process is reported as lost as soon as one try fails, or if the supervisor no longer holds it.
+        """
+        held: set[str] = set()
+        known = set(self._owners)
+        earlier_supervisor = self._process
+        self._process = None
+        while self._channel is None:
+            try:
+                async with asyncio.timeout(CONNECT_S_MAX):
+                    held = {process.name for process in (await self._connect()).held}
+            except (OSError, EOFError, ValueError, TimeoutError) as error:
+                self.trouble = _describe_error(error)
+                self._end_as_lost(known)
+                await asyncio.sleep(1.0)
+        if earlier_supervisor is not None and earlier_supervisor.poll() is None and self._process is None:
+            self._process = earlier_supervisor  # Only the connection was lost.
+        self._connection_lost.clear()
+        self._silent_probes = 0
+        self._end_as_lost(known - held)
+        # A process reported as lost must not run together with its retry.
+        for name in (known & held) - self._owners.keys():
+            self._abandoned.add(name)
+            self.kill(name, "the attempt was abandoned")
+        for signal in self._last_signals.values():  # The signal may have been in transit when the connection broke.
+            self._send(signal)
+        waiting = self._unsent_messages
+        self._unsent_messages = []
+        for message, files in waiting:
+            if isinstance(message, msg.StartProcess):
+                self._send_start(message, files)
+            else:
+                self._send(message, files)
+
+    def _end_as_lost(self, names: set[str]) -> None:
+        """Report these processes as lost, or as never started if their start requests can still be withdrawn."""
+        error = error_info("SupervisorLost", f"the process that starts tasks has died: {self.trouble or 'killed'}")
+        for name in names & self._owners.keys():
+            if self._withdraw(name):
+                self._end_unstarted(name, error.message)
+            else:
+                self._last_signals.pop(name, None)
+                self._owners.pop(name).on_lost(name, error)
+
+
+def _describe_error(error: Exception) -> str:
+    if isinstance(error, EOFError):
+        return "it closed the connection at once, and its log has the reason"
+    return str(error) or f"no answer within {CONNECT_S_MAX:g} s"
+
+
+def _raise_unless_temporary(answer: msg.FromSupervisor | None) -> None:
+    """Raise ValueError for an answer other than Welcome, unless the supervisor declines only for the moment."""
+    if not isinstance(answer, msg.Declined):
+        raise ValueError("its answer is not the expected greeting")
+    if not answer.is_temporary:
+        raise ValueError(answer.reason)

@@ -1,0 +1,728 @@
+"""The worker: queues the attempts that it receives, starts those that fit, and keeps outcomes until acknowledged.
+
+The worker obeys one leader at a time: the leader with the greatest term that it has seen. Without a leader, the worker
+continues to run its attempts.
+
+The worker's *offer* lists its slots, resources and handlers. To *give back* an attempt is to end it unstarted, so that
+the leader places the task again. A *delivery* is an attempt whose command has ended, and whose result files are still
+being uploaded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.core import events as ev
+from taskd.core.batches import batches
+from taskd.core.deadlines import Deadlines, earliest
+from taskd.core.effects import (
+    Begin,
+    CacheArchives,
+    ConnectStream,
+    Effect,
+    EndDelivery,
+    Exit,
+    Follow,
+    Kill,
+    Log,
+    Send,
+    SendSignal,
+    Start,
+    TakeBack,
+    Terminate,
+    WriteJournal,
+)
+from taskd.core.epochs import is_absurd
+from taskd.core.tasks.bounds import bounded_end, bounded_start
+from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF
+from taskd.core.tasks.deliveries import owners_at_bound
+from taskd.core.tasks.spec import WORKER_RESTARTED, ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
+from taskd.protocol import messages as msg
+from taskd.protocol.messages import IDLE_S_MAX, NOTHING_OFFERED
+from taskd.worker.state.begun_attempt import BegunAttempt
+from taskd.worker.state.failing_works import FailingWorks
+from taskd.worker.state.idle_time import IDLE_CHECK_S, count_idle_time
+from taskd.worker.state.outcomes import OutcomeBatch, finished_messages
+from taskd.worker.state.run_queue import RunQueue
+
+HANDLERS_BYTES_MAX = 8 << 20  # Half a frame. The other half is enough for the rest of Register.
+INVENTORY_S = 10.0
+PREEMPTION_GRACE_S_MAX = 600.0  # Somebody else may be waiting, so the owner of a task cannot choose any time.
+PROGRESS_S = 1.0  # The time between two messages about the progress of tasks.
+# How long a stopping worker waits, after the grace period, for a leader to acknowledge the last outcomes.
+# Unacknowledged outcomes stay in the journal.
+STOP_ACKNOWLEDGED_S = 5.0
+# A second cancel ends the grace period, if it comes this long after TERM. Programs repeat cancels sooner.
+REPEATED_CANCEL_S = 10.0
+INTERRUPTED_S = 2.0  # The time from TERM to KILL for a call that has not finished in the grace period of a stop.
+# How long a restart waits, after the grace period, for interrupted calls. They end with the worker in any case.
+RESTART_S = INTERRUPTED_S + 1.0
+DELIVERIES_WAIT = ErrorInfo(
+    "DeliveriesWait", "earlier results of its owner have not been uploaded from this worker yet"
+)
+
+
+class Worker:
+    """The worker role of one node."""
+
+    def __init__(self, node: msg.NodeInfo, offer: msg.Offer, utc: Callable[[float], float]) -> None:
+        """`utc` turns the monotonic `now` of events into UTC."""
+        self.node = node
+        self._effects: list[Effect] = []
+        self.offer = self._trimmed_offer(offer)
+        self.utc = utc
+        self.term: msg.Term | None = None  # the greatest term that this worker has obeyed
+        self.leader: int | None = None
+        self.is_stopping = False
+        self._keeps_tasks = False  # commands keep running during the stop, which is a restart
+        self._hurried_because = ""  # why the stop does not wait for files
+        self._is_registered = False
+        self._schedulers: dict[int, None] = {}  # the node ids of the connected schedulers
+        # The outcomes that were unacknowledged when the last inventory was sent.
+        self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
+        self._run_queue = RunQueue(self.offer)
+        self._failing_works = FailingWorks()
+        self._running: dict[msg.AttemptKey, BegunAttempt] = {}
+        self._deliveries: dict[msg.AttemptKey, BegunAttempt] = {}  # those of `_running` that have left their slots
+        self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
+        self._usage: msg.Usage | None = None
+        self._runs_seen = 0  # the Run messages received since we registered
+        self._newest_attempt: msg.AttemptKey | None = None  # the last attempt that any leader has sent us
+        # By kind: timeout, stop, grace (after TERM).
+        self._attempt_deadlines: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()
+        self._timers: Deadlines[str] = Deadlines()
+        self._unreported_starts: dict[msg.AttemptKey, None] = {}
+        self._has_progress = False  # some progress has not yet been sent to the leader
+        self._term_proof = b""  # the leader's signature of our term, which schedulers require from workers
+        self._newly_ended: list[msg.AttemptEnded] = []  # the attempts that ended in this turn
+        self._outcome_batch = OutcomeBatch()
+        self._newly_acknowledged: list[msg.AttemptKey] = []
+
+    # -- The leader ----------------------------------------------------------------------------------------------------
+
+    def on_journal_loaded(self, event: ev.JournalLoaded, now: float) -> None:
+        """Restore the previous process's state: commands keep running, other attempts are lost, and unacknowledged
+        outcomes must still be reported."""
+        self.term = event.term
+        self._term_proof = event.proof
+        self._newest_attempt = event.newest
+        for ended in event.unacknowledged:
+            self._unacknowledged[ended.key] = ended
+        for held in event.held:
+            if held.key not in self._unacknowledged:
+                self._running[held.key] = BegunAttempt(
+                    held.spec, self._run_queue.resume(held.spec), now, held.started_utc
+                )
+                self._timers.set("idle", now + IDLE_CHECK_S)
+        report = encode(Report(error=ErrorInfo(WORKER_RESTARTED, "the worker ended while the task ran")))
+        for key in event.interrupted:
+            if key not in self._unacknowledged and key not in self._running:
+                self._record_outcome(msg.AttemptEnded(key, Outcome.LOST, 0.0, self.utc(now), report))
+
+    def on_leading(self, sender: int, message: msg.Leading, now: float) -> None:
+        """Handle a scheduler's report of who leads. If the sender itself is a new leader, follow it and register there.
+
+        A stale or impossible term is refused. If our leader reports that it no longer leads, we have no leader.
+        """
+        term = message.term
+        if term is None or term.node_id != sender:
+            if self.leader == sender:
+                self._lose_leader()
+            return
+        if self.term is not None and term.rank() < self.term.rank():
+            # Let the scheduler know why we do not obey it. Its disk may be new or restored, with a very old epoch.
+            self._log("warning", "term refused: this worker follows a newer leader", peer=sender, epoch=term.epoch)
+            self._effects.append(Send(sender, msg.Register(NOTHING_OFFERED, (), (), self.term, self._term_proof)))
+            return
+        known = self.term.epoch if self.term is not None else None
+        if is_absurd(term.epoch, known):
+            self._log("error", "term refused: its epoch is impossible", peer=sender, epoch=term.epoch, known=known)
+            return
+        if sender == self.leader and term == self.term:
+            if message.proof != self._term_proof:  # The cluster key has been replaced meanwhile.
+                self._term_proof = message.proof
+                self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._term_proof))
+                self._notify_schedulers()
+            return  # A duplicate. A second Register could cross the attempts sent in answer to the first Register.
+        self.term = term
+        self.leader = sender
+        self._term_proof = message.proof
+        self._is_registered = False
+        self._timers.clear("inventory")
+        self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._term_proof))
+        self._effects.append(Follow(sender, term))
+        self._notify_schedulers()
+        self._register(sender, term)
+
+    def _register(self, leader: int, term: msg.Term) -> None:
+        """Send a new leader our offer, the attempts that we hold, and those whose end is not acknowledged."""
+        held = (*self._running, *self._run_queue)
+        unacknowledged = tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
+        # Two leaders that do not know of each other can together send us more than ATTEMPTS_MAX attempts.
+        for key in held[msg.ATTEMPTS_MAX :]:
+            self._run_queue.discard(key)  # The leader runs attempts that Register omits on another worker.
+        held = held[: msg.ATTEMPTS_MAX]
+        adoptable = tuple(key for key in held if key in self._running and self._running[key].is_adoptable)
+        self._effects.append(
+            Send(
+                leader,
+                msg.Register(
+                    self._effective_offer, held, unacknowledged, term, self._term_proof, self._newest_attempt, adoptable
+                ),
+            )
+        )
+
+    def on_registered(self, sender: int, message: msg.Registered, now: float) -> None:
+        """The leader has accepted our registration: send it the starts, usage and outcomes that it missed."""
+        if sender != self.leader or message.term != self.term:
+            return
+        self._is_registered = True
+        self._runs_seen = 0
+        self._send_started([key for key, running in self._running.items() if running.started_utc or running.progress])
+        self._send_usage()
+        self._outcome_batch.forget()
+        fresh = {ended.key for ended in self._newly_ended}  # These are sent at the end of the turn.
+        self._send_finished([ended for key, ended in self._unacknowledged.items() if key not in fresh])
+        self._timers.set("inventory", now + INVENTORY_S)
+
+    def on_peer_up(self, event: ev.PeerUp, now: float) -> None:
+        """Send a newly connected scheduler the term that we follow."""
+        if "scheduler" in event.node.roles and "scheduler" not in self.node.roles:
+            self._schedulers[event.node.node_id] = None
+            self._effects.append(Send(event.node.node_id, self._leading_message))
+
+    def on_collided(self, event: ev.Collided, now: float) -> None:
+        """Handle the news that another live node has our id: exit, or only log an error if we already have a leader."""
+        if "scheduler" in self.node.roles:
+            return  # The scheduler role handles the collision.
+        reason = event.text(self.node.node_id)
+        if self.leader is None:
+            self._effects.append(Exit(1, reason))
+        else:
+            self._log("error", "two nodes have the same id", other=event.name, address=event.address, reason=reason)
+
+    def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
+        """A connection is closed. Without a leader, attempts keep running and their outcomes wait."""
+        self._schedulers.pop(event.node_id, None)
+        if event.node_id == self.leader:
+            self._lose_leader()
+
+    def _lose_leader(self) -> None:
+        self.leader = None
+        self._is_registered = False
+        self._timers.clear("inventory")
+        self._effects.append(Follow(None, None))
+        self._notify_schedulers()
+
+    def _notify_schedulers(self) -> None:
+        """Report which leader we follow, so that a scheduler that cannot reach the leader knows that a leader exists.
+
+        On a node with both roles, only the scheduler role reports this.
+        """
+        for node_id in self._schedulers:
+            self._effects.append(Send(node_id, self._leading_message))
+
+    @property
+    def _leading_message(self) -> msg.Leading:
+        return msg.Leading(self.term, proof=self._term_proof) if self.leader is not None else msg.Leading(None)
+
+    @property
+    def _effective_offer(self) -> msg.Offer:
+        """The offer to report to the leader. It has no slots while the worker restarts or stops."""
+        if self._keeps_tasks:
+            return replace(self.offer, slots=0, closed="restarting", closed_by="restart")
+        if self.is_stopping:
+            return replace(NOTHING_OFFERED, excused_until_utc=self.offer.excused_until_utc)
+        return self.offer
+
+    def _is_from_leader(self, sender: int, term: msg.Term) -> bool:
+        """Whether a message comes from our current leader, in its current term."""
+        return sender == self.leader and term == self.term
+
+    # -- The leader's requests -----------------------------------------------------------------------------------------
+
+    def on_run(self, sender: int, message: msg.Run, now: float) -> None:
+        """Queue attempts. A known attempt is ignored, because the message is then a duplicate."""
+        if not self._is_from_leader(sender, message.term):
+            return
+        self._runs_seen += 1
+        for assignment in message.assignments:
+            key = self._newest_attempt = assignment.key  # Leaders send attempts in ascending order.
+            if key in self._run_queue or key in self._running or key in self._unacknowledged:
+                continue
+            try:
+                spec = decode_spec(assignment.spec)
+            except (msgspec.DecodeError, UnicodeDecodeError) as error:
+                # The spec is damaged or comes from a newer scheduler. Another worker may be able to read it.
+                text = ErrorInfo("UnreadableTask", f"this worker cannot read the task's specification: {error}")
+                self._record_outcome(
+                    msg.AttemptEnded(key, Outcome.SPAWN_FAILED, 0.0, self.utc(now), encode(Report(error=text)))
+                )
+                continue
+            if self.is_stopping or not self._run_queue.could_run(spec):
+                self._give_back(key, now)
+                continue
+            self._run_queue.add(key, spec)
+
+    def on_cancel(self, sender: int, message: msg.Cancel, now: float) -> None:
+        """End these attempts. The files of a command are still delivered, unless the user cancels it again."""
+        if not self._is_from_leader(sender, message.term):
+            return
+        for key in message.keys:
+            running = self._running.get(key)
+            if running is not None and running.is_delivering and message.is_repeated:
+                self._effects.append(EndDelivery(key, "the task was cancelled a second time"))
+            elif running is not None and message.is_given_up:
+                self._preempt(key, now, running.spec.grace_s)
+            elif running is not None:
+                is_impatient = message.is_repeated and now >= running.terminated_at + REPEATED_CANCEL_S
+                self._terminate(key, now, 0.0 if is_impatient else running.spec.grace_s)
+            elif key not in self._unacknowledged:
+                self._give_back(key, now)  # The attempt is waiting or unknown. In both cases it will never run.
+
+    def on_recall(self, sender: int, message: msg.Recall, now: float) -> None:
+        """Give back the attempts that have not started."""
+        if not self._is_from_leader(sender, message.term):
+            return
+        with_runners = []
+        for key in message.keys:
+            if key in self._run_queue:
+                self._give_back(key, now)
+            elif key in self._running and self._running[key].may_be_queued:
+                with_runners.append(key)
+        if with_runners:
+            self._effects.append(TakeBack(with_runners))
+
+    def on_preempt(self, sender: int, message: msg.Preempt, now: float) -> None:
+        """Stop a running attempt, so that the leader can queue its task again."""
+        running = self._running.get(message.key)
+        if running is not None and self._is_from_leader(sender, message.term):
+            running.is_requeued = True
+            self._preempt(message.key, now, min(running.spec.grace_s, PREEMPTION_GRACE_S_MAX))
+
+    def on_signal(self, sender: int, message: msg.Signal, now: float) -> None:
+        if message.key in self._running and self._is_from_leader(sender, message.term):
+            self._effects.append(SendSignal(message.key, message.number, message.target))
+
+    def on_enter(self, sender: int, message: msg.Enter, now: float) -> None:
+        """Connect a client's stream to a running command, as for `taskd exec`, unless this worker forbids that."""
+        is_allowed = self._run_queue.offer.labels.get(EXEC_LABEL) != EXEC_OFF
+        if is_allowed and message.key in self._running and self._is_from_leader(sender, message.term):
+            self._effects.append(ConnectStream(message.key, message.stream))
+
+    def on_download_ahead(self, sender: int, message: msg.DownloadAhead, now: float) -> None:
+        """Download the inputs of a task that the leader expects to send here later."""
+        if self._is_from_leader(sender, message.term) and not self.is_stopping:
+            self._effects.append(CacheArchives(message.archives))
+
+    def _give_back(self, key: msg.AttemptKey, now: float, obstacle: ErrorInfo | None = None) -> None:
+        """End an attempt that has not started. It gets a normal outcome, which is resent until it is acknowledged.
+
+        With an `obstacle`, the leader pauses before it sends such a task again.
+        """
+        self._run_queue.discard(key)
+        self._outcome_batch.make_due(now)
+        if obstacle is None:
+            self._record_outcome(msg.AttemptEnded(key, Outcome.PREEMPTED, 0.0, self.utc(now)))
+        else:
+            self._record_outcome(
+                msg.AttemptEnded(key, Outcome.RETURNED, 0.0, self.utc(now), encode(Report(error=obstacle)))
+            )
+
+    def on_acknowledged(self, sender: int, message: msg.Acknowledged, now: float) -> None:
+        """These outcomes are recorded: forget them."""
+        # Do this first, because the acknowledgement lets failing works start again. The attempts that wait here were
+        # sent before the leader knew of the failures.
+        self._give_back_failing(now)
+        for key in message.keys:
+            if self._unacknowledged.pop(key, None) is not None:
+                self._newly_acknowledged.append(key)
+
+    # -- Task processes ------------------------------------------------------------------------------------------------
+
+    def on_progressed(self, event: ev.Progressed, now: float) -> None:
+        """Record the starts, progress and ends that the runners report, and set the time limits of started calls."""
+        for started in map(bounded_start, event.started):
+            running = self._running.get(started.key)
+            if running is None:
+                continue
+            was_in_setup = running.is_in_setup
+            has_just_started = not running.started_utc and started.started_utc > 0
+            if started.progress is not None:
+                self._record_progress(started.key, running, started.progress, now)
+            elif has_just_started and running.progress is not None:
+                running.advance(msg.NO_PROGRESS, now)  # The phases before the start are over.
+            if has_just_started:
+                running.started_utc = started.started_utc
+                self._unreported_starts[started.key] = None
+            has_new_copies = started.copies is not None and started.copies != running.copies
+            has_new_size = started.memory_bytes not in (0, running.memory_bytes)  # 0: not measured
+            if has_new_copies or has_new_size:
+                running.copies = started.copies or running.copies
+                running.memory_bytes = started.memory_bytes or running.memory_bytes
+                if self._is_registered:
+                    self._send_started([started.key])
+            # The shim of a command enforces its time limit, even while the worker is down.
+            if not running.spec.timeout_s or running.spec.type == "command" or not running.started_utc:
+                continue
+            if running.is_in_setup:
+                self._attempt_deadlines.clear(("timeout", started.key))
+            elif was_in_setup:
+                self._attempt_deadlines.set(("timeout", started.key), now + running.spec.timeout_s)
+            elif has_just_started:
+                # Runners report a start with a short delay. The delay counts as run time, but a step of the clock does
+                # not.
+                ran_s = min(max(0.0, self.utc(now) - started.started_utc), now - running.begun_at)
+                self._attempt_deadlines.set(("timeout", started.key), now + running.spec.timeout_s - ran_s)
+        for ended in map(bounded_end, event.ended):
+            self._on_ended(ended)
+        if event.ended and self.is_stopping and not self._keeps_tasks:  # A delivery can outlast the grace period.
+            self._timers.set("stop", max(self._timers.get("stop") or now, now + STOP_ACKNOWLEDGED_S))
+
+    def _record_progress(
+        self, key: msg.AttemptKey, running: BegunAttempt, progress: msg.AttemptProgress, now: float
+    ) -> None:
+        """Record an attempt's progress, and free its slot when its delivery begins.
+
+        The start of a delivery, and a change in whether the file store is full, are reported to the leader in this
+        turn, because they affect which tasks can start here.
+        """
+        was_store_full = running.progress is not None and running.progress.is_store_full
+        self._has_progress |= running.advance(progress, now)
+        if progress.is_delivery and key not in self._deliveries:
+            self._deliveries[key] = running
+            self._run_queue.release(running.allocation)
+            self._unreported_starts[key] = None
+        elif progress.is_store_full != was_store_full:
+            self._unreported_starts[key] = None
+
+    def _on_ended(self, ended: msg.AttemptEnded) -> None:
+        """Free the resources and timers of an attempt that a runner has ended, and record its outcome."""
+        key = ended.key
+        running = self._running.pop(key, None)
+        if running is None:
+            return
+        if key in self._deliveries:
+            del self._deliveries[key]
+        else:
+            self._run_queue.release(running.allocation)
+        if ended.started_utc:
+            self._run_queue.record_duration(running.spec.type, ended.ended_utc - ended.started_utc)
+        if self._attempt_deadlines:
+            self._attempt_deadlines.clear(("timeout", key))
+            self._attempt_deadlines.clear(("stop", key))
+            self._attempt_deadlines.clear(("grace", key))
+        self._unreported_starts.pop(key, None)
+        reported = running.reported_end(ended)
+        self._failing_works.on_ended(reported, running.spec, self.offer.slots)
+        self._record_outcome(reported)
+
+    def _record_outcome(self, ended: msg.AttemptEnded) -> None:
+        """Queue an outcome for the journal and the leader, and keep it until the leader acknowledges it."""
+        self._unacknowledged[ended.key] = ended
+        self._newly_ended.append(ended)
+
+    def _terminate(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
+        """Send TERM, unless it was already sent. Send KILL after `grace_s`, or when an earlier grace period ends."""
+        due = self._attempt_deadlines.get(("grace", key))
+        if grace_s:
+            grace_s += self._running[key].spec.term_delay_s
+        if due is None:
+            self._effects.append(Terminate(key))
+            self._running[key].terminated_at = min(self._running[key].terminated_at, now)
+        if due is None or due > now + grace_s:
+            self._attempt_deadlines.set(("grace", key), now + grace_s)
+
+    def _preempt(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
+        """End a running attempt so that it runs again. A command that has already ended keeps its outcome."""
+        running = self._running[key]
+        if not running.is_delivering:
+            running.ends_as = running.ends_as or Outcome.PREEMPTED
+        self._terminate(key, now, grace_s)
+
+    # -- The node ------------------------------------------------------------------------------------------------------
+
+    def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
+        """Use a new offer. All waiting attempts are given back, because they may no longer fit."""
+        self.offer = self._trimmed_offer(event.offer)
+        self._run_queue.set_offer(self.offer)
+        if self.leader is not None and not self.is_stopping:
+            self._effects.append(Send(self.leader, msg.Offering(self.offer)))
+        for key in list(self._run_queue):
+            self._give_back(key, now)
+        if event.ends_running:
+            for key, running in self._running.items():
+                self._preempt(key, now, running.spec.grace_s)
+
+    def _trimmed_offer(self, offer: msg.Offer) -> msg.Offer:
+        """The offer with as many of its handlers as fit into a message."""
+        parts = batches(offer.handlers, lambda info: len(encode(info)), HANDLERS_BYTES_MAX, msg.HANDLERS_MAX)
+        handlers = next(parts, ())
+        if left_out := offer.handlers[len(handlers) :]:
+            text = "handlers are not offered, because their descriptions are too large together"
+            self._log("error", text, count=len(left_out), first=left_out[0].type)
+        return replace(offer, handlers=handlers)
+
+    def on_usage_measured(self, event: ev.UsageMeasured, now: float) -> None:
+        """Send the usage to the leader, and keep it for the next leader."""
+        self._usage = event.usage
+        self._send_usage()
+
+    def _send_usage(self) -> None:
+        if self.leader is not None and self._is_registered and self._usage is not None:
+            self._effects.append(Send(self.leader, self._usage))
+
+    def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
+        """Give back waiting attempts, end commands, and let calls finish within the grace period.
+
+        The worker has stopped when the last outcome is acknowledged or the time is up. A restart keeps commands
+        running, and does not wait for acknowledgements.
+        """
+        # A second request counts only if it turns a restart into a stop.
+        if self.is_stopping and (event.keeps_tasks or not self._keeps_tasks):
+            return
+        self.is_stopping = True
+        self._keeps_tasks = event.keeps_tasks
+        if self.leader is not None:
+            self._effects.append(Send(self.leader, msg.Offering(self._effective_offer)))
+        for key in list(self._run_queue):
+            self._give_back(key, now)
+        calls = 0
+        for key, running in self._running.items():
+            if running.spec.type != "command":
+                calls += 1
+                self._attempt_deadlines.set(("stop", key), now + event.grace_s)
+            elif not event.keeps_tasks:
+                self._preempt(key, now, running.stop_grace_s(event.grace_s))
+        if calls:
+            self._log("info", "waiting for running calls", calls=calls, seconds=event.grace_s)
+        self._timers.set("stop", now + event.grace_s + (RESTART_S if event.keeps_tasks else STOP_ACKNOWLEDGED_S))
+
+    def longest_stop_grace_s(self, grace_s: float) -> float:
+        """The longest time until KILL, if the worker were stopped now with this grace period."""
+        return max((it.spec.term_delay_s + it.stop_grace_s(grace_s) for it in self._running.values()), default=grace_s)
+
+    def on_stop_hurried(self, event: ev.StopHurried, now: float) -> None:
+        """Skip the rest of the grace period, and give up the files that have not arrived by then."""
+        if not self.is_stopping:
+            return
+        self._hurried_because = self._hurried_because or event.reason
+        for key, running in self._running.items():
+            if not self._survives_restart(running):
+                self._attempt_deadlines.clear(("stop", key))
+                self._preempt(key, now, INTERRUPTED_S)
+
+    def _survives_restart(self, running: BegunAttempt) -> bool:
+        return self._keeps_tasks and running.spec.type == "command"
+
+    def assigned(self) -> dict[msg.AttemptKey, TaskSpec]:
+        """The attempts that run or wait here."""
+        return self._run_queue.specs() | {key: running.spec for key, running in self._running.items()}
+
+    def awaited_deliveries(self) -> dict[msg.AttemptKey, msg.AttemptProgress]:
+        """The attempts whose files a stop waits for, each with its progress."""
+        awaited = {}
+        for key, running in self._running.items():
+            if running.progress is not None and running.is_delivering and not self._survives_restart(running):
+                awaited[key] = running.progress
+        return awaited
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether nothing is left to do after StopRequested."""
+        is_time_up = self._timers.get("stop") is None
+        if self._keeps_tasks:
+            return is_time_up or all(map(self._survives_restart, self._running.values()))
+        if not self.is_stopping or self._running:
+            return False
+        return not self._unacknowledged or not self._is_registered or is_time_up
+
+    @property
+    def running_count(self) -> int:
+        return len(self._running)
+
+    @property
+    def waiting_count(self) -> int:
+        return len(self._run_queue)
+
+    @property
+    def unacknowledged_count(self) -> int:
+        return len(self._unacknowledged)
+
+    def next_deadline(self) -> float | None:
+        """When on_ticked has something to do, monotonic."""
+        return earliest(self._attempt_deadlines.next(), self._timers.next())
+
+    def on_ticked(self, event: ev.Ticked, now: float) -> None:
+        """Stop or kill the attempts whose time is up, and run the periodic inventory and the check for idle
+        attempts."""
+        for kind, key in self._attempt_deadlines.pop_due(now):
+            running = self._running.get(key)
+            if running is None:
+                continue
+            self._on_attempt_deadline(kind, key, running, now)
+        for timer in self._timers.pop_due(now):
+            if timer == "inventory" and self.leader is not None:
+                self._send_inventory(self.leader)
+                self._timers.set("inventory", now + INVENTORY_S)
+                self._send_again()
+            elif timer == "idle" and self._running:
+                self._timers.set("idle", now + IDLE_CHECK_S)
+                self._end_stalled_attempts()
+
+    def _on_attempt_deadline(self, kind: str, key: msg.AttemptKey, running: BegunAttempt, now: float) -> None:
+        """Stop an attempt at its timeout, or because this worker stops. After its grace period, end it by force."""
+        if kind == "timeout":
+            running.ends_as = Outcome.TIMEOUT
+            self._terminate(key, now, running.spec.grace_s)
+        elif kind == "stop":
+            self._preempt(key, now, INTERRUPTED_S)
+        elif self._hurried_because and running.spec.type == "command" and not self._survives_restart(running):
+            self._effects.append(EndDelivery(key, self._hurried_because))
+        else:
+            self._effects.append(Kill(key))
+
+    def _send_inventory(self, leader: int) -> None:
+        """List all our attempts to the leader, so that it notices attempts that only one side knows."""
+        keys = (*self._running, *self._run_queue, *self._unacknowledged)
+        if len(keys) <= msg.ATTEMPTS_MAX:  # The leader would count attempts that are omitted as lost.
+            self._effects.append(Send(leader, msg.Inventory(self._runs_seen, keys)))
+
+    def _end_stalled_attempts(self) -> None:
+        """Update the idle times, and kill the attempts whose setup has made no progress for IDLE_S_MAX.
+
+        A stalled delivery is left alone, because its command has already done the work.
+        """
+        self._has_progress |= count_idle_time(self._running.values())
+        for key, running in self._running.items():
+            if running.is_in_setup and running.idle_s >= IDLE_S_MAX and running.stalled_in is None:
+                running.stalled_in = running.progress
+                self._effects.append(Kill(key))
+
+    def _send_again(self) -> None:
+        """Resend outcomes that were already unacknowledged at the last inventory. The leader may know their tasks
+        now."""
+        before = self._unacknowledged_before
+        unacknowledged = self._unacknowledged
+        again = [ended for key, ended in unacknowledged.items() if key in before]
+        if again:
+            self._send_finished(again)
+        self._unacknowledged_before = dict.fromkeys(unacknowledged)
+
+    def _report_started(self) -> None:
+        """Write the newly started attempts to the journal, and report them to the leader if we are registered."""
+        self._effects.append(WriteJournal(term=None, begun=list(self._unreported_starts), ended=[], acknowledged=[]))
+        if self._is_registered:
+            self._send_started(self._unreported_starts)
+        self._unreported_starts.clear()
+
+    def _send_started(self, keys: Iterable[msg.AttemptKey], *, with_copies: bool = True) -> None:
+        """Send the leader the start time and progress of these attempts; `with_copies` adds their checkpoint status."""
+        assert self.leader is not None
+        started = [(key, self._running[key]) for key in keys]
+        attempts = tuple(
+            msg.AttemptStarted(
+                key,
+                running.started_utc,
+                running.progress,
+                running.copies if with_copies else None,
+                running.memory_bytes,
+            )
+            for key, running in started
+        )
+        for first in range(0, len(attempts), msg.ATTEMPTS_MAX):
+            self._effects.append(Send(self.leader, msg.Started(attempts[first : first + msg.ATTEMPTS_MAX])))
+
+    def end_turn(self, now: float) -> list[Effect]:
+        """At the end of a turn: start what fits, and report what ended."""
+        if self._unreported_starts:
+            self._report_started()
+        if self._has_progress and self._is_registered and self._timers.get("progress") is None:
+            self._has_progress = False
+            self._timers.set("progress", now + PROGRESS_S)
+            keys = [key for key, running in self._running.items() if running.progress is not None]
+            self._send_started(keys, with_copies=False)
+        if self._deliveries and self._run_queue:
+            self._give_back_beyond_bound(now)
+        self._give_back_failing(now)
+        fitting = self._run_queue.take_fitting(len(self._running) - len(self._deliveries))
+        if fitting:
+            for key, spec, allocation in fitting:
+                self._running[key] = BegunAttempt(spec, allocation, now)
+            self._effects.append(Start([Begin(key, spec) for key, spec, _ in fitting]))
+            if self._timers.get("idle") is None:
+                self._timers.set("idle", now + IDLE_CHECK_S)
+        if self._newly_ended or self._newly_acknowledged:
+            self._effects.append(
+                WriteJournal(None, [], self._newly_ended, self._newly_acknowledged, newest=self._newest_attempt)
+            )
+        if self._is_registered:
+            self._outcome_batch.add(self._newly_ended)
+            self._report_outcomes(now)
+        self._newly_ended = []
+        self._newly_acknowledged = []
+        effects = self._effects
+        self._effects = []
+        return effects
+
+    def _give_back_failing(self, now: float) -> None:
+        """Give back the waiting attempts of each sweep or handler that keeps failing here (see failing_works.py)."""
+        if works := self._failing_works.stopped(self._unacknowledged, self.term):
+            for key in self._run_queue.of_works(works):
+                self._give_back(key, now)
+
+    def _give_back_beyond_bound(self, now: float) -> None:
+        """Give back the waiting attempts with `fetch` whose owner already has too many deliveries here.
+
+        The leader applies the same bound, but may have sent these attempts before it heard of the deliveries.
+        """
+        deliveries = ((it.spec.owner, it.progress) for it in self._deliveries.values())
+        if owners := owners_at_bound(deliveries, self.offer.slots):
+            for key in self._run_queue.returning_files(owners):
+                self._give_back(key, now, DELIVERIES_WAIT)
+
+    def _report_outcomes(self, now: float) -> None:
+        """Send the batch of outcomes if it is due. Otherwise set a timer for it."""
+        due = self._outcome_batch.due_at(len(self._run_queue), self.offer.slots)
+        if due is not None and now < due:
+            self._timers.set("outcomes", due)
+        elif due is not None:
+            self._timers.clear("outcomes")
+            self._send_finished(self._outcome_batch.take(now))
+
+    def _send_finished(self, ended: list[msg.AttemptEnded]) -> None:
+        assert self.leader is not None
+        self._effects += [Send(self.leader, message) for message in finished_messages(ended)]
+
+    def _log(self, level: str, event: str, **fields: object) -> None:
+        self._effects.append(Log(level, event, fields))
+
+
+ON_EVENT: dict[type[ev.Event], Callable[[Worker, Any, float], None]] = {
+    ev.JournalLoaded: Worker.on_journal_loaded,
+    ev.PeerUp: Worker.on_peer_up,
+    ev.PeerDown: Worker.on_peer_down,
+    ev.Collided: Worker.on_collided,
+    ev.Progressed: Worker.on_progressed,
+    ev.OfferChanged: Worker.on_offer_changed,
+    ev.UsageMeasured: Worker.on_usage_measured,
+    ev.StopRequested: Worker.on_stop_requested,
+    ev.StopHurried: Worker.on_stop_hurried,
+    ev.Ticked: Worker.on_ticked,
+}
+ON_MESSAGE: dict[type[msg.Message], Callable[[Worker, int, Any, float], None]] = {
+    msg.Leading: Worker.on_leading,
+    msg.Registered: Worker.on_registered,
+    msg.Run: Worker.on_run,
+    msg.Cancel: Worker.on_cancel,
+    msg.Recall: Worker.on_recall,
+    msg.Preempt: Worker.on_preempt,
+    msg.Signal: Worker.on_signal,
+    msg.Enter: Worker.on_enter,
+    msg.DownloadAhead: Worker.on_download_ahead,
+    msg.Acknowledged: Worker.on_acknowledged,
+}

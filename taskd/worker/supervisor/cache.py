@@ -1,0 +1,288 @@
+"""The cache of a worker: directories that the tasks of one owner share, with unpacked data and Python environments.
+
+This is the supervisor's side. It makes an empty directory for the user of a task, and removes those that no process
+uses. Shims fill the directories (shim/cached_directory.py). See docs/decisions/0071-projects.md.
+
+When two versions of a data set have a part in common, its files are stored only once. The sizes of a version's parts
+are recorded in DIRECTORY.parts. That file is kept outside the directory, where tasks cannot change it.
+
+A *part* is one of the archives in which a data set travels. A directory is *complete* once a shim has filled it. A
+*view* is a directory with hard links to cached data, at a path that is the same in each attempt of a task.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import shutil
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from taskd.files.eviction import Rank, StoredItem
+from taskd.files.left_files import DiskUsage
+from taskd.util.system.uv_program import find_uv
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor.shim.cached_directory import recorded_usage
+from taskd.worker.supervisor.shim_pool import ShimKey
+from taskd.worker.supervisor.workdirs import Workdirs
+
+UNUSED_MAX = 500  # Directories that no process uses. Reading them takes about 15 ms.
+UNUSED_S_MAX = 30 * 86400.0
+# A task can record any size for its directories. With these bounds, their sum still fits into a message.
+DIRECTORY_BYTES_MAX = 1 << 46
+DIRECTORY_INODES_MAX = 1 << 32
+_UV = "uv"
+_PARTS_SUFFIX = ".parts"
+
+Wanted = Mapping[msg.CacheKey, Mapping[str, int]]  # see `StartProcess.cached`
+
+
+class _CachedDirectory(NamedTuple):
+    used_utc: float
+    path: str
+    uid: int
+    sizes: dict[str, int]  # in bytes. Directories with the same key in here share those bytes.
+    is_data: bool
+    is_complete: bool
+    name: str
+    inodes: int
+
+
+class WorkerCache:
+    """The cache in `directory`, which is made when it is first needed. Methods raise OSError."""
+
+    def __init__(self, directory: str, workdirs: Workdirs) -> None:
+        self._directory = directory
+        self._workdirs = workdirs
+        self._has_copied_uv = False
+        self._in_use: dict[str, list[str]] = {}  # the paths of the directories that each process uses
+        self._views: dict[str, str] = {}  # the path of the view, by process
+
+    def acquire(self, process: str, wanted: Wanted, shim: ShimKey) -> dict[msg.CacheKey, str]:
+        """Reserve the wanted directories for a process until `release`, and return their paths.
+
+        Missing directories are created empty. If any has yet to be filled, the cache is trimmed to make room.
+        """
+        paths = {key: self._path_of(key, shim) for key in wanted}
+        if not paths:
+            return {}
+        self._in_use[process] = list(paths.values())
+        if new := [path for path in paths.values() if not os.path.isdir(path)]:
+            os.makedirs(self._directory, 0o711, exist_ok=True)
+            os.chmod(self._directory, 0o711)  # noqa: S103  # a task's user passes through to the owner's directories
+            for path in new:
+                _make_directory(path, shim)
+        for key, sizes in wanted.items():
+            if sizes and not _read_parts(paths[key]):
+                self._write_parts(paths[key], {_digest(part, shim): size for part, size in sizes.items()})
+        if any(recorded_usage(path) is None for path in paths.values()):
+            self.trim(shim.common.settings.data_bytes_max)
+        return paths
+
+    def make_view(self, process: str, directory: str, shim: ShimKey) -> str:
+        """Create an empty view for a task with `resume`, and return its path. Call `acquire` first.
+
+        Programs store resolved paths in their checkpoints. So this path depends only on the name of the task's private
+        directory, and leads to the present data in each attempt. `release` removes a view, or `trim` after a crash.
+        """
+        path = f"{self._directory}/data-{directory}"
+        self._remove_view(path)
+        _make_directory(path, shim)
+        self._in_use[process].append(path)
+        self._views[process] = path
+        return path
+
+    def _remove_view(self, path: str) -> None:
+        with contextlib.suppress(OSError):
+            self._workdirs.discard(path, os.lstat(path).st_uid)
+
+    def _write_parts(self, path: str, sizes: dict[str, int]) -> None:
+        """Record the sizes of a directory's parts, by digest.
+
+        A size is 0 if the worker has only the part's unpacked files and not its archive. The size that another
+        directory has recorded for that part is then used.
+        """
+        directories = [] if all(sizes.values()) else self._directories()
+        known = {digest: size for directory in directories for digest, size in directory.sizes.items() if size}
+        with open(path + _PARTS_SUFFIX, "wb") as file:
+            file.write(msgspec.json.encode({digest: size or known.get(digest, 0) for digest, size in sizes.items()}))
+
+    def unpacked(self, parts: msg.DataParts) -> list[str]:
+        """The names of those `parts` that are already unpacked in a complete directory of the same owner."""
+        complete = [directory for directory in self._directories() if directory.is_data and directory.is_complete]
+        digests = {digest for directory in complete for digest in directory.sizes}
+        users = {(directory.uid, parts.owner, parts.origin) for directory in complete}
+
+        def is_unpacked(name: str) -> bool:
+            return any(_hash(name, *user) in digests for user in users)
+
+        return list(filter(is_unpacked, parts.names))
+
+    def find_parts(self, wanted: Wanted, shim: ShimKey) -> dict[str, str]:
+        """Map each part of the data that has yet to be unpacked to the owner's newest directory that already has it.
+
+        The shim links the files from there instead of unpacking them. That directory is not reserved, so that an old
+        version of the data never keeps a new one from fitting.
+        """
+        new = (sizes for key, sizes in wanted.items() if sizes and recorded_usage(self._path_of(key, shim)) is None)
+        parts = {_digest(part, shim): part for sizes in new for part in sizes}
+        if not parts:
+            return {}
+        complete = [directory for directory in self._directories() if directory.is_complete]
+        paths = {}
+        for directory in sorted(complete):  # The newest comes last, and wins.
+            for digest in directory.sizes:
+                if digest in parts:
+                    paths[parts[digest]] = directory.path
+        return paths
+
+    def release(self, process: str) -> None:
+        """Record that a process has ended, and that its directories were in use until now."""
+        for path in self._in_use.pop(process, ()):
+            with contextlib.suppress(OSError):
+                os.utime(path)
+        if process in self._views:
+            self._remove_view(self._views.pop(process))
+
+    def _path_of(self, key: msg.CacheKey, shim: ShimKey) -> str:
+        return f"{self._directory}/{key.kind}-{_digest(key, shim)}"
+
+    def uv(self) -> str:
+        """The path of a copy of uv. Users of tasks may have no access to the place where taskd is installed."""
+        path = f"{self._directory}/{_UV}"
+        if not self._has_copied_uv or not os.path.exists(path):
+            shutil.copyfile(find_uv(), f"{path}.new")
+            os.chmod(f"{path}.new", 0o755)  # noqa: S103
+            os.replace(f"{path}.new", path)
+            self._has_copied_uv = True
+        return path
+
+    def trim(self, data_bytes_max: int) -> None:
+        """Remove unused directories, the least recently used first.
+
+        Data is removed while all data together exceeds `data_bytes_max`. Any directory is removed after UNUSED_S_MAX,
+        or beyond UNUSED_MAX. Data that a killed shim has left incomplete is always removed.
+        """
+        if not os.path.isdir(self._directory):
+            return
+        in_use = self._names_in_use()
+        directories = sorted(self._directories())
+        unused = [directory for directory in directories if directory.name not in in_use]
+        beyond_count_limit = {directory.path for directory in unused[:-UNUSED_MAX]}
+
+        # Directories share parts, and a part frees its bytes only with its last directory.
+        reference_counts = Counter(part for directory in directories for part in directory.sizes)
+        data_sizes = {
+            part: size for directory in directories if directory.is_data for part, size in directory.sizes.items()
+        }
+        excess_bytes = sum(data_sizes.values()) - data_bytes_max
+
+        for directory in unused:
+            is_abandoned = directory.is_data and not directory.is_complete
+            is_expired = (
+                is_abandoned or directory.path in beyond_count_limit or time.time() - directory.used_utc > UNUSED_S_MAX
+            )
+            if is_expired or (directory.is_data and excess_bytes > 0):
+                self._remove(directory)
+                reference_counts.subtract(directory.sizes.keys())
+                if directory.is_data:
+                    excess_bytes -= sum(size for part, size in directory.sizes.items() if not reference_counts[part])
+
+    def items(self, needs: Sequence[msg.TaskNeeds] = ()) -> list[StoredItem]:
+        """List the directories with their sizes, so that the worker can choose which to evict.
+
+        Directories that assigned attempts will use (`needs`) count as in use. A shared part is charged to the directory
+        that would be evicted last, because only that eviction frees its bytes.
+        """
+        directories = list(self._directories())
+        in_use = self._names_in_use()
+        for uid in {directory.uid for directory in directories}:
+            in_use.update(
+                f"{key.kind}-{_hash(key, uid, need.owner, need.origin)}" for need in needs for key in need.cached
+            )
+        counted: set[str] = set()
+        found = []
+        for directory in sorted(
+            directories, key=lambda directory: (directory.name in in_use, directory.used_utc), reverse=True
+        ):
+            size_bytes = sum(size for part, size in directory.sizes.items() if part not in counted)
+            counted.update(directory.sizes)
+            usage = DiskUsage(min(size_bytes, DIRECTORY_BYTES_MAX), directory.inodes)
+            found.append(
+                StoredItem(
+                    "cache entry", directory.name, Rank.CACHE, usage, directory.used_utc, directory.name in in_use
+                )
+            )
+        return found
+
+    def evict(self, items: Iterable[StoredItem]) -> None:
+        """Remove these directories, unless a process uses them by now."""
+        names = {item.name for item in items} - self._names_in_use()
+        if not names:
+            return
+        for directory in list(self._directories()):
+            if directory.name in names:
+                self._remove(directory)
+
+    def _names_in_use(self) -> set[str]:
+        return {os.path.basename(path) for paths in self._in_use.values() for path in paths}
+
+    def _remove(self, directory: _CachedDirectory) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(directory.path + _PARTS_SUFFIX)
+        self._workdirs.discard(directory.path, directory.uid)
+
+    def _directories(self) -> Iterator[_CachedDirectory]:
+        with os.scandir(self._directory) as found:
+            for dir_entry in found:
+                if dir_entry.is_dir(follow_symlinks=False) and dir_entry.path not in self._workdirs.being_removed:
+                    yield _read_directory(dir_entry)
+
+
+def _make_directory(path: str, shim: ShimKey) -> None:
+    os.mkdir(path, 0o700)
+    os.chown(path, shim.user.uid, shim.user.gid)
+
+
+def _digest(what: object, shim: ShimKey) -> str:
+    """Hash a cache key or the name of a part together with the shim's user and owner.
+
+    So owners never share a directory or a part, even if their tasks run as the same user.
+    """
+    return _hash(what, shim.user.uid, shim.owner, shim.origin)
+
+
+def _hash(what: object, uid: int, owner: str, origin: str) -> str:
+    return hashlib.sha256(msgspec.msgpack.encode((what, uid, owner, origin))).hexdigest()[:32]
+
+
+def _read_directory(dir_entry: os.DirEntry[str]) -> _CachedDirectory:
+    status = dir_entry.stat(follow_symlinks=False)
+    recorded = recorded_usage(dir_entry.path)
+    is_data = dir_entry.name.startswith("data-")
+    sizes = _read_parts(dir_entry.path) if is_data else {}
+    if not sizes:  # The whole directory counts as one part.
+        sizes = {dir_entry.name: recorded.size_bytes if recorded else 0}
+    return _CachedDirectory(
+        # A task can set the mtime to the future, but not the ctime.
+        used_utc=min(status.st_mtime, status.st_ctime),
+        path=dir_entry.path,
+        uid=status.st_uid,
+        sizes=sizes,
+        is_data=is_data,
+        is_complete=recorded is not None,
+        name=dir_entry.name,
+        inodes=max(1, min(recorded.inodes, DIRECTORY_INODES_MAX)) if recorded else 1,
+    )
+
+
+def _read_parts(path: str) -> dict[str, int]:
+    """The sizes of a directory's parts, by `_digest`. Empty if the file is missing or damaged."""
+    with contextlib.suppress(FileNotFoundError, ValueError), open(path + _PARTS_SUFFIX, "rb") as file:
+        return msgspec.json.decode(file.read(), type=dict[str, int])
+    return {}

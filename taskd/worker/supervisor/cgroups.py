@@ -1,0 +1,225 @@
+"""Control groups (cgroup v2) for tasks, where they are delegated.
+
+    daemon/             the supervisor
+    tasks/              limited to the machine's memory less a reserve
+        shim-PID/       a shim, and the attempt that it runs
+        shims/          the shims that have left their groups to large attempts: see shim/shim_group.py
+        attempt-NAME/   an attempt that asks for cpus, memory or a number of processes, or that has `resume`
+
+`memory` becomes memory.max (without swap; the whole task is killed together), and `pids` becomes pids.max. `cpus`
+becomes cpu.weight, so that a busy machine is shared in proportion to the requests. Unless cpus are shared, it also
+becomes cpu.max, which applies even when processors are idle. A task without requests stays in the group of its shim,
+because joining a group doubles the cost of a start.
+
+The first process joins the group of an attempt before it becomes the command, and the shim stays outside. Joining from
+outside would race with the first children of the command.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from pathlib import Path
+
+from taskd.util.system.memory import bytes_for_tasks
+from taskd.worker.supervisor.messages import ProcessLimits
+
+CONTROLLERS = ("cpu", "memory", "pids")
+_CPU_PERIOD_US = 100_000  # The kernel's default.
+_CPU_QUOTA_US_MIN = 1000  # The smallest quota that the kernel accepts.
+_CPU_WEIGHT_MAX = 10_000
+_DAEMON_LEAF = "daemon"
+_PREFIX = "attempt-"
+_SHIM_PREFIX = "shim-"
+_OUTSIDE_SHIMS = "shims"
+
+
+class Group:
+    """The group of one attempt, or of shims."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def open_for_joining(self) -> int:
+        """A descriptor to which a process writes "0" to join. The kernel checks the rights of the process that opened
+        it, so it works for any user. Raises OSError."""
+        return os.open(self.path / "cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
+
+    def open_freezer(self) -> int | None:
+        """A descriptor to which any user writes "1" to freeze the group. None before Linux 5.2. Raises OSError."""
+        try:
+            return os.open(self.path / "cgroup.freeze", os.O_WRONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return None
+
+    def open_oom_group(self) -> int:
+        """A descriptor to which any user writes "1", so that the kernel kills all of the group's processes together
+        when memory runs out. Needs the memory controller. Raises OSError."""
+        return os.open(self.path / "memory.oom.group", os.O_WRONLY | os.O_CLOEXEC)
+
+    def kill(self) -> None:
+        """Kill every process in the group."""
+        # The write fails if the group is gone, or if the kernel is older than 5.14. Then signals must suffice.
+        with contextlib.suppress(OSError):
+            _write(self.path / "cgroup.kill", "1")
+
+    def cpu_s(self) -> float:
+        """The CPU time of all processes in the group, including processes that were never waited for."""
+        return _read_counters(self.path / "cpu.stat").get("usage_usec", 0) / 1e6
+
+    def remove(self) -> None:
+        """Remove the group, which must be empty."""
+        with contextlib.suppress(OSError):  # The next supervisor removes groups that are left.
+            os.rmdir(self.path)
+
+
+class Cgroups:
+    """The delegated part of the tree, in which groups for attempts can be made."""
+
+    def __init__(self, path: Path, controllers: frozenset[str]) -> None:
+        self.path = path
+        self.controllers = controllers
+
+    def make(self, name: str, limits: ProcessLimits, cpus_are_shared: bool) -> Group:
+        """Create the group of an attempt, with the limits that the available controllers can enforce.
+
+        `name` must be unique. With `cpus_are_shared`, the group may also use idle processors. Raises OSError.
+        """
+        if "/" in name:  # The worker chooses the name, and must not make root write anywhere else.
+            raise OSError(errno.EINVAL, f"{name!r} cannot be the name of a control group")
+        group = Group(self.path / f"{_PREFIX}{name}")
+        _create_readable_group(group.path)
+        try:
+            if "memory" in self.controllers:
+                _write(group.path / "memory.oom.group", "1")
+            if limits.memory_bytes is not None and "memory" in self.controllers:
+                _write(group.path / "memory.max", str(limits.memory_bytes))
+                with contextlib.suppress(FileNotFoundError):  # The file is missing if the kernel has no swap.
+                    _write(group.path / "memory.swap.max", "0")
+            if limits.cpus is not None and "cpu" in self.controllers:
+                _write(group.path / "cpu.weight", str(min(_CPU_WEIGHT_MAX, max(1, round(limits.cpus * 100)))))
+                if not cpus_are_shared:
+                    quota_us = max(_CPU_QUOTA_US_MIN, round(limits.cpus * _CPU_PERIOD_US))
+                    _write(group.path / "cpu.max", f"{quota_us} {_CPU_PERIOD_US}")
+            if limits.processes is not None and "pids" in self.controllers:
+                _write(group.path / "pids.max", str(limits.processes))
+        except OSError:
+            group.remove()
+            raise
+        return group
+
+    def of_shim(self, pid: int) -> Group:
+        return Group(self.path / f"{_SHIM_PREFIX}{pid}")
+
+    def enter_as_shim(self) -> None:
+        """Move this process into a group of its own. Raises OSError."""
+        group = self.of_shim(os.getpid())
+        with contextlib.suppress(FileExistsError):
+            _create_readable_group(group.path)
+        _write(group.path / "cgroup.procs", "0")
+
+    def outside_shims(self) -> Group:
+        """The group for shims that have left their own. Creates it if needed. Raises OSError."""
+        group = Group(self.path / _OUTSIDE_SHIMS)
+        with contextlib.suppress(FileExistsError):
+            _create_readable_group(group.path)
+        if "cpu" in self.controllers:  # They copy the output of many tasks, so the share of one is too little.
+            _write(group.path / "cpu.weight", str(_CPU_WEIGHT_MAX))
+        return group
+
+    def remove_unused(self) -> None:
+        """Remove the groups of shims that have ended."""
+        for path in self.path.glob(f"{_SHIM_PREFIX}*"):
+            if not os.path.exists(f"/proc/{path.name.removeprefix(_SHIM_PREFIX)}"):
+                Group(path).remove()
+
+    def clear(self) -> None:
+        """Kill and remove the groups that an earlier supervisor left."""
+        for path in self.path.glob(f"{_PREFIX}*"):
+            group = Group(path)
+            group.kill()
+            group.remove()
+
+
+def delegated(
+    root: Path = Path("/sys/fs/cgroup"),
+    membership: Path = Path("/proc/self/cgroup"),
+) -> Cgroups | str:
+    """Prepare and return the part of the cgroup tree that this process may manage, or the reason why there is none.
+
+    The process moves to its own leaf, so that controllers can be enabled for sibling groups. A group is usable if it is
+    writable, has no other processes, and is either marked as delegated (`Delegate=yes` in systemd) or the root of a
+    container's view of the tree.
+    """
+    pid = os.getpid()
+    try:
+        lines = membership.read_text().splitlines()
+    except OSError as error:
+        return f"no control groups: {error.strerror}"
+    own = next((line.removeprefix("0::") for line in lines if line.startswith("0::")), None)
+    if own is None or not (root / "cgroup.controllers").exists():
+        return "no cgroup v2 at " + str(root)
+    path = root / own.strip("/")
+    if path.name == _DAEMON_LEAF:  # An earlier daemon moved to the leaf, and we were started in its place.
+        path = path.parent
+    if not (path / "cgroup.type").exists():
+        return "taskd may not manage the machine's root control group"
+    if path != root and not _is_marked_delegated(path):
+        return f"the control group {path} is not delegated to taskd"
+    try:
+        other_pids = set((path / "cgroup.procs").read_text().split()) - {str(pid)}
+        if other_pids:
+            return f"the control group {path} is shared with other processes"
+        available = frozenset((path / "cgroup.controllers").read_text().split()).intersection(CONTROLLERS)
+        if not available:
+            return f"the control group {path} has none of the controllers {', '.join(CONTROLLERS)}"
+        tasks = _create_subgroups(path, available, pid)
+    except OSError as error:
+        return f"the control group {path} cannot be managed: {error.strerror}"
+    return Cgroups(tasks, available)
+
+
+def _create_subgroups(path: Path, available: frozenset[str], pid: int) -> Path:
+    """Move the daemon to its leaf, and return the group for tasks with the `available` controllers. Raises OSError."""
+    leaf = path / _DAEMON_LEAF
+    leaf.mkdir(exist_ok=True)
+    _write(leaf / "cgroup.procs", str(pid))
+    tasks = path / "tasks"
+    with contextlib.suppress(FileExistsError):
+        _create_readable_group(tasks)
+    for parent in (path, tasks):
+        _write(parent / "cgroup.subtree_control", " ".join(f"+{name}" for name in sorted(available)))
+    if "memory" in available:
+        _write(tasks / "memory.max", str(bytes_for_tasks(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))))
+    return tasks
+
+
+def _create_readable_group(path: Path) -> None:
+    """Make a group whose counters a shim can read as the user of its task."""
+    os.mkdir(path)
+    path.chmod(0o755)
+
+
+def _is_marked_delegated(path: Path) -> bool:
+    try:
+        return os.getxattr(path, "user.delegate") == b"1"
+    except OSError:
+        return False
+
+
+def _write(path: Path, text: str) -> None:
+    """Write to an existing file of the kernel. Never creates a file."""
+    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+    try:
+        os.write(fd, text.encode())
+    finally:
+        os.close(fd)
+
+
+def _read_counters(path: Path) -> dict[str, int]:
+    """Parse a file of lines `name number`. Empty if it cannot be read."""
+    try:
+        return {name: int(value) for name, value in (line.split() for line in path.read_text().splitlines())}
+    except (OSError, ValueError):
+        return {}

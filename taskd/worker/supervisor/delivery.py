@@ -1,0 +1,154 @@
+"""The delivery of a command's files, as the supervisor sees it: its progress, its limit, and what is lost without it.
+
+The shim packs and sends the files, and may block while it does. So the supervisor ends a delivery by killing the shim,
+and reports the end of the command in its place.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import Outcome, error_info
+from taskd.files.left_files import DiskUsage
+from taskd.files.upload import DeliveryProgress
+from taskd.protocol.messages import AttemptProgress
+from taskd.util.formats.sizes import format_size
+from taskd.worker.supervisor import process_tree
+from taskd.worker.supervisor.shim_messages import AssignmentEnded
+
+# After a cancel or a stop, a delivery is given up after this long without progress. Otherwise it has no time limit.
+STALLED_S = 60.0
+# After the last byte, the leader copies the archive to its standbys before it answers. It gives up below this speed.
+COPY_BYTES_PER_S_MIN = 1 << 20
+# An upload starts again after a change of leaders. After so many tries, only bytes beyond the last ones are progress.
+TRIES_COUNTED = 3
+REPORT_AFTER_S = 0.2  # A shorter delivery is not reported to the worker, and so keeps its slot.
+REPORT_AT_ONCE_BYTES = 1 << 20
+REPORT_EVERY_S = 1.0
+NAME_CHARS_MAX = 200
+
+
+class Delivery:
+    """The files of one attempt, from the end of its command until they are stored. All times are monotonic.
+
+    Args:
+        ended: How the command has ended, without its files.
+    """
+
+    def __init__(self, ended: AssignmentEnded, shim_pid: int, now: float, owner: str) -> None:
+        self.ended = ended
+        self.owner = owner
+        # The owners whose commands have lacked the room that these files take, with the free room that they wait for.
+        self.crowded_owners: dict[str, DiskUsage] = {}
+        self._was_reported = False
+        self._shim_pid = shim_pid
+        self._progress: DeliveryProgress | None = None  # None: the shim is still looking for the files.
+        self._advanced_at = now
+        self._tries = 0  # the uploads that have moved bytes, up to TRIES_COUNTED
+        self._high_water_mark = (0, 0.0)  # the furthest point so far: the try, which is 0 for packing, and the fraction
+        self._search_cpu_s = 0.0
+        self.activity = 0  # rises with each sign of progress
+        self._report_at = now + REPORT_AFTER_S
+
+    @property
+    def usage(self) -> DiskUsage:
+        """The disk space and inodes that the files occupy. Zero until the shim has found them."""
+        return DiskUsage() if self._progress is None else DiskUsage(self._progress.size_bytes, self._progress.files)
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether the shim is sending the final copy of a directory with `resume`, rather than result files."""
+        return self._progress is not None and not self._progress.files
+
+    def advance(self, progress: DeliveryProgress, now: float) -> None:
+        """Record a report of the shim, and restart the stall timer if the delivery has come further than ever before.
+
+        A new try of the upload counts as further, up to TRIES_COUNTED times. Each part of a copy starts afresh.
+        """
+        before = self._progress
+        self._progress = progress
+        if not self._was_reported and progress.size_bytes >= REPORT_AT_ONCE_BYTES:
+            self._report_at = now
+        if before is not None and progress.part != before.part:
+            self._tries = 0
+            self._high_water_mark = (0, 0.0)
+        if not progress.fraction:
+            return
+        if progress.step == "sends" and (before is None or not before.fraction):
+            self._tries = min(self._tries + 1, TRIES_COUNTED)
+        if (point := (self._tries, progress.fraction)) > self._high_water_mark:
+            self._high_water_mark = point
+            self._advanced_at = now
+            self.activity += 1
+
+    def take_report(self, now: float) -> AttemptProgress | None:
+        """Return the progress to report to the worker, and schedule the next report. None if no report is due.
+
+        `activity` shows the worker that the delivery is not stuck. So it also rises in the two phases in which no bytes
+        are sent: while the shim spends CPU time on finding the files, and while the leader copies them to its standbys.
+        """
+        if now < self._report_at:
+            return None
+        self._report_at = now + REPORT_EVERY_S
+        self._was_reported = True
+        progress = self._progress
+        if progress is None:
+            cpu_s = process_tree.cpu_s(self._shim_pid)
+            self.activity += cpu_s != self._search_cpu_s
+            self._search_cpu_s = cpu_s
+            return AttemptProgress(None, "looks for the files to return", "sending_results", self.activity)
+        if progress.waits_because:
+            text = f"waits to send {_describe_files(progress)}: {progress.waits_because}"
+            return AttemptProgress(None, text, "sending_results", self.activity, progress.is_store_full).bounded()
+        if now < self._advanced_at + _replication_s(progress):
+            self.activity += 1
+        text = f"{progress.step} {_describe_files(progress)}"
+        return AttemptProgress(progress.fraction, text, "sending_results", self.activity)
+
+    def why_stalled(self, told_to_end_at: float, now: float) -> str:
+        """Why this delivery has to be given up; empty if it may go on.
+
+        Args:
+            told_to_end_at: When the attempt was first cancelled or stopped; infinite if it was not.
+        """
+        progress = self._progress
+        limit_s = STALLED_S + (_replication_s(progress) if progress is not None else 0.0)
+        if now < max(self._advanced_at, told_to_end_at) + limit_s:
+            return ""
+        cause = f" ({progress.waits_because})" if progress is not None and progress.waits_because else ""
+        return f"the task had to end, and its files made no progress for {limit_s:.0f} s{cause}"
+
+    def given_up(self, reason: str, *, is_kept: bool) -> AssignmentEnded:
+        """The end of the attempt if the files do not arrive. `reason` follows the word "because".
+
+        A success without its files does not count, so the task runs again unless it was cancelled.
+        """
+        progress = self._progress
+        if progress is None:
+            subject = "the files to return are"
+        elif not progress.files:
+            subject = "the newest state of its directory is"
+        elif progress.files == 1:
+            subject = f"{progress.first_name[:NAME_CHARS_MAX]} ({format_size(progress.size_bytes)}) is"
+        else:
+            subject = f"{_describe_files(progress)}, among them {progress.first_name[:NAME_CHARS_MAX]}, are"
+        ended = self.ended
+        fate = "only on the worker" if is_kept else "lost"
+        report = replace(ended.report, warnings=(*ended.report.warnings, f"{subject} {fate}, because {reason}"))
+        if ended.outcome is not Outcome.OK:
+            return replace(ended, report=report)
+        error = error_info("FilesLost", "the command succeeded, but its files did not arrive")
+        return replace(ended, outcome=Outcome.PREEMPTED, report=replace(report, error=error))
+
+
+def _replication_s(progress: DeliveryProgress) -> float:
+    """The time that the leader may take to copy the files to its standbys; 0 until it has received the last byte."""
+    is_sent = progress.step == "sends" and progress.fraction == 1
+    return progress.size_bytes / COPY_BYTES_PER_S_MIN if is_sent else 0.0
+
+
+def _describe_files(progress: DeliveryProgress) -> str:
+    if not progress.files:
+        return f"a copy of its directory ({format_size(progress.size_bytes)})"
+    files = "1 file" if progress.files == 1 else f"{progress.files:,} files"
+    return f"{files} ({format_size(progress.size_bytes)})"

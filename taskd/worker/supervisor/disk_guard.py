@@ -1,0 +1,105 @@
+"""Finds the task that fills the disk, so that it can be ended before it harms other tasks or a local scheduler.
+
+Only private directories are measured. Homes, the cache and other programs use the same disk, so the largest directory
+is not always the cause. A task is ended only if its own directory has taken most of the space that was recently free.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from taskd.core.tasks.spec import ErrorInfo, error_info
+from taskd.util.formats.sizes import format_size
+
+# A disk with less free space than this is nearly full. A task whose directory is smaller than this is never ended.
+NEARLY_FULL_BYTES = 16 << 20
+PART_OF_DISK = 64  # On a small disk, the threshold is the disk's size divided by this number.
+PAUSE_S = 5.0  # Time to remove the directory of an ended task, before another task is ended.
+FILES_MAX = 10_000  # How many files are examined in all directories together. That takes about 30 ms.
+DEPTH_MAX = 50
+
+
+class _Baseline(NamedTuple):
+    """The disk at an earlier time, with the size of each private directory by the name of its attempt."""
+
+    free_bytes: int
+    sizes: dict[str, int]
+    files_max: int  # how many files of each directory were examined
+
+
+class DiskGuard:
+    """Watches the disk of the directory that contains the private directories of attempts."""
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self._check_at = 0.0
+        self._baseline = _Baseline(0, {}, FILES_MAX)
+        self.find({})  # The first task may fill the disk before the next call.
+
+    def find(self, directories: Mapping[str, Sequence[str]]) -> list[tuple[str, ErrorInfo]]:
+        """Return a list with the name and the error of the attempt that has nearly filled the disk, if there is one.
+
+        While the disk has room, this only updates the baseline against which the growth of each directory is measured.
+
+        Call this often. `directories` has the directories of each running attempt, by name.
+        """
+        now = time.monotonic()
+        if now < self._check_at:
+            return []
+        try:
+            disk = os.statvfs(self._directory)
+        except OSError:
+            return []
+        free_bytes = disk.f_bavail * disk.f_frsize
+        nearly_full_bytes = min(NEARLY_FULL_BYTES, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
+        files_max = FILES_MAX // max(len(directories), 1) + 1
+        baseline = self._baseline
+        if free_bytes >= nearly_full_bytes:
+            # Measuring is slow, so it is repeated only when the free space has halved or doubled.
+            if not baseline.free_bytes / 2 < free_bytes < baseline.free_bytes * 2:
+                self._baseline = _Baseline(free_bytes, _measure(directories, files_max), files_max)
+            return []
+        if not directories:
+            return []
+        self._check_at = now + PAUSE_S
+        # Files that the baseline has left out would look like growth.
+        sizes = _measure(directories, min(files_max, baseline.files_max))
+        grown_bytes, name = max((size - baseline.sizes.get(name, 0), name) for name, size in sizes.items())
+        if sizes[name] < nearly_full_bytes or grown_bytes <= baseline.free_bytes / 2:
+            return []
+        size = format_size(sizes[name])
+        why = f"the worker's disk is nearly full, and this task has taken most of the free space: it has written {size}"
+        return [(name, error_info("DiskFull", why))]
+
+
+def _measure(directories: Mapping[str, Sequence[str]], files_max: int) -> dict[str, int]:
+    """The bytes of each attempt, in the first `files_max` files of each of its directories."""
+    sizes = dict.fromkeys(directories, 0)
+    for name, paths in directories.items():
+        for path in paths:
+            sizes[name] += sum(islice(file_sizes(path), files_max))
+    return sizes
+
+
+def file_sizes(name: str, parent: int | None = None, depth: int = 0) -> Iterator[int]:
+    """The disk usage of each file below a directory, in bytes.
+
+    The task may change the tree meanwhile, so no link is followed and only directories are opened.
+    """
+    flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+    with contextlib.suppress(OSError):
+        directory = os.open(name, flags, dir_fd=parent)
+        try:
+            with os.scandir(directory) as dir_entries:
+                for dir_entry in dir_entries:
+                    with contextlib.suppress(FileNotFoundError):
+                        yield dir_entry.stat(follow_symlinks=False).st_blocks * 512
+                    if depth < DEPTH_MAX and dir_entry.is_dir(follow_symlinks=False):
+                        yield from file_sizes(dir_entry.name, directory, depth + 1)
+        finally:
+            os.close(directory)

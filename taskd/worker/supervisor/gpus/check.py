@@ -1,0 +1,172 @@
+"""Checks the GPUs as the user of tasks. A helper process does this, because each call of a driver can hang."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.util.system import linux
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor.children import ChildProcesses
+from taskd.worker.supervisor.gpus import device_files
+from taskd.worker.supervisor.gpus.hardware import GpuHardware, find_hardware, nvidia_cards_on_bus
+from taskd.worker.supervisor.gpus.nvidia_smi import PROGRAM, NoListing, NvidiaSmi
+from taskd.worker.supervisor.gpus.outside_use import OutsideUse
+from taskd.worker.supervisor.users import TaskIdentity
+
+ROOT = Path("/")
+OUTPUT_BYTES_MAX = 1 << 20
+CALLS_PER_CHECK = 3  # A whole check is overdue after the time limits of so many calls of nvidia-smi.
+
+_decode_report = msgspec.msgpack.Decoder(msg.GpusChecked).decode
+
+
+class GpuChecks:
+    """Answers QueryGpus, and knows which groups the GPUs need."""
+
+    def __init__(
+        self, children: ChildProcesses, user: TaskIdentity, processes_max: int, send: Callable[[msg.GpusChecked], None]
+    ) -> None:
+        """The helper runs as `user`, whose processes are limited to `processes_max`."""
+        self._children = children
+        self._user = user
+        self._processes_max = processes_max
+        self._send = send
+        self._required_groups: set[int] = set()  # by the device files
+        self._groups: set[int] = set()  # the required groups that tasks may get
+        self._named_gpus: tuple[str, ...] | None = None
+        self._hardware = GpuHardware("")
+        self._outside_use = OutsideUse(lambda: children.unkillable)
+        self._started_at: float | None = None  # monotonic; None while no helper runs
+
+    def configure(self, named: tuple[str, ...] | None) -> None:
+        """Set the GPUs that the worker's settings name; None means all that are found.
+
+        The hardware is scanned at once, because tasks that start before the first check need the GPUs' groups too.
+        """
+        self._named_gpus = named
+        self._scan()
+
+    def with_groups(self, user: TaskIdentity) -> TaskIdentity:
+        """The same user with the groups that the device files need."""
+        if not self._groups:
+            return user
+        return replace(user, groups=tuple(sorted(self._groups.union(user.groups))))
+
+    def query(self, environment: dict[str, str], time_max_s: float) -> None:
+        """Start a check in a helper process. If the previous check still runs, tell the worker so instead.
+
+        A helper waits for its nvidia-smi even after killing it, so at most one process can be stuck in the driver.
+        """
+        self._scan()
+        check_s_max = CALLS_PER_CHECK * time_max_s
+        if self._started_at is None:
+            try:
+                self._start_helper(environment, time_max_s)
+            except OSError as error:
+                self._send_unchecked(f"the check of the GPUs cannot be started: {error.strerror}")
+        elif time.monotonic() - self._started_at > check_s_max:
+            self._send_unchecked(f"the GPU driver does not answer within {check_s_max:g} s")
+        else:
+            self._send_unchecked("")
+
+    def _scan(self) -> None:
+        """Find the GPUs, unless the settings turn them off, and the groups that their device files require."""
+        if self._named_gpus == ():
+            self._hardware = GpuHardware("")
+        else:
+            self._hardware = find_hardware(ROOT, are_gpus_named=self._named_gpus is not None)
+        required = device_files.required_group_ids(self._hardware)
+        if required != self._required_groups:  # Looking up a group can be slow.
+            self._required_groups = required
+            self._groups = set(filter(device_files.is_gpu_group, required))
+
+    def _send_unchecked(self, error: str) -> None:
+        self._send(replace(_report_of(self._hardware), is_checked=False, error=error))
+
+    def _start_helper(self, environment: dict[str, str], time_max_s: float) -> None:
+        """Fork a process that checks the GPUs as the task user. Its report is sent when it exits. Raises OSError."""
+        answer = linux.memfd_create("gpus")
+
+        def work() -> None:
+            resource.setrlimit(resource.RLIMIT_FSIZE, (OUTPUT_BYTES_MAX, OUTPUT_BYTES_MAX))
+            if self._hardware.platform == "nvidia":
+                device_files.prepare_nvidia_files(self._hardware)
+            self.with_groups(self._user).become(self._processes_max)
+            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The memory of this process is a copy of the supervisor's.
+            smi = NvidiaSmi(environment, time_max_s, is_wsl=self._hardware.platform == "wsl")
+            os.write(answer, msg.encode(check_gpus(ROOT, self._hardware, smi, self._named_gpus, self._user.name)))
+
+        def on_exit(status: int) -> None:
+            self._started_at = None
+            encoded = os.pread(answer, OUTPUT_BYTES_MAX, 0)
+            os.close(answer)
+            try:
+                report = _decode_report(encoded)
+            except msgspec.DecodeError:
+                self._send_unchecked(f"the check of the GPUs ended with status {status}, and without a report")
+            else:
+                self._send(self._outside_use.filtered(report))
+
+        try:
+            self._children.fork(work, on_exit, (answer,))
+        except OSError:
+            os.close(answer)
+            raise
+        self._started_at = time.monotonic()
+
+
+def check_gpus(
+    root: Path, hardware: GpuHardware, smi: NvidiaSmi, named: tuple[str, ...] | None, user: str
+) -> msg.GpusChecked:
+    """Open the device files and ask the driver, with the rights of this process. `named` is `Configure.gpus`."""
+    report = replace(_report_of(hardware), listing=msg.GpuListing())
+    # The files stay open while nvidia-smi runs. Otherwise the driver may start each GPU again for each call.
+    with contextlib.ExitStack() as opened:
+        errors = device_files.open_files(hardware.control_files, opened)
+        card_errors = device_files.open_files(hardware.card_files, opened)
+        if hardware.platform != "amd":
+            report = _with_listing(report, root, smi, named or ())
+    if len(hardware.card_files) - len(card_errors) < _cards_needed(hardware, report, named):
+        errors += card_errors
+    if errors:
+        return replace(report, file_fault=device_files.file_problem(errors[0], hardware, user))
+    return report
+
+
+def _report_of(hardware: GpuHardware) -> msg.GpusChecked:
+    return msg.GpusChecked(hardware.platform, hardware.numbers, card_ids=hardware.card_ids)
+
+
+def _with_listing(report: msg.GpusChecked, root: Path, smi: NvidiaSmi, named: tuple[str, ...]) -> msg.GpusChecked:
+    """Add the answer of nvidia-smi to a report, or the reason why there is none.
+
+    If the driver is broken and no GPU is known, the cards are counted on the PCI bus instead.
+    """
+    try:
+        listing = smi.list_gpus(with_mig_instances=any(name.startswith("MIG-") for name in named))
+    except NoListing as error:
+        return replace(report, listing=None, error=f"{PROGRAM} {error}")
+    numbers = tuple(dict.fromkeys([*report.numbers, *(gpu.index for gpu in listing.gpus)]))
+    if listing.fault is not None and not numbers:
+        numbers = nvidia_cards_on_bus(root)
+    return replace(report, numbers=numbers, listing=listing)
+
+
+def _cards_needed(hardware: GpuHardware, report: msg.GpusChecked, named: tuple[str, ...] | None) -> int:
+    """How many device files of single GPUs the task user must be able to open for the check to pass.
+
+    This can be fewer than exist, because a container may be allowed to use only some of the machine's GPUs.
+    """
+    if report.listing is not None and report.listing.gpus:
+        return len(report.listing.gpus)
+    if named is not None:
+        return min(len(named), len(hardware.numbers))
+    return len(hardware.card_files) if hardware.platform == "amd" else len(hardware.numbers)

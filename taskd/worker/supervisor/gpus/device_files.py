@@ -1,0 +1,121 @@
+"""The device files of GPUs: how they are made, which groups they need, and whether they can be opened."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import grp
+import os
+import stat
+import subprocess
+import time
+from pathlib import Path
+
+from taskd.util.formats.problem import Problem
+from taskd.worker.supervisor.gpus.hardware import GpuHardware
+
+GPU_GROUPS = ("render", "video")  # Tasks never get another group, because it could open more than GPUs.
+# Each write to this file starts taskd-gpus.service. The directory is the RuntimeDirectory of taskd-tasks.service.
+REQUEST_FILE = Path("/run/taskd-tasks/prepare-gpus")
+PREPARE_S_MAX = 1.5
+PREPARE_POLL_S = 0.05
+_CONTROL_MINOR = 255  # the minor number of /dev/nvidiactl
+_NOT_PREPARED = (errno.ENOENT, errno.ENXIO, errno.ENODEV)  # The file is missing, or its kernel module is.
+_GROUP_ACCESS = stat.S_IRGRP | stat.S_IWGRP
+_PUBLIC_ACCESS = stat.S_IROTH | stat.S_IWOTH
+
+
+def is_gpu_group(group_id: int) -> bool:
+    """Whether this is one of the GPU_GROUPS. May have to wait for a directory server."""
+    try:
+        return group_id != 0 and grp.getgrgid(group_id).gr_name in GPU_GROUPS
+    except KeyError:
+        return False
+
+
+def required_group_ids(hardware: GpuHardware) -> set[int]:
+    """The groups of the device files that only their group may use."""
+    found = set()
+    for path in hardware.files:
+        with contextlib.suppress(OSError):
+            status = path.stat()
+            is_for_group = status.st_mode & _GROUP_ACCESS == _GROUP_ACCESS
+            is_public = status.st_mode & _PUBLIC_ACCESS == _PUBLIC_ACCESS
+            if is_for_group and not is_public:
+                found.add(status.st_gid)
+    return found
+
+
+def prepare_nvidia_files(hardware: GpuHardware) -> None:
+    """Make the files that CUDA would make on first use. A failure shows when the files are opened.
+
+    CUDA runs the set-user-ID program nvidia-modprobe for this, which has no effect in a task with `no_new_privs`.
+    """
+    if _are_prepared(hardware):
+        return
+    with contextlib.suppress(OSError):
+        if os.environ.get("RUNTIME_DIRECTORY") == str(REQUEST_FILE.parent):
+            _ask_unit_to_prepare(hardware)
+        else:
+            _run_nvidia_modprobe(*(f"-c={minor}" for minor in (_CONTROL_MINOR, *hardware.numbers)))
+            _run_nvidia_modprobe("-u", "-c=0")
+
+
+def _are_prepared(hardware: GpuHardware) -> bool:
+    """Whether NVIDIA's control files exist with their kernel modules loaded, and each GPU has a device file."""
+    with contextlib.ExitStack() as opened:
+        errors = open_files(hardware.control_files, opened)
+    if any(error.errno in _NOT_PREPARED for error in errors):
+        return False
+    return sum(path.exists() for path in hardware.card_files) >= len(hardware.numbers)
+
+
+def _ask_unit_to_prepare(hardware: GpuHardware) -> None:
+    """Trigger taskd-gpus.service, which creates the device files, and wait up to PREPARE_S_MAX for them."""
+    REQUEST_FILE.write_bytes(b"")
+    deadline = time.monotonic() + PREPARE_S_MAX
+    while not _are_prepared(hardware) and time.monotonic() < deadline:
+        time.sleep(PREPARE_POLL_S)
+
+
+def _run_nvidia_modprobe(*arguments: str) -> None:
+    # This process may be root, so it searches its own PATH, and not the one that the worker has sent.
+    command = ["nvidia-modprobe", *arguments]
+    subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+
+
+def open_files(paths: tuple[Path, ...], opened: contextlib.ExitStack) -> list[OSError]:
+    """Open device files as a program would, until `opened` is closed. Returns the errors. Can hang in the driver."""
+    errors = []
+    for path in paths:
+        try:
+            opened.callback(os.close, os.open(path, os.O_RDWR | os.O_CLOEXEC))
+        except OSError as error:
+            errors.append(error)
+    return errors
+
+
+def file_problem(error: OSError, hardware: GpuHardware, user: str) -> Problem:
+    """The problem for a device file that the user of tasks cannot open."""
+    path = error.filename
+    if error.errno == errno.EACCES:
+        advice = _access_advice(path, user)
+    elif error.errno == errno.EPERM:
+        advice = "permit this device in the container or the systemd unit in which tasks run"
+    elif error.errno in _NOT_PREPARED and hardware.platform == "nvidia":
+        advice = (
+            "install nvidia-modprobe on that machine. If it is installed, see why this fails: sudo modprobe nvidia-uvm"
+        )
+    else:
+        advice = "see the messages of the driver with `sudo dmesg`, or restart that machine"
+    return Problem("gpu", f"no task gets a GPU, because tasks cannot open {path}: {error.strerror}", advice, "files")
+
+
+def _access_advice(path: str, user: str) -> str:
+    """The command that gives a user access to a device file: join the file's group, or else change that group."""
+    with contextlib.suppress(OSError):
+        group = os.stat(path).st_gid
+        if is_gpu_group(group) and group not in os.getgroups():
+            command = f"sudo usermod --append --groups {grp.getgrgid(group).gr_name} {user}"
+            return f"type on that machine: {command}; then restart it, so that taskd gets the new group"
+    return f"type on that machine: sudo chgrp render {path} && sudo chmod g+rw {path}; a udev rule makes this permanent"

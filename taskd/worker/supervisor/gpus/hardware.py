@@ -1,0 +1,121 @@
+"""The GPUs that the kernel lists, and their device files. Nothing here waits for a GPU, so it cannot hang."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from pathlib import Path
+
+from msgspec import Struct
+
+from taskd.util.system.small_files import read_or_empty
+from taskd.worker.supervisor.messages import GpuPlatform
+
+AMD_BYTES_MIN = 3 << 30  # A GPU with less memory of its own is taken to be the display GPU that AMD processors contain.
+_AMD_MEMORY = re.compile(r"^heap_type [12]\nsize_in_bytes (\d+)$", re.MULTILINE)
+_AMD_RENDER_MINOR = re.compile(r"^drm_render_minor (\d+)$", re.MULTILINE)
+_RENDER_FILES = "dev/dri/renderD*"
+_PCI_VENDOR_NVIDIA = "0x10de"
+_PCI_CLASS_DISPLAY = "0x03"
+
+
+class GpuHardware(Struct, frozen=True):
+    """The GPUs of one machine. If it has those of several makers, NVIDIA's count."""
+
+    platform: GpuPlatform
+    numbers: tuple[str, ...] = ()  # as CUDA or ROCm counts. In WSL, only nvidia-smi knows them.
+    control_files: tuple[Path, ...] = ()  # Each program opens all of these.
+    card_files: tuple[Path, ...] = ()  # one for each GPU
+    optional_files: tuple[Path, ...] = ()  # Some programs open these.
+    card_ids: dict[str, str] = {}  # see GpusChecked
+
+    @property
+    def files(self) -> tuple[Path, ...]:
+        return (*self.control_files, *self.card_files, *self.optional_files)
+
+
+def find_hardware(root: Path, *, are_gpus_named: bool) -> GpuHardware:
+    """Read /proc, /sys and /dev below `root`. `are_gpus_named`: the settings say that this machine has GPUs."""
+    # A Jetson comes first, because it loads the usual driver too, for its display only.
+    for detect in (_detect_jetson, _detect_nvidia, _detect_amd, _detect_wsl):
+        if found := detect(root):
+            return found
+    if are_gpus_named:  # They may be Intel's, or a part of the processor.
+        return GpuHardware("", optional_files=_existing(root, "dev/kfd", _RENDER_FILES))
+    return GpuHardware("")
+
+
+def nvidia_cards_on_bus(root: Path) -> tuple[str, ...]:
+    """The numbers that NVIDIA's cards would have if their driver were loaded."""
+    devices = _existing(root, "sys/bus/pci/devices/*")
+    of_nvidia = [device for device in devices if read_or_empty(device / "vendor") == _PCI_VENDOR_NVIDIA]
+    cards = [device for device in of_nvidia if read_or_empty(device / "class").startswith(_PCI_CLASS_DISPLAY)]
+    return _numbers(len(cards))
+
+
+def _detect_jetson(root: Path) -> GpuHardware | None:
+    controls = _existing(root, "dev/nvgpu/igpu0/ctrl", "dev/nvhost-ctrl-gpu")  # JetPack 6 has only the first.
+    if not controls:
+        return None
+    controls += _existing(root, "dev/nvmap")
+    return GpuHardware("jetson", _numbers(1), controls, optional_files=_existing(root, _RENDER_FILES))
+
+
+def _detect_nvidia(root: Path) -> GpuHardware | None:
+    numbers = _numbers(len(_existing(root, "proc/driver/nvidia/gpus/*")))
+    if not numbers:
+        return None
+    cards = {root / f"dev/nvidia{number}" for number in numbers}
+    cards.update(_existing(root, "dev/nvidia[0-9]*"))  # In a container, the files keep the numbers of the host.
+    return GpuHardware("nvidia", numbers, (root / "dev/nvidiactl", root / "dev/nvidia-uvm"), tuple(sorted(cards)))
+
+
+def _detect_amd(root: Path) -> GpuHardware | None:
+    """AMD's GPUs, numbered as ROCm numbers them. None if there are none with enough memory for computing."""
+    nodes = sorted(_existing(root, "sys/class/kfd/kfd/topology/nodes/[0-9]*"), key=lambda node: int(node.name))
+    # Nodes without a GPU id are processors.
+    gpus = [node for node in nodes if read_or_empty(node / "gpu_id") not in ("", "0")]
+    card_files = {node: _amd_card_file(root, node) for node in gpus}
+    # A container may have the files of only some GPUs, and ROCm counts only these.
+    visible = [node for node, file in card_files.items() if file is None or file.exists()]
+    if visible:
+        gpus = visible
+
+    compute_numbers = []
+    cards = []
+    card_ids = {}
+    for number, node in enumerate(gpus):
+        # The driver derives this id from the card's slot.
+        card_ids[str(number)] = f"AMD-{read_or_empty(node / 'gpu_id')}"
+        memory = _AMD_MEMORY.search(read_or_empty(node / "mem_banks/0/properties"))
+        if memory is not None and int(memory[1]) >= AMD_BYTES_MIN:
+            compute_numbers.append(str(number))
+        # The file of a display GPU is needed too. ROCm skips a GPU that it cannot open, which shifts the numbers.
+        if file := card_files[node]:
+            cards.append(file)
+    if not compute_numbers:
+        return None
+    return GpuHardware("amd", tuple(compute_numbers), (root / "dev/kfd",), tuple(cards), card_ids=card_ids)
+
+
+def _amd_card_file(root: Path, node: Path) -> Path | None:
+    minor = _AMD_RENDER_MINOR.search(read_or_empty(node / "properties"))
+    return root / f"dev/dri/renderD{minor[1]}" if minor is not None else None
+
+
+def _detect_wsl(root: Path) -> GpuHardware | None:
+    controls = _existing(root, "dev/dxg")
+    return GpuHardware("wsl", control_files=controls) if controls else None
+
+
+def _numbers(count: int) -> tuple[str, ...]:
+    return tuple(str(number) for number in range(count))
+
+
+def _existing(root: Path, *patterns: str) -> tuple[Path, ...]:
+    """The paths below `root` that match these glob patterns."""
+    found: list[Path] = []
+    for pattern in patterns:
+        with contextlib.suppress(OSError):  # A driver can be unloaded at any moment.
+            found += sorted(root.glob(pattern))
+    return tuple(found)

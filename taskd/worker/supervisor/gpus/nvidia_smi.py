@@ -1,0 +1,211 @@
+"""Runs nvidia-smi, and tells a broken driver from one that only lacks an answer.
+
+The exit statuses are those of nvidia-smi(1), and the error texts those of the library NVML.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import signal
+import subprocess
+from typing import NamedTuple
+
+from taskd.protocol.messages import GPUS_MAX
+from taskd.util.formats.problem import Problem
+from taskd.util.system import linux
+from taskd.worker.supervisor.messages import FoundGpu, GpuListing, GpuProcess
+
+PROGRAM = "nvidia-smi"
+WSL_DIRECTORY = "/usr/lib/wsl/lib"  # WSL adds it to the PATH of shells, but not to that of services.
+GPU_QUERY = "--query-gpu=index,uuid,memory.total,memory.used,utilization.gpu,name"
+# A query of its own, because drivers before 450 reject it.
+MODE_QUERY = "--query-gpu=uuid,mig.mode.current,compute_mode"
+PROCESS_QUERY = "--query-compute-apps=gpu_uuid,pid,used_memory,process_name"
+CSV = "--format=csv,noheader,nounits"
+QUOTED_CHARS_MAX = 200
+UUID_CHARS_MAX = 96  # as in NVML
+PROGRAM_CHARS_MAX = 40
+
+_SUCCESS_STATUSES = (0, 14)  # 14 only warns of a damaged infoROM.
+_UNSUPPORTED_STATUSES = (2, 3, 13, 126, 127)  # The last two come from the loader, or from a wrapper script.
+_NO_DRIVER_STATUSES = (9, 12)
+
+_RESTART = "restart that machine. `sudo dmesg | grep NVRM` shows the cause"
+_LOAD_DRIVER = (
+    "load the driver with `sudo modprobe nvidia`, or install it again. "
+    "If that machine is not meant to offer GPUs, set [worker] gpus = []"
+)
+# The words by which the driver reports a fault, whatever the exit status is, and the remedy for each.
+_REMEDIES = {
+    "version mismatch": "the driver was upgraded while the old one was loaded: restart that machine",
+    "GPU requires reset": "when nothing uses the GPU, type `sudo nvidia-smi --gpu-reset`, or restart that machine",
+    "Insufficient External Power": "check the power cables of the GPU",
+    "Driver Not Loaded": _LOAD_DRIVER,
+    "GPU is lost": _RESTART,
+    "GPU access blocked": _RESTART,
+    "Unable to determine the device handle": _RESTART,
+    "No devices were found": _RESTART,
+    "Unknown Error": _RESTART,
+    "ERR!": _RESTART,
+}
+
+
+class NoListing(Exception):
+    """nvidia-smi did not report the state of the GPUs. The message is a phrase that follows the program's name."""
+
+
+class _SmiOutput(NamedTuple):
+    status: int  # negative: the signal that has ended the program
+    text: str
+
+
+class _GpuModes(NamedTuple):
+    mig: str = ""
+    compute: str = ""
+
+
+class NvidiaSmi:
+    """The program as tasks find it in their `environment`. Each call is killed after `time_max_s`."""
+
+    def __init__(self, environment: dict[str, str], time_max_s: float, *, is_wsl: bool) -> None:
+        self._path = shutil.which(PROGRAM, path=f"{environment.get('PATH', os.defpath)}:{WSL_DIRECTORY}")
+        self._environment = environment
+        self._time_max_s = time_max_s
+        self._is_wsl = is_wsl
+
+    def list_gpus(self, *, with_mig_instances: bool) -> GpuListing:
+        """The GPUs with all their compute processes. Empty if the program is not installed. Raises NoListing."""
+        if self._path is None:
+            return GpuListing()
+        status, text = self._run(GPU_QUERY, CSV)
+        if self._is_wsl:  # There, some drivers print this error in each field that they do not support.
+            text = text.replace("[Unknown Error]", "[N/A]")
+        if status < 0 or status in _UNSUPPORTED_STATUSES:
+            raise NoListing(f"fails with status {status}: {_quoted(text)}")
+        if fault := _fault(status, text):
+            return GpuListing(fault=fault, lacks_driver=status in _NO_DRIVER_STATUSES)
+        rows = [row for row in _rows(text, 6) if _number(row[0]) is not None]  # Other lines are warnings.
+        if not rows:
+            raise NoListing(f"lists no GPU, and prints {_quoted(text)}")
+        if len(rows) > GPUS_MAX:
+            raise NoListing(f"lists more than {GPUS_MAX} GPUs")
+        modes = {uuid: _GpuModes(mig, compute) for uuid, mig, compute in _rows(self._optional_query(MODE_QUERY), 3)}
+        processes = _rows(self._optional_query(PROCESS_QUERY), 4)
+        return GpuListing(
+            gpus=tuple(_parse_gpu(row, modes, processes) for row in rows),
+            mig_instances=self._mig_instances() if with_mig_instances else None,
+        )
+
+    def _optional_query(self, query: str) -> str:
+        """The output of a query that some drivers do not support. Raises NoListing if it fails for another reason.
+
+        The output is not searched for the driver's error messages, because users choose the names of their processes.
+        """
+        status, text = self._run(query, CSV)
+        if status not in (*_SUCCESS_STATUSES, *_UNSUPPORTED_STATUSES):
+            raise NoListing(f"{query} fails with status {status}")
+        return text
+
+    def _mig_instances(self) -> tuple[str, ...] | None:
+        """The UUIDs of the Multi-Instance GPU partitions.
+
+        None means unknown: nvidia-smi has listed no device at all.
+        """
+        uuids: list[str] = re.findall(r"\(UUID: (\S+)\)", self._run("-L").text)
+        if not uuids:
+            return None
+        return tuple(uuid for uuid in uuids if uuid.startswith("MIG-"))
+
+    def _run(self, *arguments: str) -> _SmiOutput:
+        """Run nvidia-smi, and return its status and output. Raises NoListing if it cannot start or takes too long."""
+        assert self._path is not None
+        with open(linux.memfd_create("output"), "rb") as output:
+            try:
+                process = subprocess.Popen(
+                    [self._path, *arguments],
+                    env=self._environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    start_new_session=True,
+                )
+            except OSError as error:
+                raise NoListing(f"cannot be started: {error.strerror}") from None
+            try:
+                status = process.wait(self._time_max_s)
+            except subprocess.TimeoutExpired:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+                raise NoListing(f"does not answer within {self._time_max_s:g} s") from None
+            output.seek(0)
+            return _SmiOutput(status, output.read().decode(errors="replace"))
+
+
+def _fault(status: int, text: str) -> Problem | None:
+    """The problem, if this answer says that the driver or one of its GPUs is broken."""
+    lines = [line for line in text.splitlines() if not line.upper().startswith("WARNING")]
+    for words, remedy in _REMEDIES.items():
+        for line in lines:
+            if words in line:
+                return _problem(f"reports {_quoted(line)}", remedy)
+    if status in _SUCCESS_STATUSES:
+        return None
+    remedy = _LOAD_DRIVER if status in _NO_DRIVER_STATUSES else _RESTART
+    return _problem(f"fails with status {status}: {_quoted(text)}", remedy)
+
+
+def _problem(phrase: str, remedy: str) -> Problem:
+    return Problem("gpu", f"no task gets a GPU, because {PROGRAM} {phrase}", remedy, "driver")
+
+
+def _parse_gpu(row: list[str], modes_by_uuid: dict[str, _GpuModes], process_rows: list[list[str]]) -> FoundGpu:
+    """Convert one row of GPU_QUERY, and add the rows of PROCESS_QUERY that belong to this GPU."""
+    index, uuid, memory_mib, memory_used_mib, load_percent, model = row
+    modes = modes_by_uuid.get(uuid, _GpuModes())
+    processes = []
+    for gpu_uuid, pid, used_mib, command in process_rows:
+        if gpu_uuid == uuid and pid != "[Not Supported]":
+            processes.append(GpuProcess(_number(pid), _program_name(command), _number(used_mib)))
+    if _number(memory_used_mib) is None:  # A Jetson measures nothing, and prints a row of [N/A] in place of a list.
+        processes = [process for process in processes if process.pid is not None]
+    return FoundGpu(
+        index=index,
+        uuid=_known(uuid)[:UUID_CHARS_MAX],
+        model=_known(model),
+        memory_mib=_number(memory_mib),
+        memory_used_mib=_number(memory_used_mib),
+        load_percent=_number(load_percent),
+        is_in_mig_mode=modes.mig == "Enabled",
+        processes=tuple(processes),
+        compute_mode=_known(modes.compute),
+    )
+
+
+def _program_name(command: str) -> str:
+    """The name without its directory and arguments, which are private. Empty if it is unknown."""
+    name = os.path.basename(_known(command).partition(" ")[0])
+    return "".join(character for character in name[:PROGRAM_CHARS_MAX] if character.isprintable())
+
+
+def _rows(text: str, count: int) -> list[list[str]]:
+    """The fields of each line that has `count` of them. The last field is a name, which can contain commas."""
+    rows = ([field.strip() for field in line.split(",", count - 1)] for line in text.split("\n"))
+    return [row for row in rows if len(row) == count]
+
+
+def _known(field: str) -> str:
+    """The field, or nothing if the driver does not know the value: "[N/A]", "[Not Supported]" and others."""
+    return "" if field.startswith("[") else field
+
+
+def _number(field: str) -> int | None:
+    is_number = field.isascii() and field.isdecimal() and len(field) < 10
+    return int(field) if is_number else None
+
+
+def _quoted(text: str) -> str:
+    return ascii(" ".join(text.split())[:QUOTED_CHARS_MAX])

@@ -1,0 +1,97 @@
+"""Which processes occupy a GPU from outside taskd.
+
+The supervisor decides this itself, because /proc may hide the processes of other users from its helper.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from taskd.worker.supervisor import process_tree
+from taskd.worker.supervisor.messages import FoundGpu, GpuProcess, GpusChecked
+
+IDLE_MIB_MAX = 256  # Terminals and editors hold up to about 100 MiB. The context of a CUDA program usually takes more.
+# Display servers, and NVIDIA's own server for shared GPUs. They never end, and can hold more than IDLE_MIB_MAX.
+IGNORED_PROGRAMS = (
+    "X",
+    "Xorg",
+    "Xwayland",
+    "cinnamon",
+    "gnome-shell",
+    "gnome-remote-desktop-daemon",
+    "kwin_wayland",
+    "kwin_x11",
+    "mutter",
+    "plasmashell",
+    "sway",
+    "nvidia-cuda-mps-server",
+)
+_HOST_PID_NAMESPACE = "pid:[4026531836]"  # PROC_PID_INIT_INO in the kernel
+
+
+class OutsideUse:
+    """Judges the processes of one report after the other."""
+
+    def __init__(self, unkillable: Callable[[], list[int]]) -> None:
+        """`unkillable` returns the processes that are left of tasks which have ended."""
+        self._unkillable = unkillable
+        self._dead_pids: set[int] = set()  # The last report listed these, although they had ended.
+
+    def filtered(self, report: GpusChecked) -> GpusChecked:
+        """The same report, with only the processes that occupy a GPU from outside taskd.
+
+        This also remembers which listed processes have ended. If the next report still lists them, they count too.
+        """
+        if report.listing is None:
+            return report
+        listed = report.listing.gpus
+        gpus = tuple(replace(gpu, processes=self._occupants(gpu)) for gpu in listed)
+        if sees_all_processes():
+            pids = {process.pid for gpu in listed for process in gpu.processes if process.pid is not None}
+            self._dead_pids = {pid for pid in pids if not _exists(pid)}
+        return replace(report, listing=replace(report.listing, gpus=gpus))
+
+    def _occupants(self, gpu: FoundGpu) -> tuple[GpuProcess, ...]:
+        return tuple(process for process in gpu.processes if self._occupies(gpu, process))
+
+    def _occupies(self, gpu: FoundGpu, process: GpuProcess) -> bool:
+        """Whether a process makes its GPU unavailable to tasks.
+
+        Display servers and running tasks do not, nor do small processes on a GPU that admits several processes.
+        Unkillable leftovers of ended tasks do.
+        """
+        is_small = process.memory_mib is not None and process.memory_mib <= IDLE_MIB_MAX
+        leaves_room = is_small and gpu.compute_mode != "Exclusive_Process"
+        if leaves_room or process.program in IGNORED_PROGRAMS:
+            return False
+        if process.pid is None or process.pid in self._dead_pids:  # The memory of a dead process can stay taken.
+            return True
+        if any(process.pid == left or process_tree.is_descendant(process.pid, left) for left in self._unkillable()):
+            return True
+        # Check existence last, so that a task that ends at this moment does not count as an outside process.
+        return not process_tree.is_descendant(process.pid, os.getpid()) and _exists(process.pid)
+
+
+def sees_all_processes() -> bool:
+    """Whether this process is in the host's PID namespace, so that the process ids from the driver are valid here.
+
+    In a container, the driver lists even the worker's own tasks with ids that do not exist there.
+    """
+    try:
+        return os.readlink("/proc/self/ns/pid") == _HOST_PID_NAMESPACE
+    except OSError:
+        return False
+
+
+def _exists(pid: int) -> bool:
+    """Whether a process exists. This also works where /proc hides the processes of other users."""
+    try:
+        os.kill(pid, 0)  # Signal 0 only checks.
+    except PermissionError:
+        return True
+    except ProcessLookupError:
+        return False
+    return True

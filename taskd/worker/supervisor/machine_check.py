@@ -1,0 +1,202 @@
+"""Checks whether this machine has what a task needs to start: a disk, file descriptors and processes.
+
+The checks really use each resource, so they find every kind of limit. The worker, the supervisor and shims run them,
+each with its own rights and limits. `margin` multiplies the amount that has to be free.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import resource
+import shlex
+import threading
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from taskd.errors import FilesDamaged
+from taskd.util.formats.problem import Problem
+from taskd.util.formats.sizes import format_size
+from taskd.util.system import linux
+from taskd.util.system.descriptors import probe_descriptors
+from taskd.worker.supervisor.children import ChildProcesses
+from taskd.worker.supervisor.users import TaskIdentity
+from taskd.worker.supervisor.workdirs import Workdirs
+
+# The error type of an attempt that has ended because of the machine. It is returned if it has not started, else lost.
+MACHINE_ERROR = "MachineError"
+
+FREE_BYTES_MIN = 1 << 20
+PART_OF_DISK = 64  # On a small disk, the required free space is the disk's size divided by this number.
+FREE_INODES_MIN = 16  # An attempt has four directories and up to seven files of taskd.
+FREE_PROCESSES_MIN = 2  # a shim and its command
+TEST_FILE_BYTES = 8192  # Some file systems keep smaller files without a block of their own.
+HELPER_S_MAX = 30.0
+PIDS_SHOWN_MAX = 5
+
+_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EUCLEAN, errno.ESTALE)
+_LOST_SERVER_ERRNOS = (errno.ENOTCONN, errno.ECONNABORTED, errno.EHOSTDOWN)  # of FUSE and of network file systems
+_LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
+_SUPERVISOR = "the task supervisor"
+_decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
+
+
+def error_type(error: Exception) -> str:
+    """The error type to report for an attempt that could not start or deliver because of this exception."""
+    numbers = (*_DISK_ERRNOS, *_LOST_SERVER_ERRNOS, *_LIMIT_ERRNOS)
+    if isinstance(error, FilesDamaged) or (isinstance(error, OSError) and error.errno in numbers):
+        return MACHINE_ERROR
+    return type(error).__name__
+
+
+def check_space(place: str | int, name: str, margin: int = 1) -> Problem | None:
+    """The problem, if the disk of a path or an open file is full. `name` is the path to show. Raises OSError."""
+    disk = os.statvfs(place)
+    may_use_reserve = os.geteuid() == 0
+    free_blocks = disk.f_bfree if may_use_reserve else disk.f_bavail
+    free_bytes = free_blocks * disk.f_frsize
+    needed_bytes = margin * min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
+    path = shlex.quote(name)
+    if free_bytes < needed_bytes:
+        free = format_size(free_bytes) if free_bytes else "0 bytes"
+        return Problem("disk", f"the disk of {name} is full: {free} free", f"delete files there: df -h {path}", name)
+    if disk.f_files and disk.f_favail < margin * FREE_INODES_MIN:  # Some file systems do not count inodes.
+        text = f"the disk of {name} has too many files: {disk.f_favail} inodes free"
+        return Problem("disk", text, f"delete files there: df -i {path}", name)
+    return None
+
+
+def check_disk(directory: str, name: str, margin: int) -> Problem | None:
+    """The problem, if no file can be written in a directory. `name` is the path to show. Blocks if the disk hangs."""
+    path = f"{directory}/.write-test"
+    try:
+        if problem := check_space(directory, name, margin):
+            return problem
+        with open(path, "wb") as file:
+            file.write(bytes(TEST_FILE_BYTES))
+    except OSError as error:
+        return disk_problem(name, error)
+    finally:
+        with contextlib.suppress(OSError):
+            os.unlink(path)
+    return None
+
+
+def disk_problem(name: str, error: OSError) -> Problem | None:
+    """The problem that an error in the directory `name` shows. None if the disk is not the cause."""
+    path = shlex.quote(name)
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        return None
+    if error.errno == errno.ENOSPC:
+        return Problem("disk", f"the disk of {name} is full", f"delete files there: df -h {path}; df -i {path}", name)
+    if error.errno == errno.EDQUOT:
+        advice = "delete files there, or raise the quota: sudo repquota -as"
+        return Problem("disk", f"the disk quota for {name} is used up", advice, name)
+    if error.errno == errno.EROFS:
+        advice = f"look for errors of the disk, then mount it again: sudo dmesg | tail; findmnt -T {path}"
+        return Problem("disk", f"the disk of {name} is read-only", advice, name)
+    advice = f"check the directory and its disk: ls -ld {path}; sudo dmesg | tail"
+    return Problem("disk", f"{name} cannot be written: {error.strerror}", advice, name)
+
+
+def check_descriptors(who: str, margin: int) -> Problem | None:
+    """The problem, if this process cannot open some more files. `who` is the process name to show."""
+    free_count, error = probe_descriptors(margin)
+    if error is None:
+        return None
+    if error.errno == errno.ENFILE:
+        advice = f"raise the limit of the system: sudo sysctl fs.file-max={1 << 24}"
+        return Problem("file_descriptors", "the machine has too many open files", advice, who)
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    text = f"{who} has too few file descriptors: {free_count} of {limit} are free"
+    advice = f"raise its limit: sudo prlimit --pid {os.getpid()} --nofile={max(65_536, 2 * limit)}"
+    return Problem("file_descriptors", text, advice, who)
+
+
+def check_processes(who: str, pid: int, margin: int) -> Problem | None:
+    """The problem, if this process cannot start some more processes.
+
+    The check starts threads, which are cheaper and count for the same limits. `who` and `pid` name the process whose
+    limits these are.
+    """
+    may_end = threading.Event()
+    started: list[threading.Thread] = []
+    try:
+        for _ in range(margin * FREE_PROCESSES_MIN):
+            thread = threading.Thread(target=may_end.wait, daemon=True)
+            thread.start()
+            started.append(thread)
+    except RuntimeError:
+        return _process_problem(who, pid)
+    finally:
+        may_end.set()
+        for thread in started:
+            thread.join()
+    return None
+
+
+def _process_problem(who: str, pid: int) -> Problem:
+    advice = (
+        "end processes of the user who has the most: ps -eLo user= | sort | uniq -c; "
+        f"or raise the limit that is reached: prlimit --pid {pid} --nproc; systemctl status {pid}"
+    )
+    return Problem("processes", f"{who} cannot start processes: a limit of processes or memory is reached", advice, who)
+
+
+def unkillable_problems(pids: Sequence[int]) -> list[Problem]:
+    """The problem of processes that the kernel does not end. Other tasks can still run."""
+    if not pids:
+        return []
+    text = f"{len(pids)} killed process{'es of tasks do' if len(pids) > 1 else ' of a task does'} not end"
+    command = f"ps -o pid,user,wchan:20,args -p {','.join(map(str, pids[:PIDS_SHOWN_MAX]))}"
+    advice = f"repair the disk or device that hangs, end the debugger that holds them, or reboot: {command}"
+    return [Problem("no_progress", text, advice, "unkillable")]
+
+
+class SupervisorCheck:
+    """The checks of the supervisor. A child process runs them as the task user, in a directory below `path`."""
+
+    def __init__(self, children: ChildProcesses, workdirs: Workdirs, path: str, user: TaskIdentity) -> None:
+        self._children = children
+        self._workdirs = workdirs
+        self._path = path
+        self._user = user
+
+    def run(self, margin: int, processes_max: int, on_done: Callable[[list[Problem]], None]) -> None:
+        """Check descriptors, the disk and processes, and call `on_done` with the problems found, at once or later."""
+        if problem := check_descriptors(_SUPERVISOR, margin):
+            on_done([problem])
+            return
+        try:
+            directory = self._workdirs.make(self._user.uid, self._user.gid)
+        except OSError as error:
+            problem = disk_problem(self._path, error)
+            on_done([problem] if problem else [])
+            return
+
+        def on_found(problems: list[Problem]) -> None:
+            self._workdirs.remove(directory, self._user.uid)
+            on_done(problems + unkillable_problems(self._children.unkillable))
+
+        try:
+            self._start_helper(directory, margin, processes_max, on_found)
+        except OSError:
+            on_found([_process_problem(_SUPERVISOR, os.getpid())])
+
+    def _start_helper(
+        self, directory: str, margin: int, processes_max: int, on_found: Callable[[list[Problem]], None]
+    ) -> None:
+        """Check the disk and the process limit in a child process that runs as the task user. Raises OSError."""
+
+        def work() -> bytes:
+            self._user.become(processes_max)
+            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper's memory is a copy of the supervisor's.
+            found = check_disk(directory, self._path, margin), check_processes(_SUPERVISOR, os.getppid(), margin)
+            return msgspec.msgpack.encode([problem for problem in found if problem])
+
+        def on_answer(answer: bytes) -> None:
+            on_found(_decode_problems(answer) if answer else [])  # A task of the same user can kill the helper.
+
+        self._children.ask_helper(work, HELPER_S_MAX, on_answer)

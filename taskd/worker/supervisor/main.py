@@ -1,0 +1,333 @@
+"""The program `supervisor`: listens for the worker, and exits when it is no longer needed.
+
+As a service it gets a listening socket from the service manager and runs as root. A worker that has no such service
+starts one for itself, in a session of its own, so that Ctrl-C in a terminal reaches the worker alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import pwd
+import resource
+import shlex
+import signal
+import socket
+import sys
+import time
+from pathlib import Path
+from typing import NoReturn
+
+import msgspec
+from msgspec import Struct
+
+from taskd.errors import ConfigError
+from taskd.util.ipc.frames import FrameStream
+from taskd.util.ipc.loop import FrameChannel, Loop
+from taskd.util.system import linux, subprograms, user_pool
+from taskd.util.system.subprograms import INSTALLED_PATH
+from taskd.version import VERSION
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor.cgroups import Cgroups, delegated
+from taskd.worker.supervisor.owner_users import OwnerUsers
+from taskd.worker.supervisor.process_tree import end_leftovers
+from taskd.worker.supervisor.supervisor import STOP_GRACE_S, Supervisor
+from taskd.worker.supervisor.users import TaskIdentity, prepare
+
+LISTEN_FD = 3  # The first file descriptor that the service manager passes.
+BACKLOG = 16
+IDLE_S_MAX = 60.0  # The supervisor exits after this time without a worker, tasks or unrecorded ends.
+CHECK_S = 1.0
+COLLECT_S = 30.0
+STOP_POLL_S = 0.01
+STOP_S_MAX = STOP_GRACE_S + 10.0  # Includes the time that the worker gets to record the last ends.
+SUBMITTER = "@submitter"  # The worker's task_user, if tasks run as their submitters.
+
+
+class SupervisorSettings(Struct, frozen=True):
+    """The settings from root, or from the worker that starts the supervisor."""
+
+    directory: str
+    user: str = ""  # The user that runs tasks. Empty: the supervisor's own user
+    allowed_uid: int = 0  # a user that may connect, in addition to root and the supervisor's own user
+    submitters: str = ""  # the group whose members' tasks may run as their submitters
+    processes_max: int = 16_384
+    socket: str = ""
+
+
+class SupervisorServer:
+    """Accepts one worker after the other."""
+
+    def __init__(self, settings: SupervisorSettings, listener: socket.socket) -> None:
+        """Raises OSError, ConfigError."""
+        self._settings = settings
+        self._listener = listener
+        self._loop = Loop()
+        self._channel: FrameChannel | None = None  # the connection to the worker that was welcomed last
+        self._identity = TaskIdentity.named(settings.user) if settings.user else TaskIdentity.own()
+        _require_access(settings.directory, self._identity)
+        found = delegated()
+        self._no_groups_because = found if isinstance(found, str) else ""
+        self._supervisor = Supervisor(
+            self._loop,
+            self._send,
+            f"{settings.directory}/tasks",
+            self._identity,
+            _owner_users(settings, self._identity),
+            found if isinstance(found, Cgroups) else None,
+            cache_directory=f"{settings.directory}/cache",
+            submitters=settings.submitters,
+            processes_max=settings.processes_max,
+        )
+        self._worker = ""
+        self._last_needed_at = time.monotonic()
+
+    def run(self) -> None:
+        """Serve until this process is no longer needed."""
+        self._listener.setblocking(False)
+        self._listen()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            self._loop.on_signal(number, self._stop)
+        self._exit_if_unneeded()
+        self._collect_garbage()
+        gc.freeze()  # Forked processes share this memory as long as no process writes to it.
+        self._loop.run()
+        # Close the listener first, because a worker reconnects as soon as its connection closes, and must reach the
+        # next supervisor.
+        self._listener.close()
+        self._supervisor.close()
+
+    def _collect_garbage(self) -> None:
+        """Return unused memory to the system, now and every COLLECT_S.
+
+        Shims that have ended leave reference cycles, and gaps in the heap. Under load these grow to megabytes.
+        """
+        gc.collect()
+        linux.release_free_memory()
+        self._loop.call_later(COLLECT_S, self._collect_garbage)
+
+    def _send(self, message: msg.SupervisorMessage) -> None:
+        if self._channel is None:
+            return
+        is_progress = isinstance(message, msg.News) and any(began.progress for began in message.began)
+        if not (is_progress and self._channel.is_full):  # Progress would pile up if the worker does not read.
+            self._channel.send(msg.encode(message))
+
+    def _stop(self) -> None:
+        """End all tasks, and exit when the worker has recorded their ends, or after STOP_S_MAX at the latest."""
+        self._supervisor.stop()
+        self._loop.call_later(STOP_S_MAX, self._loop.stop)
+        self._exit_when_done()
+
+    def _exit_when_done(self) -> None:
+        """Stop once a connected worker has recorded all ends. Otherwise it would report these attempts as lost."""
+        if self._supervisor.is_idle or (self._channel is None and not self._supervisor.has_processes):
+            self._loop.stop()
+        else:
+            self._loop.call_later(STOP_POLL_S, self._exit_when_done)
+
+    def _exit_if_unneeded(self) -> None:
+        """Every CHECK_S: exit after IDLE_S_MAX without a worker or tasks, or if no worker can connect any more."""
+        now = time.monotonic()
+        if self._channel is not None or not self._supervisor.is_idle:
+            self._last_needed_at = now
+        # Without the socket file, no worker could find this supervisor.
+        is_socket_gone = bool(self._settings.socket) and not os.path.exists(self._settings.socket)
+        if now - self._last_needed_at > IDLE_S_MAX:
+            self._loop.stop()
+        elif is_socket_gone and self._channel is None:
+            self._stop()
+        else:
+            self._loop.call_later(CHECK_S, self._exit_if_unneeded)
+
+    # -- Workers -------------------------------------------------------------------------------------------------------
+
+    def _listen(self) -> None:
+        self._loop.watch(self._listener.fileno(), lambda _: self._accept())
+
+    def _accept(self) -> None:
+        try:
+            connection, _ = self._listener.accept()
+        except (BlockingIOError, ConnectionError):
+            return  # The peer has already disconnected.
+        except OSError:  # Too many open files. Without a pause, this process would take a whole processor.
+            self._loop.forget(self._listener.fileno())
+            self._loop.call_later(CHECK_S, self._listen)
+            return
+        stream = FrameStream(connection)
+        if stream.peer_uid not in (0, self._settings.allowed_uid, os.geteuid()):
+            _log(f"connection refused: user {stream.peer_uid} may not start tasks")
+            stream.close()
+            return
+
+        def on_frames(frames: list[bytes]) -> None:
+            for frame in frames:
+                self._on_message(channel, msg.decode(msg.FROM_WORKER, frame))
+
+        channel = FrameChannel(self._loop, stream, on_frames, lambda reason: self._on_disconnected(channel, reason))
+
+    def _on_message(self, channel: FrameChannel, message: msg.FromWorker | None) -> None:
+        """Handle the handshake and the worker's queries, and pass its other messages to `_on_request`."""
+        if isinstance(message, msg.Connect):
+            self._welcome(channel, message)
+        elif message is None or channel is not self._channel:
+            return  # An unknown message of a newer worker, or a message of a replaced worker.
+        elif isinstance(message, msg.Leave):
+            if self._supervisor.is_idle:
+                self._loop.stop()
+        elif isinstance(message, msg.Probe):
+            self._send(msg.Alive())
+        elif isinstance(message, msg.CheckMachine):
+            self._supervisor.check_machine(message.margin, lambda found: self._send(msg.MachineChecked(found)))
+        elif isinstance(message, msg.FindParts):
+            self._send(msg.PartsFound(message.call, self._supervisor.unpacked_parts(message.parts)))
+        elif isinstance(message, msg.FindUses):
+            self._send(msg.UsesFound(message.call, self._supervisor.last_uses(message.query)))
+        elif isinstance(message, msg.CheckDirectories):
+            self._send(msg.DirectoriesChecked(message.call, self._supervisor.check_directories(message.query)))
+        else:
+            self._on_request(channel, message)
+
+    def _on_request(self, channel: FrameChannel, message: msg.FromWorker) -> None:
+        if isinstance(message, msg.Configure):
+            self._supervisor.on_configure(message)
+        elif isinstance(message, msg.StartProcess):
+            # The extra descriptor is the start ticket.
+            self._supervisor.on_start(message, channel.stream.take_descriptors(message.descriptors + 1))
+        elif isinstance(message, msg.TerminateProcess):
+            self._supervisor.on_terminate(message)
+        elif isinstance(message, msg.KillProcess):
+            self._supervisor.on_kill(message)
+        elif isinstance(message, msg.QueryGpus):
+            self._supervisor.on_query_gpus(message)
+        elif isinstance(message, msg.CheckMemory | msg.SignalProcess | msg.EnterProcess):
+            self._supervisor.pass_to_shim(message)
+        elif isinstance(message, msg.ListStored | msg.RemoveStored | msg.RoomMade):
+            self._supervisor.on_disk_message(message)
+        elif isinstance(message, msg.Forget):
+            self._supervisor.on_forget(message)
+
+    def _welcome(self, channel: FrameChannel, message: msg.Connect) -> None:
+        """Accept or decline a worker that has connected. An accepted connection replaces the previous one.
+
+        A different worker is declined until the tasks of the previous worker are gone. At the first connection, the
+        processes that an earlier supervisor has left behind are killed.
+        """
+        if why := self._reason_to_decline(message):
+            channel.send(msg.encode(msg.Declined(why)))
+            return
+        if self._worker not in ("", message.worker) and not self._supervisor.is_idle:
+            self._supervisor.forget_all()
+            channel.send(msg.encode(msg.Declined("it is still ending the tasks of another worker", is_temporary=True)))
+            return
+        if self._channel is not None:
+            self._channel.close()
+            self._channel = None
+            self._supervisor.on_disconnect()
+        killed = 0 if self._worker else end_leftovers(message.worker)
+        self._worker = message.worker
+        self._channel = channel
+        welcome = msg.Welcome(
+            version=VERSION,
+            pid=os.getpid(),
+            user=self._identity.name,
+            no_groups_because=self._no_groups_because,
+            held=self._supervisor.held,
+            killed=killed,
+            submitters=self._settings.submitters,
+            protocol=msg.PROTOCOL,
+            code_directory=INSTALLED_PATH,
+        )
+        self._send(welcome)
+        self._supervisor.on_connect(message)
+
+    def _reason_to_decline(self, message: msg.Connect) -> str:
+        """Why tasks cannot run as the user that this worker asks for. Empty if they can."""
+        if message.user == SUBMITTER and not self._settings.submitters:
+            return (
+                "tasks cannot run as the users who submitted them until root names their group: type `systemctl edit "
+                "taskd-tasks`, and write Environment=TASKD_SUBMITTERS=GROUP below [Service]"
+            )
+        if message.user not in ("", SUBMITTER, self._identity.name):
+            return f"it starts tasks as {self._identity.name!r}, and the worker's task_user is {message.user!r}"
+        return ""
+
+    def _on_disconnected(self, channel: FrameChannel, reason: str) -> None:
+        if channel is self._channel:
+            _log(f"the worker is gone: {reason}")
+            self._channel = None
+            self._supervisor.on_disconnect()
+
+
+def become(settings: SupervisorSettings) -> NoReturn:
+    """Replace this process with a supervisor. The new program lacks the CLI's modules, which would slow its forks."""
+    command = subprograms.command("supervisor", msgspec.json.encode(settings).decode())
+    os.execve(command[0], command, subprograms.environment(os.environ))  # noqa: S606
+
+
+def main(arguments: list[str]) -> None:
+    """The program. Its only argument is the JSON of SupervisorSettings."""
+    settings = msgspec.json.decode(arguments[0], type=SupervisorSettings)
+    os.chdir("/")  # Tasks could enter our working directory through /proc/self/cwd, even below a private directory.
+    try:
+        prepare()
+        hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # Shims lower the limit again.
+        listener = _open_listener(settings)
+        SupervisorServer(settings, listener).run()
+    except (OSError, ConfigError) as error:
+        sys.exit(f"taskd supervisor: {error}")
+
+
+def _open_listener(settings: SupervisorSettings) -> socket.socket:
+    """The socket from the service manager, or a new one. Raises OSError."""
+    os.makedirs(settings.directory, 0o711, exist_ok=True)
+    if os.environ.get("LISTEN_PID") == str(os.getpid()) and os.environ.get("LISTEN_FDS") == "1":
+        os.set_inheritable(LISTEN_FD, False)
+        return socket.socket(fileno=LISTEN_FD)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(settings.socket)
+    before = os.umask(0o177)
+    try:
+        # A long state directory does not fit into a Unix socket address, so use a descriptor.
+        parent = os.open(os.path.dirname(settings.socket), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        listener.bind(f"/proc/self/fd/{parent}/{os.path.basename(settings.socket)}")
+        os.close(parent)
+    finally:
+        os.umask(before)
+    if settings.allowed_uid:
+        os.chown(settings.socket, settings.allowed_uid, -1)
+    listener.listen(BACKLOG)
+    return listener
+
+
+def _owner_users(settings: SupervisorSettings, task_user: TaskIdentity) -> OwnerUsers | None:
+    """The pool of task users. Only the supervisor of the service has one, because daemons look for leases in its
+    directory."""
+    if f"{settings.directory}/users" != user_pool.DIRECTORY:
+        return None
+    groups = task_user.groups
+    if settings.allowed_uid:  # Add the group of the daemon's socket, so that tasks can submit tasks.
+        groups += (pwd.getpwuid(settings.allowed_uid).pw_gid,)
+    users = OwnerUsers(user_pool.Leases(), tuple(group for group in groups if group))
+    return users if users.exist else None
+
+
+def _require_access(directory: str, identity: TaskIdentity) -> None:
+    """Raises ConfigError if this user cannot reach the directory."""
+    for above in (Path(directory), *Path(directory).parents):
+        status = above.stat()
+        if identity.uid not in (0, status.st_uid) and not status.st_mode & 0o001:
+            if status.st_gid in identity.groups and status.st_mode & 0o010:
+                continue
+            raise ConfigError(
+                f"{identity.name!r} cannot reach {directory}: "
+                f"let others search {above} (chmod o+x {shlex.quote(str(above))})"
+            )
+
+
+def _log(text: str) -> None:
+    when = "" if "JOURNAL_STREAM" in os.environ else time.strftime("%Y-%m-%d %H:%M:%S ")
+    sys.stderr.write(f"{when}{text}\n")

@@ -1,0 +1,66 @@
+"""Gives the tasks of each owner a system user of their own, from the pool (user_pool.py)."""
+
+from __future__ import annotations
+
+import contextlib
+import pwd
+
+from msgspec.structs import replace
+
+from taskd.util.system.user_pool import FROM_WORKERS_MAX, NAMES, Lease, Leases
+from taskd.worker.supervisor.users import TaskIdentity
+
+ADVICE = "root can list them there with `taskd service users`, and free one with `taskd service free-user NAME`"
+
+
+class OwnerUsers:
+    """The users of the pool that exist on this machine.
+
+    Args:
+        groups: The supplementary groups of each user.
+    """
+
+    def __init__(self, leases: Leases, groups: tuple[int, ...]) -> None:
+        self.leases = leases
+        self._identities: dict[str, TaskIdentity] = {}
+        for name in NAMES:
+            with contextlib.suppress(KeyError):
+                account = pwd.getpwnam(name)
+                if account.pw_uid and account.pw_gid:
+                    own = tuple(dict.fromkeys((account.pw_gid, *groups)))
+                    home = leases.home_of(name)
+                    self._identities[name] = TaskIdentity(name, account.pw_uid, account.pw_gid, own, home, "/bin/sh")
+        self._user_names_by_lease = {lease: name for name, lease in leases.all().items() if name in self._identities}
+
+    @property
+    def exist(self) -> bool:
+        """Whether this machine has a pool."""
+        return bool(self._identities)
+
+    def user_for(self, lease: Lease) -> TaskIdentity | str:
+        """The pool user for this owner and origin, which is lent now if necessary. Returns the reason as text if no
+        user is available."""
+        try:
+            name = self._user_names_by_lease.get(lease)
+            if name is None or self.leases.of(name) != lease:  # An administrator may have freed the user.
+                return self._lend(lease)
+        except OSError as error:
+            return f"no system user can be lent to its owner: {error}"
+        return replace(self._identities[name], lent=(self.leases, lease))
+
+    def _lend(self, lease: Lease) -> TaskIdentity | str:
+        """Lend the first free user of the pool to an owner. Returns that user, or the reason why none can be lent.
+
+        Tasks submitted on workers may use only part of the pool, because a worker can invent owners.
+        """
+        from_workers = sum(other.origin != "scheduler" for other in self.leases.all().values())
+        if lease.origin != "scheduler" and from_workers >= FROM_WORKERS_MAX:
+            return f"all {FROM_WORKERS_MAX} system users for tasks that were submitted on workers are lent: {ADVICE}"
+        for name, identity in self._identities.items():
+            if self.leases.is_free(name):
+                self.leases.lend(name, identity.uid, identity.gid, lease)
+                self._user_names_by_lease = {
+                    other: user for other, user in self._user_names_by_lease.items() if user != name
+                } | {lease: name}
+                return replace(identity, lent=(self.leases, lease))
+        return f"all {len(self._identities)} system users for tasks on this worker are lent: {ADVICE}"

@@ -1,0 +1,328 @@
+"""The directories of commands, from their start until they are removed, which may be long after their end.
+
+A directory is made where it stays, so it survives whatever ends its command, a power cut included. The supervisor never
+opens a file in one: shims and helpers read, measure and empty it, as its user. See
+docs/decisions/0113-a-directory-outlives-its-command.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import math
+import os
+import stat
+import time
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from taskd.files.directory_query import DirectoryId, DirectoryState, LastUse
+from taskd.files.eviction import Rank, StoredItem
+from taskd.files.left_files import WORK, DiskUsage, KnownFiles, survey
+from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
+from taskd.worker.supervisor.children import ChildProcesses
+from taskd.worker.supervisor.holders import Holders
+from taskd.worker.supervisor.messages import TaskNeeds
+from taskd.worker.supervisor.users import TaskIdentity
+from taskd.worker.supervisor.workdirs import PRIVATE_NAME, Workdirs, become_owner
+
+MEASURE_S_MAX = 60.0
+MEASURED_AT_ONCE = 1000  # The answer of a helper has to fit into a pipe.
+# A worker does not learn that a task has finished elsewhere. After this time, its directory ranks like any other.
+UNSAVED_S_MAX = 60 * 86_400.0
+_UNMEASURED = DiskUsage(0, 1)
+
+
+class KeptDirectory(Struct, array_like=True, gc=False):
+    """What the supervisor knows about a directory without reading it."""
+
+    owner: str
+    usage: DiskUsage
+    ran_s: float  # how long its command ran
+    kept_utc: float  # when its command ended, or a retry protected it
+    is_unsaved: bool = False  # see `Rank.UNSAVED`
+
+
+class _Index(Struct, forbid_unknown_fields=True):
+    """What is known about the directories. If this is lost or has another format, they count as unsaved work."""
+
+    kept: dict[str, KeptDirectory] = {}
+
+
+def name_of(directory: DirectoryId) -> str:
+    """The name on the disk: a digest of owner and origin, and one of the attempt. Sockets need short paths.
+
+    With `resume`, the chain of retries takes the place of the attempt.
+    """
+    return f"{owner_digest(directory.owner, directory.origin)}-{_digest(directory.fence)}"
+
+
+def owner_digest(owner: str, origin: str) -> str:
+    """The value of `StoredItem.owner`."""
+    return _digest((owner, origin))
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(msgspec.msgpack.encode(value)).hexdigest()[:16]
+
+
+def _owner_in(name: str) -> str:
+    """The digest of the owner, with which the name of a directory begins."""
+    return name.partition("-")[0]
+
+
+class PrivateDirectories:
+    """The directories in `path`, by `name_of`. The constructor raises OSError."""
+
+    def __init__(self, children: ChildProcesses, workdirs: Workdirs, path: str) -> None:
+        self.holders = Holders(f"{path}.holders")
+        self._children = children
+        self._workdirs = workdirs
+        self._path = path
+        self._index_path = Path(f"{path}.index")
+        self._kept: dict[str, KeptDirectory] = {}  # all in which a command has started
+        self._in_use = Counter[str]()  # how many processes use each directory
+        self.unmeasured: set[str] = set()
+        self._names_to_remove: set[str] = set()
+        self._is_measuring = False
+        self._is_index_saved = True
+        index = self._read_index()
+        for name in filter(PRIVATE_NAME.fullmatch, os.listdir(path)):
+            if name in index.kept:
+                self._kept[name] = index.kept[name]
+            else:  # It has probably lost its supervisor, and may hold the work of days.
+                self.keep(name, usage=None, ran_s=math.inf, is_unsaved=True)
+
+    def find(self, directory: DirectoryId) -> str:
+        """The name of the directory that an attempt has now."""
+        return self.holders.directory_of(name_of(directory))
+
+    def last_use(self, name: str) -> LastUse | None:
+        """When a directory of a task with `resume` was last used. None if it is gone, or is not such a directory."""
+        if name not in self.holders or self.state(name) == "gone":
+            return None
+        return self.holders.last_use(name)
+
+    def is_in_use(self, name: str) -> bool:
+        return name in self._in_use
+
+    def is_unsaved(self, name: str) -> bool:
+        """Whether the directory holds work that exists nowhere else, and so is not evicted (`Rank.UNSAVED`)."""
+        return name in self._kept and self._kept[name].is_unsaved
+
+    def state(self, name: str) -> DirectoryState:
+        """Whether a directory is in use, kept or gone. It counts as gone until its command has started."""
+        if name not in self._kept or not os.path.lexists(self._path_of(name)):
+            return "gone"
+        if name in self.holders and not self._has_work_directory(name):
+            return "gone"
+        return "in_use" if name in self._in_use else "kept"
+
+    def _has_work_directory(self, name: str) -> bool:
+        """Whether the subdirectory in which the command ran is still a real directory.
+
+        A later attempt on another worker of this machine replaces it with a link: see FormerPaths.
+        """
+        with contextlib.suppress(OSError):
+            return stat.S_ISDIR(os.lstat(f"{self._path_of(name)}/{WORK}").st_mode)
+        return False
+
+    # -- For processes -------------------------------------------------------------------------------------------------
+
+    def make(self, name: str, user: TaskIdentity) -> None:
+        """Make an empty directory that only this user can enter. Raises OSError.
+
+        A directory that the same owner has just given up is reused if it is empty.
+        """
+        # Attempts with `resume` share a name. And a worker that has lost its journal can get the same attempt again.
+        if name in self._kept or name in self._names_to_remove or os.path.lexists(self._path_of(name)):
+            self.remove(name)
+        spare = next((other for other in self._names_to_remove if _owner_in(other) == _owner_in(name)), None)
+        if spare is not None and self._is_reusable(spare, user):
+            os.rename(self._path_of(spare), self._path_of(name))  # That costs a tenth of removing and making one.
+            self._names_to_remove.remove(spare)
+            return
+        os.mkdir(self._path_of(name), 0o700)
+        os.chown(self._path_of(name), user.uid, user.gid)
+
+    def belongs_to(self, name: str, user: TaskIdentity) -> bool:
+        """Whether this user owns the directory. The setting for the task user may have changed since it was made.
+
+        Another user must not reuse the directory, because it would follow the links in there with its own rights.
+        """
+        with contextlib.suppress(OSError):
+            return os.lstat(self._path_of(name)).st_uid == user.uid
+        return False
+
+    def _is_reusable(self, name: str, user: TaskIdentity) -> bool:
+        """Whether a directory is as `make` would create it for this user: empty, with the same owner and mode."""
+        with contextlib.suppress(OSError), os.scandir(self._path_of(name)) as dir_entries:
+            status = os.lstat(self._path_of(name))
+            return (status.st_uid, stat.S_IMODE(status.st_mode)) == (user.uid, 0o700) and next(
+                dir_entries, None
+            ) is None
+        return False
+
+    def acquire(self, name: str) -> str:
+        """Protect a directory from eviction until `release`, and return its path.
+
+        The index omits directories that are in use, so it has to be saved again if this one is kept.
+        """
+        self._in_use[name] += 1
+        self._is_index_saved = self._is_index_saved and name not in self._kept
+        return self._path_of(name)
+
+    def release(self, name: str) -> None:
+        """Undo one `acquire`. A kept directory can then return to the index, so the index has to be saved again."""
+        self._in_use[name] -= 1
+        if not self._in_use[name]:
+            del self._in_use[name]
+        self._is_index_saved = self._is_index_saved and name not in self._kept
+
+    def on_command_started(self, name: str) -> None:
+        """Start tracking a directory, because from now on it may hold files that are worth keeping."""
+        self._kept.setdefault(name, KeptDirectory(_owner_in(name), _UNMEASURED, ran_s=0.0, kept_utc=time.time()))
+
+    def keep(self, name: str, usage: DiskUsage | None, ran_s: float, *, is_unsaved: bool = False) -> None:
+        """Record the end of a command in this directory. Without `usage`, a helper measures the directory."""
+        self.on_command_started(name)
+        before = self._kept[name]
+        self._kept[name] = KeptDirectory(
+            before.owner, usage or before.usage, before.ran_s + ran_s, time.time(), is_unsaved
+        )
+        self._is_index_saved = False
+        if usage is None:
+            self.unmeasured.add(name)
+
+    def protect(self, name: str) -> None:
+        """Count a kept directory as unsaved work for the next UNSAVED_S_MAX, because a retry depends on it."""
+        self._kept[name].is_unsaved = True
+        self._kept[name].kept_utc = time.time()
+        self._is_index_saved = False
+
+    def give_up(self, name: str) -> None:
+        """Mark a directory for removal by the next `tidy`. Until then, `make` may reuse it for the same owner."""
+        self._kept.pop(name, None)
+        self._names_to_remove.add(name)
+        self.holders.forget(name)
+
+    def remove(self, name: str) -> None:
+        """Remove a directory: at once if it is empty, otherwise in the background."""
+        self._kept.pop(name, None)
+        self.unmeasured.discard(name)
+        self._names_to_remove.discard(name)
+        self.holders.forget(name)
+        path = self._path_of(name)
+        try:
+            os.rmdir(path)
+        except OSError:
+            with contextlib.suppress(OSError):  # It is gone, or the next supervisor finds it.
+                self._workdirs.discard(path, os.lstat(path).st_uid)
+
+    def tidy(self) -> None:
+        """Remove the directories that were given up, and measure those of unknown size."""
+        for name in list(self._names_to_remove):
+            self.remove(name)
+        with contextlib.suppress(OSError):  # The next call tries again.
+            self._measure_some()
+
+    # -- For the worker's evictions ------------------------------------------------------------------------------------
+
+    @property
+    def are_too_many(self) -> bool:
+        return len(self._kept) > KEPT_PER_WORKER_MAX
+
+    def items(self, needs: Iterable[TaskNeeds] = ()) -> list[StoredItem]:
+        """List the kept directories, so that the worker can choose which to evict.
+
+        Directories that assigned attempts will use (`needs`) count as in use.
+        """
+        in_use = {*self._in_use, *(self.find(DirectoryId(it.owner, it.origin, it.directory)) for it in needs)}
+        found = []
+        for name, it in self._kept.items():
+            rank = Rank.UNSAVED if it.is_unsaved and time.time() - it.kept_utc < UNSAVED_S_MAX else Rank.RESULT
+            found.append(
+                StoredItem(
+                    kind="directory",
+                    name=name,
+                    rank=rank,
+                    usage=it.usage,
+                    used_utc=it.kept_utc,
+                    is_in_use=name in in_use,
+                    owner=it.owner,
+                    ran_s=it.ran_s,
+                )
+            )
+        return found
+
+    def evict(self, items: Iterable[StoredItem]) -> None:
+        """Remove these directories, unless they were used after `items` has listed them."""
+        for item in items:
+            known = self._kept.get(item.name)
+            if known is not None and known.kept_utc == item.used_utc and item.name not in self._in_use:
+                self.remove(item.name)
+
+    def _measure_some(self) -> None:
+        """Start a helper for unmeasured directories of one user, unless a helper runs. Raises OSError."""
+        if self._is_measuring or not self.unmeasured:
+            return
+        uids = self._next_to_measure()
+        if not uids:
+            return
+        uid = min(uids.values())  # Any one of the users. Later calls serve the others.
+        names = [name for name in uids if uids[name] == uid]
+
+        def measure() -> bytes:
+            become_owner(uid)
+            surveys = (survey(self._path_of(name), KnownFiles(), has_ended=True) for name in names)
+            return msgspec.msgpack.encode([found.usage for found in surveys])
+
+        def on_measured(answer: bytes) -> None:
+            self._is_measuring = False
+            self.unmeasured.difference_update(names)
+            self._is_index_saved = False
+            with contextlib.suppress(msgspec.DecodeError):  # A task of the same user can kill the helper.
+                for name, usage in zip(names, msgspec.msgpack.decode(answer, type=list[DiskUsage]), strict=True):
+                    if name in self._kept:
+                        self._kept[name].usage = usage
+
+        self._children.ask_helper(measure, MEASURE_S_MAX, on_measured)
+        self._is_measuring = True
+
+    def _next_to_measure(self) -> dict[str, int]:
+        """The names of some unmeasured directories, each with its owner's uid. Vanished directories are forgotten."""
+        uids = {}
+        for name in sorted(self.unmeasured)[:MEASURED_AT_ONCE]:
+            try:
+                uids[name] = os.lstat(self._path_of(name)).st_uid
+            except FileNotFoundError:
+                self.remove(name)
+        return uids
+
+    # -- The index -----------------------------------------------------------------------------------------------------
+
+    def save(self) -> None:
+        """Write the index if it has changed. It leaves out the directories whose size is not known, or may change."""
+        if self._is_index_saved:
+            return
+        unsettled = {*self._in_use, *self.unmeasured}
+        index = _Index({name: it for name, it in self._kept.items() if name not in unsettled})
+        temporary = self._index_path.with_suffix(".new")
+        with contextlib.suppress(OSError):
+            temporary.touch(0o600)
+            temporary.write_bytes(msgspec.msgpack.encode(index))
+            temporary.replace(self._index_path)
+            self._is_index_saved = True
+
+    def _read_index(self) -> _Index:
+        try:
+            return msgspec.msgpack.decode(self._index_path.read_bytes(), type=_Index)
+        except (OSError, ValueError):
+            return _Index()
+
+    def _path_of(self, name: str) -> str:
+        return f"{self._path}/{name}"

@@ -1,0 +1,1045 @@
+"""A shim: the process that manages one attempt at a time, from creating its directory to sending its report.
+
+The supervisor forks it, and it becomes the user of the task. It is a child sub-reaper, so all processes of the attempt
+stay its descendants, and it has no others. It may block: if a file system hangs, only this attempt waits.
+
+A shim imports nothing after the fork, because its user may not be allowed to read our files.
+
+*Leftovers* are the processes that remain after the command has exited. *Known files* are those that the user already
+has, because they were sent or returned; all others are *left files*. A *guest* runs in the directory of an earlier
+attempt, for `taskd exec`. The *copier* uploads copies of the directory of a task with `resume`, from which a later
+attempt can continue.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import os
+import signal
+import stat
+import threading
+import time
+import traceback
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import (
+    MEMORY_FULL,
+    NOTABLE_MEMORY_BYTES,
+    OUTPUT_TAIL_BYTES,
+    ErrorInfo,
+    LeftFiles,
+    Outcome,
+    Report,
+    ReturnedFiles,
+    encodable,
+    error_info,
+)
+from taskd.curves.newest import POINTS_COPIED, OutputTails
+from taskd.curves.queries import CopiedOutput, CopiedStream
+from taskd.errors import TaskdError, describe
+from taskd.files.copies.tree import tree_checksum
+from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
+from taskd.files.staging import FileTransfer, Staging, StoredFiles
+from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
+from taskd.protocol.messages import CopyStatus
+from taskd.util.ipc.frames import close_all
+from taskd.util.system import job_processes
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor import shim_messages as shim_msg
+from taskd.worker.supervisor.children import KILL_POLL_S, KILL_S_MAX
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
+from taskd.worker.supervisor.shim import apptainer, command, directories
+from taskd.worker.supervisor.shim.copier import Copier, briefly_for_room
+from taskd.worker.supervisor.shim.descendants import Descendants
+from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage
+from taskd.worker.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
+from taskd.worker.supervisor.shim.memory_meter import LIKELY_VICTIM_BYTES, MemoryMeter
+from taskd.worker.supervisor.shim.output import OutputCopier, OutputLost
+from taskd.worker.supervisor.shim.pause import Freezer, GroupFreezer, Pauses, SignalFreezer
+from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnection
+from taskd.worker.supervisor.shim.reader import read_directory
+from taskd.worker.supervisor.shim.resumed_directory import ResumedDirectory
+from taskd.worker.supervisor.shim.sessions import Sessions
+from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
+from taskd.worker.supervisor.shim.task_setup import WITHOUT_USER_PACKAGES, TaskSetup
+from taskd.worker.supervisor.shim.termination import Termination
+from taskd.worker.supervisor.shim_messages import ProcessEnvironment, memory_full, out_of_memory
+from taskd.worker.supervisor.workdirs import remove_contents
+
+CHECK_S = 1.0  # Interval between checks of progress and memory.
+ALIVE_S = 3.0  # Interval between two ShimAlive.
+RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
+SETUP_POLL_S = 0.1  # Interval between tries to get the lock of a directory of the cache.
+QUIET_POLL_S = 0.01  # Interval between checks whether the moment for TERM has come.
+ATTACH_S_MAX = 60.0
+RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.
+LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
+MEMORY_STEP = 0.03  # The leader hears of a recent peak that has changed by this fraction.
+RESERVED_CALL_S = 3.0  # While a handler runs a call with a reservation, CheckMemory arrives at least once a second.
+USER_SIGNALS_MAX = 100
+WARNINGS_MAX = 10
+WARNING_CHARS_MAX = 1000
+STANDARD_STREAMS = (0, 1)  # The positions of stdout and stderr among the open files of StartProcess.
+CALL_OUTPUT_BYTES_MAX = 1 << 20  # For each stream of a process that is not a command. The worker reads only the end.
+PERHAPS_KILLED = "the machine ran out of memory just when a large process of this task ended. It may have been killed"
+NO_FILES = FileTransfer(socket="", key="")
+
+
+def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, common: ProcessEnvironment) -> None:
+    """Run assignments in turn, until the connection closes or an assignment leaves something behind."""
+    while (received := supervisor.next_assignment()) is not None:
+        assignment, files = received
+        if assignment.start.is_reader:
+            supervisor.send(read_directory(supervisor, assignment, files))
+        else:
+            paths = AttemptDirectory(directory, assignment.private_top)
+            attempt = ShimAttempt(supervisor, oom, paths, common, assignment, files)
+            supervisor.send(attempt.run())
+            if not remove_contents(directory) or attempt.processes.are_alive:
+                return
+            if oom.group is not None:
+                oom.group.reenter()
+        supervisor.send(shim_msg.ShimIdle())
+
+
+class Interrupted(Exception):
+    """The attempt has to end before its command has started, or its supervisor is gone."""
+
+
+class ShimAttempt:
+    """One attempt of a command, or one process for handlers or functions. `run` lists the steps."""
+
+    def __init__(
+        self,
+        supervisor: SupervisorConnection,
+        oom: OomControls,
+        directory: AttemptDirectory,
+        common: ProcessEnvironment,
+        assignment: shim_msg.Assign,
+        files: list[int],
+    ) -> None:
+        self.processes = Descendants()
+        self._supervisor = supervisor
+        self._directory = directory
+        self._process_environment = common
+        self._start = assignment.start
+        self._command_line = msg.decode_command_line(assignment.start.command)
+        self._oom = oom
+        self._memory_meter = MemoryMeter(assignment.memory_group)
+        self._reported_memory_bytes = 0
+        self._reserved_call_until = 0.0  # monotonic
+        self._assignment = assignment
+        self._cgroup_fd = files[assignment.start.descriptors] if assignment.has_cgroup else None
+        self._freezer_fd = files[-1] if assignment.has_freezer else None
+        self._open_files = files
+        self._outputs: list[OutputCopier] = []
+        self._tails = OutputTails(POINTS_COPIED) if self._start.chain else OutputTails()
+        self._output_lock = threading.RLock()  # for `_outputs` and `_tails`, which the thread of the copier reads
+        self._transfer = self._command_line.files or NO_FILES
+        given = files[: assignment.start.descriptors]  # see StartProcess
+        inherited = 2 if self._start.is_command else len(given) - self._start.stored
+        self._passed_files = given[:inherited]
+        self._piped_positions = STANDARD_STREAMS if self._start.is_command else self._start.piped
+        self._inputs_fd = given.pop() if self._command_line.has_inputs else None
+        self._stored_files = StoredFiles.of(self._transfer, given[inherited:])
+        self._staging = Staging(self._transfer, directory.work, self._stored_files.names, self._on_unpacked)
+        self._needs_autogroup = common.settings.nice != 0
+        self._sessions = Sessions(has_terminal=self._command_line.has_terminal)
+        self.processes.on_child_ended = self._on_child_ended
+        self._termination: Termination | None = None
+        self._resumed: ResumedDirectory | None = None
+        self._copier: Copier | None = None
+        self._copy_status: CopyStatus | None = None  # as last reported
+        self._wait_briefly = briefly_for_room(self._wait_for_files)
+        self._ending = AttemptEnding(
+            time.monotonic(), self._start.timeout_s, self._start.grace_s, self._start.term_delay_s
+        )
+
+        # Monotonic times at which something is due.
+        self._next_check_at = time.monotonic() + CHECK_S
+        self._next_heartbeat_at = time.monotonic() + ALIVE_S
+
+        # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
+        self._user_signals: deque[msg.SignalProcess] = deque(maxlen=USER_SIGNALS_MAX)
+        self._warnings: list[str] = []
+        self._written_notices: set[str] = set()  # notices that were already written to stderr
+        self._returned_files: ReturnedFiles | None = None
+        self._missed_submit_dir = False
+        self._may_keep_directory = False  # True: the command has started in a private directory that can be kept.
+        self._known_files = KnownFiles()
+        self._initial_checksum: int | None = None  # of a directory with `resume`, as `taskd exec` has found it
+        self._results_bytes = 0
+        self._lacks_room = False
+        self._is_in_setup = False  # True once a step of the setup has suspended the time limit
+        self._tools_deadline = math.inf
+        self._unpacked_bytes = 0  # by the current step of the setup
+        self._activation_variables: dict[str, str] = {}  # the variables that activate the project's environment
+
+    @property
+    def _reserved_bytes(self) -> int | None:
+        return self._start.limits.memory_bytes if self._start.limits is not None else None
+
+    def run(self) -> shim_msg.AssignmentEnded:
+        """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
+        try:
+            stdin = self._prepare()
+            self._start_command(stdin)
+            self._wait_for_command()
+            self._end_sessions()
+            self._wait_for_leftovers()
+            self._kill_leftovers()
+            self._look_for_oom_kill()
+            self._report_full_disk()
+            self._copy_last_state()
+            self._send_results()
+            self._warn_of_private_directory()
+            status = self.processes.status
+        except Interrupted:
+            status = -self._ending.last_signal  # As if the signal had reached the command at its first instruction.
+        except command.NotStarted as problem:
+            status = problem.status
+            self._lacks_room = problem.lacks_room
+            self._ending.abort(problem.error, Outcome.SPAWN_FAILED)
+        except Exception as error:
+            status = None
+            bug = error_info("ShimFailed", f"taskd failed while running this task: {error!r}", traceback.format_exc())
+            self._ending.abort(bug, Outcome.EXCEPTION)
+            self._kill_leftovers()
+        self._close()
+        return self._keep_or_discard_directory(self._build_report(status))
+
+    # -- The steps -----------------------------------------------------------------------------------------------------
+
+    def _prepare(self) -> int:
+        """Make the directories and pipes, and put the files in place. Returns the descriptor of the standard input."""
+        try:
+            os.umask(0o077)
+            self._make_directories()
+            if self._command_line.needs_home:
+                directories.require_home(self._process_environment.variables["HOME"])
+            if self._start.is_command:
+                self._require_space()
+            for position in self._piped_positions:
+                self._outputs.append(self._make_output(position))
+
+            stored = self._stored_files
+            has_files_to_unpack = stored.send or stored.after_files or stored.input or self._start.chain
+            if has_files_to_unpack:
+                self.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
+            stdin = self._open_stdin()
+            if self._inputs_fd is not None:
+                self._write_inputs_file(self._inputs_fd)
+
+            os.umask(self._command_line.umask)  # The files above stay private. Those below follow the user's umask.
+            if self._transfer.resume is not None:
+                self._restore_resumed_directory()
+            elif self._command_line.files is not None:
+                self._staging.unpack_sent(self._stored_files)
+            if self._start.cached:
+                self._set_up_from_cache()
+
+            self._known_files = self._staging.known_files()
+            if self._start.is_guest:
+                self._adopt_earlier_directory()
+            if self._resumed is not None:
+                self._resumed.former_paths.link()
+                self._copier = self._make_copier(self._resumed)
+                self._copier.start()
+        except (OSError, TaskdError) as error:
+            raise _setup_failure(error) from None
+        if self._is_in_setup:
+            self._ending.restart_timeout(time.monotonic())
+            self._supervisor.send(shim_msg.SetupEnded())
+        return stdin
+
+    def _write_inputs_file(self, inputs_fd: int) -> None:
+        """Write the read-only file that the task finds through INPUTS_VARIABLE."""
+        with open(self._directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
+            self._staging.copy_input(inputs_fd, file)
+
+    def _restore_resumed_directory(self) -> None:
+        """With `resume`: fill the directory with the state of the earlier attempt, if any, and with the sent files."""
+        self._resumed = ResumedDirectory(
+            self._directory, self._transfer, self._stored_files, self._start.name, self._on_unpacked
+        )
+        self._resumed.fill(self._staging)
+        self._close_unpacked_archives(self._stored_files.copy)
+
+    def _adopt_earlier_directory(self) -> None:
+        """For a guest: add the known files of the earlier attempt, and take the checksum that shows later changes."""
+        earlier = KnownFiles.load(self._directory.top)
+        self._known_files = replace(earlier, sent=earlier.sent | self._known_files.sent)
+        if self._assignment.is_resumable:
+            self._initial_checksum = self._directory_checksum()
+
+    def _make_directories(self) -> None:
+        """Create the attempt's directories, and check that its cached directories are accessible. Raises NotStarted.
+
+        An error counts as a fault of the machine, because the supervisor has chosen all these paths.
+        """
+        try:
+            self._directory.make()
+            for path in self._assignment.cached.values():
+                os.stat(path)
+        except OSError as error:
+            message = f"its user cannot use the worker's directories: {describe(error)}"
+            raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS) from None
+
+    def _on_unpacked(self, size_bytes: int) -> None:
+        """Count unpacked bytes. Once per CHECK_S, report the total and raise Interrupted if the attempt has to end."""
+        self._unpacked_bytes += size_bytes
+        if time.monotonic() >= self._next_check_at:
+            self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
+            self._raise_if_ending()
+
+    def _make_output(self, position: int) -> OutputCopier:
+        """Create the pipe whose content is copied to the worker's open file at `position`.
+
+        A command's output is also scanned for metrics. With `resume`, its end is remembered for the copies.
+        """
+        if self._start.is_command:
+            kept_bytes = self._process_environment.settings.output_bytes_max
+            tail = self._tails.streams[position]
+            copied_bytes = OUTPUT_TAIL_BYTES if self._start.chain else 0
+            return OutputCopier(
+                self._passed_files[position], kept_bytes, self._pause_before_retry, tail.add, copied_bytes
+            )
+        bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: answers to the worker
+        return OutputCopier(self._passed_files[position], bytes_max, self._pause_before_retry)
+
+    def _set_up_from_cache(self) -> None:
+        """Provide the task's data and environment from the worker's cache, and then close the archives of the data."""
+        setup = TaskSetup(
+            self,
+            self._assignment,
+            self._transfer,
+            self._staging,
+            directory=self._directory,
+            worker_variables=self._worker_variables(),
+            task_variables=self._command_line.environment,
+        )
+        data_times_ns = self._resumed.data_times_ns() if self._resumed is not None else {}
+        self._activation_variables = setup.run(self._stored_files, data_times_ns)
+        self._close_unpacked_archives(
+            {archive for parts in self._stored_files.data.values() for archive in parts.values()}
+        )
+
+    def _worker_variables(self) -> dict[str, str]:
+        """What the task gets from its worker. Its own variables, and those of its environment, replace these."""
+        variables = {**self._process_environment.variables, "TMPDIR": self._directory.tmp}
+        if self._transfer.project is not None and not self._command_line.software:
+            variables |= WITHOUT_USER_PACKAGES
+        return variables
+
+    def _close_unpacked_archives(self, archives: Collection[int]) -> None:
+        """Close archives that have been unpacked, because evicting an archive frees no space while it is open."""
+        self._open_files = [file for file in self._open_files if file not in archives]
+        close_all(archives)
+
+    def _require_space(self) -> None:
+        """Raises NotStarted on a full disk. Empty files can often still be made there, so the command would start and
+        then fail."""
+        if why := self._why_no_space():
+            raise command.NotStarted(MACHINE_ERROR, why, command.SETUP_FAILED_STATUS)
+
+    def _why_no_space(self) -> str:
+        """Which disk of this command is full. Empty if none is."""
+        for place, name in ((self._directory.work, "its private directory"), (self._passed_files[0], "its output")):
+            with contextlib.suppress(OSError):  # The command may have removed its directory.
+                if problem := check_space(place, name):
+                    return problem.text
+        return ""
+
+    def _open_stdin(self) -> int:
+        """Return the descriptor for the command's standard input: a new file with the task's input, or /dev/null."""
+        if not self._command_line.input and self._stored_files.input is None:
+            if not stat.S_ISCHR(os.fstat(0).st_mode):  # Our own standard input is /dev/null.
+                message = "/dev/null is not a device on this machine, so its standard input would not be empty"
+                raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS)
+            return 0
+        with open(self._directory.input, "xb") as file:
+            if self._stored_files.input is not None:
+                self._staging.copy_input(self._stored_files.input, file)
+            else:
+                file.write(self._command_line.input)
+        self._open_files.append(os.open(self._directory.input, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC))
+        return self._open_files[-1]
+
+    def _start_command(self, stdin: int) -> None:
+        """Start the first process with its directory, variables and streams. Raises NotStarted, Interrupted."""
+        line = self._command_line
+        command.require_software(line)
+        working_directory = self._enter_working_directory()
+        environment = {
+            **apptainer.variables(self._directory.path, self._process_environment.variables.get("HOME", "")),
+            **self._worker_variables(),
+            "PWD": working_directory,
+            **line.environment,
+            **self._activation_variables,
+        }
+        if line.has_inputs:
+            environment[INPUTS_VARIABLE] = self._directory.inputs
+        if self._start.is_command:
+            environment |= self._directory.variables()
+
+        pipes = {
+            position: output.write_end for position, output in zip(self._piped_positions, self._outputs, strict=True)
+        }
+        files = [stdin, *(pipes.get(position, file) for position, file in enumerate(self._passed_files))]
+        if line.has_port:
+            line = self._with_port(line)
+            environment["TASKD_PORT"] = str(self._sessions.port)
+        if self._start.is_command:
+            directories.require_mounts(line.argv)
+        command.require_program(line, environment)
+
+        is_private = not os.path.isabs(line.cwd) and (line.submit_dir is None or self._missed_submit_dir)
+        self._may_keep_directory = is_private and bool(self._start.directory)
+        self._supervisor.send(shim_msg.CommandStarting(self._may_keep_directory))
+        if line.has_terminal:
+            terminal, environment["TERM"] = self._wait_for_terminal()
+            files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
+
+        self._raise_if_ending()
+        self.processes.add_first(self._spawn(line, environment, files, self._cgroup_fd))
+        if self._resumed is not None and self._copier is not None:
+            self._announce_origin(self._resumed)
+            self._copier.on_command_started()
+        os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
+        self._sessions.on_task_started(self.processes.first_pid)
+        self._sessions.start_command = partial(self._start_exec_process, working_directory, environment)
+
+    def _spawn(self, line: msg.CommandLine, variables: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
+        """Start a process with the OOM score of this task, and return its id. Raises NotStarted."""
+        if cgroup is None and self._oom.group is not None:
+            cgroup = self._oom.group.fd_for_children
+        with self._oom.score.for_children(has_reservation=self._reserved_bytes is not None):
+            return command.start_process(line, variables, files, cgroup)
+
+    def _enter_working_directory(self) -> str:
+        """Change to the directory in which the command starts, and return its path. Raises NotStarted.
+
+        The submitter's directory comes first, then an absolute `cwd`, then the private directory.
+        """
+        line = self._command_line
+        if line.submit_dir is not None:
+            # Another user might not be able to write in the submitter's directory.
+            if line.runs_as_submitter and directories.enter_submit_dir(line.submit_dir):
+                return line.submit_dir.path
+            self._missed_submit_dir = True
+        if os.path.isabs(line.cwd):
+            return directories.enter_cwd(line.cwd)
+        return directories.enter_directory(os.path.join(self._directory.work, self._transfer.directory, line.cwd))
+
+    def _with_port(self, line: msg.CommandLine) -> msg.CommandLine:
+        """Choose a free port for the task, and return the command line with `{port}` filled in."""
+        self._sessions.choose_port()
+        return replace(line, argv=tuple(word.replace("{port}", str(self._sessions.port)) for word in line.argv))
+
+    def _wait_for_terminal(self) -> tuple[int, str]:
+        """Wait until a client attaches, so that no output is lost. Raises Interrupted, NotStarted.
+
+        Returns the command's end of the terminal, and the client's value of the variable TERM.
+        """
+        self._wait_while(
+            lambda: self._sessions.task_terminal is None and not self._ending.last_signal,
+            time.monotonic() + ATTACH_S_MAX,
+        )
+        if self._ending.last_signal:
+            raise Interrupted
+        if self._sessions.task_terminal is None:
+            message = f"no client has attached to its terminal within {ATTACH_S_MAX:g} s: use `taskd run -t`"
+            raise command.NotStarted("NoTerminal", message, command.SETUP_FAILED_STATUS)
+        return self._sessions.task_terminal
+
+    def _start_exec_process(
+        self,
+        directory: str,
+        environment: dict[str, str],
+        argv: Sequence[str],
+        more: dict[str, str],
+        files: Sequence[int],
+    ) -> int:
+        """Start a process for `taskd exec`, as the command was started. Raises NotStarted."""
+        directories.enter_directory(directory)
+        try:
+            with self._copier.pauses.held_off() if self._copier is not None else contextlib.nullcontext():
+                return self._spawn(
+                    replace(self._command_line, argv=tuple(argv)), environment | more, files, self._cgroup_fd
+                )
+        finally:
+            os.chdir("/")
+
+    def _end_sessions(self) -> None:
+        """Kill the processes that clients have started, and give the clients LAST_OUTPUT_S to read the last output."""
+        if self._sessions:
+            self._sessions.on_task_ended()
+            until = time.monotonic() + LAST_OUTPUT_S
+            self._wait_while(lambda: self._sessions.are_open and not self._ending.must_end_now, until)
+        self._sessions.start_command = None
+
+    def _wait_for_command(self) -> None:
+        """Wait until the command exits. Unless that happens at once, save the list of known files meanwhile."""
+        self._wait_while(lambda: self.processes.status is None, time.monotonic() + RECORD_AFTER_S)
+        if self.processes.status is None:
+            self._record_known_files()
+        self._wait_while(lambda: self.processes.status is None)
+
+    def _record_known_files(self) -> None:
+        """Save which files are not new, so that readers of the directory can tell even after a power cut."""
+        if self._may_keep_directory and (self._known_files.sent or self._known_files.returned):
+            with contextlib.suppress(OSError):  # All files count as new then.
+                self._known_files.save(self._directory.top)
+
+    def _wait_for_leftovers(self) -> None:
+        """Give the leftovers a moment to exit, and warn about those that are about to be killed."""
+        until = self._ending.leftovers_end_at(time.monotonic())
+        self._wait_while(lambda: self.processes.are_alive and not self._ending.must_end_now, until)
+        if self.processes.are_alive and not self._ending.last_signal and (names := self.processes.names()):
+            self.warn(
+                f"the command left processes behind, which were killed after {LEFTOVERS_S:g} s: {', '.join(names)}. "
+                "If they have work to do, end the script with `wait`"
+            )
+
+    def _kill_leftovers(self) -> None:
+        """Kill the leftovers, and copy the rest of the output. The attempt fails if a process survives."""
+        self._kill_all(self.processes)
+        if self.processes.are_alive:
+            self._fail(
+                error_info("Unkillable", f"it left processes that do not exit: {', '.join(self.processes.names())}")
+            )
+        for output in self._outputs:
+            self._write_output(output.copy_rest)
+
+    def _look_for_oom_kill(self) -> None:
+        """Fail the attempt if the kernel has killed one of its processes for lack of memory; warn if that is uncertain.
+
+        The exit status is ignored if this shim has signalled the command itself.
+        """
+        status = 0 if self._ending.last_signal else self.processes.status or 0
+        resident_bytes = self.processes.resident_peak_bytes
+        if self._memory_meter.was_killed(
+            resident_bytes, has_failed=status != 0, has_ended_by_kill=_signal_in(status) == signal.SIGKILL
+        ):
+            self._on_oom_kill()
+        elif self._memory_meter.has_lost_large_process:
+            self.warn(PERHAPS_KILLED)
+
+    def _report_full_disk(self) -> None:
+        """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
+        has_failed_by_itself = self._start.is_command and self.processes.status and not self._ending.last_signal
+        if has_failed_by_itself and (why := self._why_no_space()):
+            self._fail(error_info("DiskFull", f"the command failed, and {why}"))
+
+    def _send_results(self) -> None:
+        """Upload the files that the task returns. If that fails, a command that has succeeded fails too.
+
+        A cancel or a timeout does not interrupt this step. The supervisor ends it if it stalls: see delivery.py.
+        """
+        if not self._transfer.fetch or (self._resumed is not None and self._resumed.is_replaced):
+            return
+        ended = self._build_report(self.processes.status)
+        self._supervisor.send(shim_msg.DeliveryBegan(ended))
+        is_success = ended.outcome is Outcome.OK
+        copy_id = self._copier.result_id(is_success=is_success) if self._copier is not None else None
+        wait: Wait = self._wait_for_files if is_success or self._copier is None else self._wait_briefly
+        try:
+            if found := self._staging.find_results(self.warn, status=self.processes.status):
+                upload = ResultUpload(self._transfer, found, self._report_delivery, wait, copy_id)
+                self._returned_files = upload.run(self.warn)
+                self._known_files = self._staging.known_files(with_results=True)
+                self._results_bytes = sum(member.size for member in found)
+        except (OSError, TaskdError, Interrupted) as error:
+            message = f"its results cannot be returned: {describe(error)}"
+            if self.processes.status == 0:
+                self._fail(error_info(error_type(error), message))
+            else:
+                self.warn(message)  # The command's own failure is the error.
+
+    def _report_delivery(self, progress: DeliveryProgress) -> None:
+        if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
+            self._supervisor.send(shim_msg.DeliveryAdvanced(progress))
+
+    def _warn_of_private_directory(self) -> None:
+        """Warn if the command should have run in its submitter's directory, but ran in a private one.
+
+        A command that runs as another user gets no warning, because it never starts in the submitter's directory.
+        """
+        wanted = self._command_line.submit_dir
+        if (
+            wanted is not None
+            and self._missed_submit_dir
+            and self._start.is_command
+            and self._command_line.runs_as_submitter
+        ):
+            self.warn(f"the command ran in a private directory, because its worker cannot enter your {wanted.path}")
+
+    def _keep_or_discard_directory(self, ended: shim_msg.AssignmentEnded) -> shim_msg.AssignmentEnded:
+        """Keep or discard the private directory, and return `ended` with the details added.
+
+        The directory is kept if the command ran there and has left files, has not succeeded, or is a guest.
+        """
+        top = self._directory.top
+        if self._may_keep_directory and self.processes.first_pid:
+            # Scanning a million files is slow. DeliveryBegan keeps the supervisor from killing this shim as overdue.
+            announce = partial(self._supervisor.send, shim_msg.DeliveryBegan(ended))
+            found = survey(top, self._known_files, self._transfer.data, on_many=announce, has_ended=True)
+            if found.left or ended.outcome is not Outcome.OK or self._start.is_guest:
+                announce()
+                report = replace(
+                    ended.report, left=self._keep_directory(found), has_changed_no_file=self._is_directory_unchanged()
+                )
+                return replace(ended, report=report, kept=found.usage)
+        is_own = self._start.directory and self._start.owns_directory(has_resumed=self._copy_status is not None)
+        if is_own and not self._lacks_room:  # Otherwise the supervisor removes it, after it has seen the full disk.
+            self._directory.give_up_top()
+        report = replace(ended.report, has_changed_no_file=self._start.is_guest and self._assignment.is_resumable)
+        return replace(
+            ended, report=report, free_bytes_needed=self._staging.free_bytes_needed, lacks_room=self._lacks_room
+        )
+
+    def _keep_directory(self, found: DirectorySurvey) -> LeftFiles:
+        """Prepare the private directory for being kept, and return a summary of its left files.
+
+        They are notable if the user may miss them: a pattern of files to return has matched nothing, or more bytes stay
+        here than were returned.
+        """
+        remove_contents(self._directory.path)  # TMPDIR must not take the room that the private directory needs.
+        self._record_known_files()
+        may_be_missed = not self._staging.has_matched_all or found.left_bytes > self._results_bytes
+        is_notable = bool(found.left) and may_be_missed and not self._start.is_guest
+        largest_bytes = min(max(found.left.values(), default=0), found.left_bytes)
+        return LeftFiles(len(found.left), found.left_bytes, largest_bytes, is_notable)
+
+    def _close(self) -> None:
+        os.chdir("/")
+        if self._copier is not None:
+            self._copier.join()
+        if self._resumed is not None:
+            self._resumed.former_paths.remove()
+        self._sessions.close()
+        self._memory_meter.close()
+        close_all(self._open_files)
+        for output in self._outputs:
+            output.close()
+
+    def _build_report(self, status: int | None) -> shim_msg.AssignmentEnded:
+        """The outcome and the report of the attempt so far. `status` is an exit code or a negative signal number."""
+        result = b""
+        peak_bytes = max(
+            self._memory_meter.peak_bytes(self.processes.resident_peak_bytes), self.processes.checked_peak_bytes
+        )
+        error = self._ending.error
+        if error is not None and error.type == MEMORY_FULL:
+            error = memory_full(peak_bytes)  # The size of the killed process is only known after its end.
+        if self._start.is_command and self.processes.status is not None:
+            result, own_error = self._directory.read_result(has_failed=status != 0)
+            error = error or own_error
+        with self._output_lock:
+            self._tails.read(has_ended=True)
+        report = Report(
+            exit_code=status if status is not None and status >= 0 else None,
+            signal=-status if status is not None and status < 0 else None,
+            result=result,
+            error=error,
+            memory_peak_bytes=peak_bytes,
+            cpu_s=self.processes.cpu_s,
+            files=self._returned_files,
+            metrics=self._tails.metrics,
+            missed_submit_dir=self._missed_submit_dir,
+            warnings=tuple(self._warnings),
+        )
+        return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_utc or time.time(), report)
+
+    # -- With `resume` -------------------------------------------------------------------------------------------------
+
+    def _make_copier(self, resumed: ResumedDirectory) -> Copier:
+        """Create the copier.
+
+        It pauses the command with the cgroup freezer if there is one, and with signals otherwise.
+        """
+        freezer: Freezer = SignalFreezer()
+        if self._freezer_fd is not None:
+            freezer = GroupFreezer(self._freezer_fd, self._assignment.memory_group)
+        installed = resumed.installed(self._known_files.sent)
+        return Copier(self._directory, self._transfer, resumed.index, installed, Pauses(freezer), self._copied_output)
+
+    def _announce_origin(self, resumed: ResumedDirectory) -> None:
+        """Tell the supervisor, and the user on stderr, from which earlier state this attempt starts."""
+        self._copy_status = CopyStatus(resumed.origin())
+        self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
+        self._write_notice(self._copy_status.origin.text)
+
+    def _directory_checksum(self) -> int | None:
+        with contextlib.suppress(OSError):
+            return tree_checksum(os.fsencode(self._directory.top))
+        return None
+
+    def _is_directory_unchanged(self) -> bool:
+        """Whether this is a guest that has changed nothing in the directory of a task with `resume`."""
+        return self._initial_checksum is not None and self._initial_checksum == self._directory_checksum()
+
+    def _copied_output(self) -> bytes:
+        """Encode the metrics and the end of stdout and stderr, which are stored with each copy of the directory.
+
+        The copier's thread calls this too.
+        """
+        with self._output_lock:
+            streams = []
+            for tail, output in zip(self._tails.streams, self._outputs, strict=True):
+                tail.read(has_ended=False)
+                streams.append(CopiedStream(tail.series(), *output.tail()))
+            return msgspec.msgpack.encode(CopiedOutput(self._start.name, *streams))
+
+    def _monitor_copies(self) -> None:
+        """With `resume`: enforce the copier's limits, check the paths, and report a new copy or problem."""
+        if self._copier is None or self._copy_status is None:
+            return
+        self._copier.check()
+        self._fail_if_paths_conflict()
+        status = replace(self._copy_status, newest=self._copier.newest, problem=self._copier.problem()).bounded()
+        if status != self._copy_status and self._supervisor.is_writable:
+            if status.problem and not self._copy_status.problem:
+                self._write_notice(status.problem)
+            self._copy_status = status
+            self._supervisor.send(shim_msg.CopiesChanged(status))
+
+    def _fail_if_paths_conflict(self) -> None:
+        """Fail an attempt with `resume` if its current path or a former one leads to another directory.
+
+        The program would write its files there, where they would be missed.
+        """
+        assert self._resumed is not None
+        if self._resumed.is_replaced:
+            self._fail(error_info(MACHINE_ERROR, "a later attempt has taken the path of its directory"), Outcome.LOST)
+        elif path := self._resumed.former_paths.find_stray():
+            text = f"its former directory {path} exists here, and files in it would be missed: remove it, and retry"
+            self._fail(error_info("StrayDirectory", text))
+
+    def _copy_last_state(self) -> None:
+        """With `resume`: stop the copier, and upload a final copy of the directory for the next attempt.
+
+        No copy is needed after a success. If the upload fails, the attempt only gets a warning.
+        """
+        if self._resumed is None or self._copier is None or self._copy_status is None:
+            return
+        self._fail_if_paths_conflict()
+        ended = self._build_report(self.processes.status)
+        self._supervisor.send(shim_msg.DeliveryBegan(ended))
+        self._copier.join()
+        if ended.outcome is Outcome.OK or self._resumed.is_replaced:
+            return
+        self._monitor_copies()  # The leader has to hear of the last copy of the running program too.
+        try:
+            self._copier.copy_last(self._report_delivery, self._wait_briefly)
+        except (OSError, TaskdError, Interrupted) as error:
+            self.warn(f"only its worker has the newest state, because no copy could be made: {describe(error)}")
+        else:
+            self._copy_status = CopyStatus(self._copy_status.origin, self._copier.newest)
+            self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
+
+    # -- For the setup: see SetupHost ----------------------------------------------------------------------------------
+
+    def report_step(self, step: shim_msg.SetupStep) -> None:
+        """Report a new step of the setup, and suspend the task's time limit, which does not cover the setup."""
+        self._unpacked_bytes = 0
+        self._is_in_setup = True
+        self._ending.suspend_timeout()
+        self._supervisor.send(step)
+
+    def pause(self) -> None:
+        """Wait for a moment during the setup. Raises Interrupted if the attempt has to end."""
+        self._raise_if_ending(SETUP_POLL_S)
+
+    def close_at_end(self, descriptor: int) -> None:
+        self._open_files.append(descriptor)
+
+    def run_tool(
+        self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
+    ) -> ToolEnd:
+        """Run a program of the setup, such as uv, and wait for its end. Raises Interrupted, NotStarted.
+
+        With `has_limits`, the task's resource limits apply. All tools of an attempt together may take TOOL_S_MAX.
+        """
+        tool = Descendants()
+        cgroup = self._cgroup_fd if has_limits else None
+        tool.add_first(self._spawn(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
+        memory_bytes_max = self._assignment.memory_bytes if has_limits else None
+        self._tools_deadline = min(self._tools_deadline, time.monotonic() + TOOL_S_MAX)
+        try:
+            while tool.status is None:
+                if time.monotonic() > self._tools_deadline:
+                    raise not_built(f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours")
+                if memory_bytes_max is not None and tool.exceed(memory_bytes_max):
+                    self._fail(out_of_memory(memory_bytes_max), Outcome.OOM)
+                self.pause()
+                tool.reap()
+            self._raise_if_ending()  # The supervisor may have killed the tool together with the control group.
+        finally:
+            self._kill_all(tool)
+        return ToolEnd(tool.status, tool.cpu_s)
+
+    # -- Waiting -------------------------------------------------------------------------------------------------------
+
+    def _wait_while(self, condition: Callable[[], bool], until: float = math.inf) -> None:
+        """Handle events and timers while `condition` holds, but not beyond the monotonic time `until`."""
+        while condition() and (now := time.monotonic()) < until:
+            term_at = self._termination.due_at if self._termination is not None else math.inf
+            sample_at = self._memory_meter.due_at if self.processes.are_alive else math.inf
+            quiet_at = now + QUIET_POLL_S if self._ending.stage is EndingStage.STOPPING else math.inf
+            due_at = min(until, self._ending.due_at, quiet_at, term_at, self._next_check_at, sample_at)
+            self._handle_events(max(0.0, due_at - now))
+
+    def _raise_if_ending(self, wait_s: float = 0.0) -> None:
+        """Before the command starts: handle events, and raise Interrupted if the attempt has to end."""
+        self._handle_events(wait_s)
+        if self._ending.last_signal:
+            raise Interrupted
+
+    def _handle_events(self, timeout_s: float) -> None:
+        """Wait for an event, and do everything that is due."""
+        oom_events = [] if self._memory_meter.events is None else [self._memory_meter.events]
+        readable = self._supervisor.wait(timeout_s, self._outputs, *self._sessions.descriptors(), oom_events)
+        if self._memory_meter.kills():
+            self._on_oom_kill()
+        self.processes.reap()
+        self._handle_messages()
+        if self._sessions:
+            self._sessions.advance()
+
+        for output in readable:
+            # The other pipes carry a handler's answers. What the call has printed must reach the worker before them.
+            if output in self._outputs[len(STANDARD_STREAMS) :]:
+                for printed in self._outputs[: len(STANDARD_STREAMS)]:
+                    self._write_output(printed.copy_rest)
+            self._write_output(output.copy_some if self._start.is_command else output.copy)
+
+        now = time.monotonic()
+        if self._termination is not None and now >= self._termination.due_at:
+            self._termination.advance(now)
+        if now >= self._memory_meter.due_at and self.processes.are_alive:
+            self._sample_memory()
+        if now >= self._next_check_at:
+            self._report_alive(now)
+            self._monitor_copies()
+            self._report_progress_and_apply_limits()
+            self._next_check_at = time.monotonic() + CHECK_S
+
+    def _handle_messages(self) -> None:
+        """Act on the supervisor's messages, and send the signals that are due."""
+        while self._supervisor.received:
+            message = self._supervisor.received.popleft()
+            if isinstance(message, msg.KillProcess):
+                self._ending.end_now()
+            elif isinstance(message, msg.CheckMemory):
+                self._reserved_call_until = time.monotonic() + RESERVED_CALL_S
+                self._enforce_memory_limit(message.limit_bytes)
+            elif isinstance(message, msg.SignalProcess):
+                self._user_signals.append(message)
+            elif isinstance(message, msg.EnterProcess):
+                self._sessions.connect(message)
+            else:  # TerminateProcess
+                self._ending.stop(time.monotonic())
+        while self._user_signals and job_processes.has_started(self._directory.work):
+            self._pass_signal(self._user_signals.popleft())
+        if self._supervisor.is_closed:
+            self._ending.end_now()  # The worker reports this attempt as lost, so it will run elsewhere.
+        self._advance_ending()
+
+    def _on_child_ended(self, pid: int, status: int) -> None:
+        self._sessions.on_child_ended(pid, status)
+        if pid == self.processes.first_pid:
+            self._ending.on_exit()
+            if self._copier is not None:
+                self._copier.close()
+
+    def _pass_signal(self, message: msg.SignalProcess) -> None:
+        """Send a user's signal to all processes, or only to the script or the steps of a Slurm job."""
+        if message.target == "all":
+            self.processes.send_signal(message.number)
+        else:
+            job_processes.send_signal(self._directory.work, message.target, message.number)
+
+    def _pause_before_retry(self) -> bool:
+        """Pause before a retry. Returns False if the attempt has to end at once."""
+        if not self._ending.must_end_now:
+            self._supervisor.wait(RETRY_S)
+            self.processes.reap()
+            self._handle_messages()
+        return not self._ending.must_end_now
+
+    def _wait_for_files(self, error: TaskdError) -> None:
+        """Pause because the results cannot be stored at the moment. Raises Interrupted."""
+        reason = error.message
+        if reason not in self._written_notices:
+            self._written_notices.add(reason)
+            self._record_known_files()
+            self._write_notice(f"files have to wait: {reason}")
+        self._handle_events(RETRY_S)
+        if self._supervisor.is_closed:
+            raise Interrupted(f"the task was ended while its files had to wait: {reason}")
+
+    # -- Limits --------------------------------------------------------------------------------------------------------
+
+    def _report_alive(self, now: float) -> None:
+        if now >= self._next_heartbeat_at and self._supervisor.is_writable:
+            self._next_heartbeat_at = now + ALIVE_S
+            self._supervisor.send(shim_msg.ShimAlive())
+
+    def _report_progress_and_apply_limits(self) -> None:
+        """Once a second: forward the progress, and enforce the memory limit."""
+        if not self.processes.are_alive:
+            return
+        # The command must not wait for a supervisor that does not read.
+        if self._start.is_command and self._supervisor.is_writable:
+            self._report_progress()
+        if self._assignment.memory_bytes is not None:
+            self._enforce_memory_limit(self._assignment.memory_bytes)
+        if self._needs_autogroup:
+            self._set_autogroup()
+
+    def _report_progress(self) -> None:
+        if found := self._directory.read_progress():
+            self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
+        with self._output_lock:
+            has_new_metrics = self._tails.read()
+        if has_new_metrics:
+            self._supervisor.send(shim_msg.MetricsRead(self._tails.metrics))
+
+    def _enforce_memory_limit(self, limit_bytes: int) -> None:
+        if self.processes.exceed(limit_bytes):
+            self._fail(out_of_memory(limit_bytes), Outcome.OOM)
+
+    def _sample_memory(self) -> None:
+        """Measure the memory, prepare for an OOM kill, and report the recent peak if it has changed noticeably."""
+        self._memory_meter.sample()
+        is_large = self._memory_meter.recent_peak_bytes >= LIKELY_VICTIM_BYTES
+        if self._oom.group is not None and is_large and not self._assignment.has_cgroup:
+            self._oom.group.leave()
+        if self._reserved_bytes is None:
+            has_reservation = time.monotonic() < self._reserved_call_until
+            self._oom.score.update(
+                self._memory_meter.process_bytes, self._memory_meter.growth_bytes, has_reservation=has_reservation
+            )
+        if (
+            self._memory_meter.has_lost_large_process
+            and self._start.is_command
+            and PERHAPS_KILLED not in self._written_notices
+        ):
+            self._written_notices.add(PERHAPS_KILLED)  # Warn now: a process pool may wait for its lost member for ever.
+            self._write_notice(PERHAPS_KILLED)
+        size_bytes = max(1, self._memory_meter.recent_peak_bytes)
+        is_notable = self._start.is_command and max(size_bytes, self._reported_memory_bytes) >= NOTABLE_MEMORY_BYTES
+        is_news = not math.isclose(size_bytes, self._reported_memory_bytes, rel_tol=MEMORY_STEP)
+        if is_notable and is_news and self._supervisor.is_writable:
+            self._reported_memory_bytes = size_bytes
+            self._supervisor.send(shim_msg.MemoryChanged(size_bytes))
+
+    def _on_oom_kill(self) -> None:
+        """Fail the attempt, because the kernel has killed one of its processes for lack of memory.
+
+        This ends the other processes too. Otherwise a pipeline could still succeed, and a process pool would hang.
+        """
+        if self._ending.error is not None:
+            return
+        if self._reserved_bytes and self._memory_meter.has_reached_own_limit():
+            self._fail(out_of_memory(self._reserved_bytes), Outcome.OOM)
+        else:
+            self._fail(memory_full(self._memory_meter.peak_bytes()), Outcome.OOM)
+
+    def _set_autogroup(self) -> None:
+        """Apply the worker's `nice` setting to the command's whole session: see "autogroup" in sched(7).
+
+        Without control groups the kernel shares processors between sessions, and `nice` only counts within each.
+        """
+        with contextlib.suppress(OSError):  # The kernel allows ten such changes a second. The next check tries again.
+            with open(f"/proc/{self.processes.first_pid}/autogroup", "w") as file:
+                file.write(str(self._process_environment.settings.nice))
+            self._needs_autogroup = False
+
+    # -- Ending --------------------------------------------------------------------------------------------------------
+
+    def _advance_ending(self) -> None:
+        """Send TERM or KILL if one is due.
+
+        With `resume`, TERM waits for a quiet moment, in which no save is under way.
+        """
+        has_program = self._copier is not None and self.processes.are_alive
+        number = self._ending.advance(time.monotonic(), is_quiet=not has_program)
+        if self._copier is not None and self._ending.stage is EndingStage.STOPPING:
+            is_quiet = self._copier.is_quiet_for_stop(self._start.term_delay_s)
+            number = self._ending.advance(time.monotonic(), is_quiet=is_quiet)
+        if number:
+            self._terminate_or_kill(number)
+
+    def _terminate_or_kill(self, number: int) -> None:
+        """Stop making copies, and end the attempt's processes with the signal `number`, which is TERM or KILL."""
+        if self._copier is not None:
+            self._copier.close()
+        if number == signal.SIGKILL:
+            self.processes.kill()
+        elif self._gets_term_in_rounds():
+            self._termination = Termination(hangs_up=self._command_line.has_terminal)
+            self._termination.begin(time.monotonic())
+        else:
+            self.processes.terminate()
+            if self._command_line.has_terminal:
+                self.processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
+
+    def _gets_term_in_rounds(self) -> bool:
+        """Whether TERM goes to the main program before its helpers (see termination.py), rather than to all at once."""
+        if not self.processes.first_pid:
+            return False
+        if self._start.is_command and not self._command_line.is_slurm_job:
+            return True
+        # The processes of a Slurm job or a function usually get TERM at once. That would take a container's image away
+        # from a program that saves.
+        return apptainer.runs_container()
+
+    def _kill_all(self, processes: Descendants) -> None:
+        """Kill processes, and wait up to KILL_S_MAX until they are gone."""
+        give_up_at = time.monotonic() + KILL_S_MAX
+        while processes.are_alive and time.monotonic() < give_up_at:
+            processes.kill()
+            self._supervisor.wait(KILL_POLL_S)
+            processes.reap()
+
+    def _write_notice(self, text: str) -> None:
+        """Add a line of our own to the command's stderr."""
+        self._write_output(lambda: self._outputs[1].write(f"taskd: {text}\n".encode()))
+
+    def _write_output(self, write: Callable[[], object]) -> None:
+        """Call `write` under the output lock, and fail the attempt if its output cannot be stored."""
+        try:
+            with self._output_lock:
+                write()
+        except OutputLost as problem:
+            self._fail(error_info("OutputLost", str(problem)))
+
+    def _fail(self, error: ErrorInfo, outcome: Outcome | None = None) -> None:
+        """End the attempt with this error, unless the attempt already has an error."""
+        self._ending.fail(error, outcome)
+        self._advance_ending()
+
+    def warn(self, text: str) -> None:
+        # Make room for the newest warning, because the last warnings are summaries.
+        self._warnings[WARNINGS_MAX - 1 :] = []
+        self._warnings.append(encodable(text[:WARNING_CHARS_MAX]))
+
+
+def _setup_failure(error: OSError | TaskdError) -> command.NotStarted:
+    message = f"its files cannot be put in place: {describe(error)}"
+    lacks_room = isinstance(error, OSError) and error.errno == errno.ENOSPC
+    return command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS, lacks_room=lacks_room)
+
+
+def _signal_in(status: int) -> int:
+    """The signal that has killed a process, or 0. Shells and wrappers pass it on as 128 plus its number."""
+    return status - 128 if 128 < status < 128 + signal.NSIG else max(0, -status)

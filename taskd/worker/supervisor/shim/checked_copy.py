@@ -1,0 +1,185 @@
+"""The data in one directory of the worker's cache, as a shim checks and makes it.
+
+A cleaner of old files or a task may change the content at any time. So a record beside it has checksums of names,
+sizes, modes and times. Content that differs is made again, in a new directory: running tasks hold a shared lock on
+their copy, and keep it. See docs/decisions/0097-stored-files-are-checked-again.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import glob
+import os
+import tempfile
+import time
+import zlib
+from collections.abc import Callable
+from typing import NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from taskd.files.left_files import DiskUsage
+from taskd.files.tar import name_bytes
+from taskd.worker.supervisor.shim import cached_directory
+from taskd.worker.supervisor.shim.task_files import read_if_possible
+from taskd.worker.supervisor.workdirs import remove_contents
+
+RECORD = "record"  # The modification time of this file is the time of the last check.
+CHECK_S = 60.0
+QUICK_NAMES_MAX = 1000  # So few names take some milliseconds, and are checked for each attempt.
+_COPY_PREFIX = "files"
+_RECORD_BYTES_MAX = 1000
+_OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+
+
+class Copy(NamedTuple):
+    """One copy of the data, inside its cached directory. No shim removes it until the descriptor `lock` is closed."""
+
+    path: str
+    lock: int
+
+
+class Description(Struct, frozen=True):
+    """What is in a copy. Each checksum is a sum, so the order of the names does not count."""
+
+    names: int
+    files_checksum: int
+    others_checksum: int  # of directories and links
+
+
+class _Record(Struct, frozen=True):
+    directory: str  # the name of the newest copy
+    description: Description
+
+
+def checksum_of(name: str, status: os.stat_result) -> int:
+    """A checksum of a file's name, mode, size and modification time. The content is not read."""
+    return zlib.crc32(b"%s %d %d %d" % (name_bytes(name), status.st_mode, status.st_size, status.st_mtime_ns))
+
+
+def describe(copy: str) -> Description:
+    """Count and checksum everything below a directory, without following links. Raises OSError."""
+    names = 0
+    files_checksum = 0
+    others_checksum = 0
+    prefixes = [""]
+    while prefixes:
+        prefix = prefixes.pop()
+        directory = os.open(f"{copy}/{prefix}", _OPEN_DIRECTORY)
+        try:
+            with os.scandir(directory) as dir_entries:
+                for dir_entry in dir_entries:
+                    name = prefix + dir_entry.name
+                    names += 1
+                    if dir_entry.is_file(follow_symlinks=False):
+                        files_checksum += checksum_of(name, dir_entry.stat(follow_symlinks=False))
+                    elif dir_entry.is_dir(follow_symlinks=False):
+                        # The size and time of a directory also change with a file that was added and removed again.
+                        others_checksum += zlib.crc32(name_bytes(name))
+                        prefixes.append(f"{name}/")
+                    else:
+                        others_checksum += checksum_of(name, dir_entry.stat(follow_symlinks=False))
+        finally:
+            os.close(directory)
+    return Description(names, files_checksum, others_checksum)
+
+
+def open_if_recent(cached_path: str) -> Copy | None:
+    """Lock and return the newest copy if it was checked within CHECK_S. None if not, or if it is missing or changed.
+
+    This is the fast path, and needs no lock on `cached_path`.
+    """
+    try:
+        age_s = time.time() - os.stat(f"{cached_path}/{RECORD}").st_mtime
+    except OSError:
+        return None
+    return _open(cached_path, checks_any_size=False) if abs(age_s) < CHECK_S else None
+
+
+def open_or_make(cached_path: str, make: Callable[[str], Description]) -> Copy:
+    """Lock and return an intact copy of the data, making a new one if necessary. The caller has locked `cached_path`.
+
+    `make` fills an empty directory, and describes it. Raises OSError, and what `make` raises.
+    """
+    if copy := open_if_recent(cached_path):  # Another shim has done the work meanwhile.
+        return copy
+    if copy := _open(cached_path, checks_any_size=True):
+        with contextlib.suppress(OSError):  # The next attempt checks again.
+            os.utime(f"{cached_path}/{RECORD}")
+        _remove_unused_copies(cached_path)
+        return copy
+    for name in (cached_directory.MARKER, RECORD):
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(f"{cached_path}/{name}")
+    _remove_unused_copies(cached_path)
+    path = tempfile.mkdtemp(prefix=f"{_COPY_PREFIX}-", dir=cached_path)
+    try:
+        record = _Record(os.path.basename(path), make(path))
+        with open(f"{cached_path}/{RECORD}", "wb") as file:
+            file.write(msgspec.json.encode(record))
+        # The supervisor knows the bytes of data from its parts.
+        cached_directory.mark_complete(cached_path, DiskUsage(0, record.description.names))
+    except Exception:
+        _remove_unused_copies(cached_path)  # Otherwise a disk that this copy has filled would stay full.
+        raise
+    return Copy(path, _lock(path, fcntl.LOCK_SH))
+
+
+def newest_copy(cached_path: str) -> str:
+    """The path of the copy in a complete cached directory, neither checked nor locked. Empty if there is none."""
+    record = _read_record(cached_path)
+    return "" if record is None else f"{cached_path}/{record.directory}"
+
+
+def _open(cached_path: str, *, checks_any_size: bool) -> Copy | None:
+    """Lock and return the newest copy. None if there is none, or if it differs from its record.
+
+    A large copy is compared with its record only with `checks_any_size`, or if it has been emptied.
+    """
+    record = _read_record(cached_path)
+    if record is None:
+        return None
+    path = f"{cached_path}/{record.directory}"
+    with contextlib.suppress(OSError), contextlib.ExitStack() as unless_intact:
+        lock = _lock(path, fcntl.LOCK_SH)
+        unless_intact.callback(os.close, lock)
+        must_check = checks_any_size or record.description.names <= QUICK_NAMES_MAX or not os.listdir(path)
+        # Another shim may have replaced the copy before we had its lock.
+        if _read_record(cached_path) != record:
+            return None
+        if must_check and describe(path) != record.description:
+            return None
+        unless_intact.pop_all()
+        return Copy(path, lock)
+    return None
+
+
+def _read_record(cached_path: str) -> _Record | None:
+    if cached_directory.recorded_usage(cached_path) is None:
+        return None
+    try:
+        return msgspec.json.decode(read_if_possible(f"{cached_path}/{RECORD}", _RECORD_BYTES_MAX), type=_Record)
+    except ValueError:
+        return None
+
+
+def _lock(directory: str, kind: int) -> int:
+    """Returns the descriptor that holds the lock. Raises OSError, also if another shim has a lock that conflicts."""
+    descriptor = os.open(directory, _OPEN_DIRECTORY)
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _remove_unused_copies(cached_path: str) -> None:
+    for path in glob.glob(f"{glob.escape(cached_path)}/{_COPY_PREFIX}*"):
+        with contextlib.suppress(OSError):  # A task still uses this copy.
+            lock = _lock(path, fcntl.LOCK_EX)
+            remove_contents(path)
+            os.close(lock)
+            os.rmdir(path)

@@ -1,0 +1,155 @@
+"""Starts the first process of a task, in a shim, as a shell would start it."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import mmap
+import os
+import subprocess
+import termios
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from taskd.core.tasks.spec import PROGRAM_NOT_FOUND, error_info
+from taskd.util.system import programs
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR, error_type
+from taskd.worker.supervisor.messages import CommandLine
+
+# A shim reserves these descriptors for the files that a process inherits, so that its own files get other numbers.
+INHERITED_DESCRIPTORS = range(3, 9)
+SETUP_FAILED_STATUS = 125  # as env(1) and timeout(1) report their own failures
+
+
+class NotStarted(Exception):
+    """The command cannot be started. `status` is the exit code that a shell would give."""
+
+    def __init__(self, kind: str, message: str, status: int, *, lacks_room: bool = False) -> None:
+        super().__init__(message)
+        self.error = error_info(kind, message)
+        self.status = status
+        self.lacks_room = lacks_room  # True: the disk became full during the setup.
+
+
+def require_software(line: CommandLine) -> None:
+    """Raises NotStarted if the task's environment is gone. PATH would silently lead to the system's programs."""
+    if line.software and not os.access(f"{line.software}/bin", os.X_OK):
+        message = f"its software is not available: {line.software}/bin does not exist, or its user cannot enter it"
+        raise NotStarted(MACHINE_ERROR, message, SETUP_FAILED_STATUS)
+
+
+def require_program(line: CommandLine, environment: dict[str, str]) -> str:
+    """The file that a shell would try to run in the current directory. Raises NotStarted."""
+    if not line.argv or not line.argv[0]:
+        raise NotStarted("ValueError", "there is nothing to run", programs.NOT_FOUND_STATUS)
+    path = environment.get("PATH", os.defpath)
+    program = programs.find_program(line.argv[0], path)
+    if program is None:
+        # Everybody who may read the task sees this message.
+        message = programs.why_not_found(line.argv[0], "a secret" if line.has_secret_path else path)
+        raise NotStarted(PROGRAM_NOT_FOUND, message, programs.NOT_FOUND_STATUS)
+    if os.path.isabs(line.argv[0]):
+        try:
+            os.stat(program)
+        except FileNotFoundError as error:
+            message = programs.why_not_started(error, program)
+            raise NotStarted(PROGRAM_NOT_FOUND, message, programs.NOT_FOUND_STATUS) from None
+        except (OSError, ValueError):
+            pass  # `start_process` explains these.
+    return program
+
+
+def start_process(line: CommandLine, environment: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
+    """Start a process in the current directory and in a new process group, and return its id. Raises NotStarted.
+
+    Args:
+        environment: All its variables.
+        files: Its descriptors 0, 1, 2, and any more that it inherits. They stay with the caller. If descriptor 1 is a
+            terminal, the process gets a new session with that terminal.
+        cgroup: The open file `cgroup.procs` of the control group that the process joins before it becomes the command.
+    """
+    program = require_program(line, environment)
+    name = line.argv[0]
+    try:
+        try:
+            return _spawn(program, line.argv, environment, files, cgroup)
+        except OSError as error:
+            if error.errno != errno.ENOEXEC or not programs.is_shell_script(program):
+                raise
+            return _spawn(programs.SHELL, (programs.SHELL, program, *line.argv[1:]), environment, files, cgroup)
+    except OSError as error:
+        message = programs.why_not_started(error, program, shown=name if line.has_secret_path else program)
+        # The task cannot choose the disk of the files that it has sent.
+        is_disk_at_fault = all(map(programs.is_on_noexec_disk, (program, environment.get("TASKD_TASK_DIR", ""))))
+        kind = MACHINE_ERROR if is_disk_at_fault else error_type(error)
+        raise NotStarted(kind, message, programs.status_of(error)) from None
+    except ValueError as error:  # A NUL character, or "=" in the name of a variable.
+        raise NotStarted("ValueError", f"cannot run {name!r}: {error}", programs.NOT_EXECUTABLE_STATUS) from None
+
+
+def _spawn(
+    program: str, argv: Sequence[str], environment: dict[str, str], files: Sequence[int], cgroup: int | None
+) -> int:
+    """Start a program with `files` as its descriptors 0, 1, 2 and so on, and return its process id.
+
+    Popen cannot renumber descriptors above 2. So these are first duplicated to the numbers that the shim reserves,
+    which point to /dev/null again afterwards.
+    """
+    stdin, stdout, stderr, *others = files
+    inherited = INHERITED_DESCRIPTORS[: len(others)]
+    has_terminal = os.isatty(stdout)
+    try:
+        for descriptor, number in zip(others, inherited, strict=True):
+            os.dup2(descriptor, number)
+        with _before_exec(cgroup, has_terminal=has_terminal) as prepare:
+            process = subprocess.Popen(
+                argv,
+                executable=program,
+                stdin=stdin,
+                stdout=stdout,
+                stderr=stderr,
+                pass_fds=inherited,
+                env=environment,
+                process_group=None if has_terminal else 0,
+                start_new_session=has_terminal,
+                preexec_fn=prepare,  # noqa: PLW1509  # it takes no lock that another thread could hold
+            )
+    finally:
+        for number in inherited:
+            os.dup2(0, number, inheritable=False)
+    process.returncode = 0  # The shim waits for the process, so Popen must not.
+    return process.pid
+
+
+@contextmanager
+def _before_exec(cgroup: int | None, *, has_terminal: bool) -> Iterator[Callable[[], None] | None]:
+    """Gives Popen the function that joins the control group and takes the terminal. Raises NotStarted if it fails."""
+    if cgroup is None and not has_terminal:
+        yield None  # Then Popen can use vfork, which is much quicker.
+        return
+
+    def prepare() -> None:
+        if cgroup is not None:
+            try:
+                os.write(cgroup, b"0")
+            except OSError as error:
+                join_errno[0] = error.errno or errno.EIO
+                raise
+        if has_terminal:
+            fcntl.ioctl(1, termios.TIOCSCTTY, 0)
+
+    with mmap.mmap(-1, 1) as join_errno:  # Shared with the child, because Popen drops the exception of the function.
+        try:
+            yield prepare
+        except subprocess.SubprocessError:
+            raise _before_exec_error(join_errno[0]) from None
+
+
+def _before_exec_error(join_errno: int) -> NotStarted:
+    """The error for a child that could not join its control group or, if `join_errno` is 0, take its terminal."""
+    if not join_errno:
+        return NotStarted("NoTerminal", "the command cannot take control of its terminal", SETUP_FAILED_STATUS)
+    message = f"the command cannot join its control group: {os.strerror(join_errno)}"
+    if join_errno == errno.EACCES:  # Older kernels check the user who writes, not the one who has opened the file.
+        message += ". This needs Linux 5.16, or a current long-term kernel"
+    return NotStarted("NoControlGroup", message, SETUP_FAILED_STATUS)

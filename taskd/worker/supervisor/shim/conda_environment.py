@@ -1,0 +1,127 @@
+"""Builds and activates the conda environment of an attempt with micromamba, in its shim."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Collection
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from taskd.files import environment_archive
+from taskd.files.environment_archive import CondaList
+from taskd.util.formats.urls import without_login
+from taskd.util.system.programs import SHELL
+from taskd.worker.supervisor.shim.checked_copy import checksum_of
+from taskd.worker.supervisor.shim.installer import Installer, not_built
+from taskd.worker.supervisor.shim_messages import SetupStep
+
+ANACONDA_ORG = "https://conda.anaconda.org"
+DEFAULTS = "https://repo.anaconda.com/pkgs"
+# Scripts of packages may print, and may replace the arguments.
+_ACTIVATE = 'env -0; printf "\\0"; script=$("$0" shell activate -s posix -p "$1") || exit; eval "$script" >&2; env -0'
+_OF_THE_SHELL = ("_", "PWD", "OLDPWD", "PS1")
+# Programs write their caches there.
+_UNCHECKED = ("/__pycache__", "/var/cache", "/.cache")
+
+
+class Mirrors(Struct):
+    """The settings of conda by which a machine gets its packages from other servers."""
+
+    channel_alias: str = ANACONDA_ORG
+    custom_channels: dict[str, str] | None = None
+    mirrored_channels: dict[str, list[str]] | None = None
+    default_channels: list[str] | None = None
+
+    def url_for(self, url: str) -> str:
+        """Where this machine gets a package. conda itself does not apply these settings to the URLs in a list."""
+        channel, subdir, file = url.rsplit("/", 2)
+        is_public = channel.startswith(f"{ANACONDA_ORG}/")
+        name = channel.removeprefix(f"{ANACONDA_ORG}/") if is_public else channel.rpartition("/")[2]
+        if mirrored := (self.mirrored_channels or {}).get(name):
+            channel = mirrored[0]
+        elif server := (self.custom_channels or {}).get(name.partition("/")[0]):
+            channel = f"{server.rstrip('/')}/{name}"
+        elif channel.startswith(f"{DEFAULTS}/"):
+            channel = next((it for it in self.default_channels or () if it.rstrip("/").endswith(f"/{name}")), channel)
+        elif is_public or (name == "conda-forge" and self.channel_alias.rstrip("/") != ANACONDA_ORG):
+            channel = f"{self.channel_alias.rstrip('/')}/{name}"
+        return f"{without_login(channel).rstrip('/')}/{subdir}/{file}"
+
+
+class CondaPrefix:
+    """One environment in `place`. Methods raise OSError, NotStarted, and what the shim raises.
+
+    Args:
+        package_list: The directory with the files of environment_archive.py.
+    """
+
+    def __init__(self, installer: Installer, place: str, package_list: str) -> None:
+        self.path = f"{place}/conda"
+        self._program = f"{place}/micromamba"
+        self._installer = installer
+        self._package_list = package_list
+
+    def make(self, step: SetupStep) -> None:
+        """Install the packages, and the user's own additions to the activation."""
+        shutil.copyfile(f"{self._package_list}/{environment_archive.MICROMAMBA}", self._program)
+        os.chmod(self._program, 0o700)
+        try:
+            listed = msgspec.json.decode(
+                Path(self._package_list, environment_archive.CONDA).read_bytes(), type=CondaList
+            )
+            settings = self._installer.output_of(step, [self._program, "config", "list", "--json"])
+            mirrors = msgspec.json.decode(settings, type=Mirrors | None) or Mirrors()
+        except ValueError as error:
+            raise not_built(f"the list of conda packages, or the worker's .condarc, cannot be read: {error}") from None
+        urls = (mirrors.url_for(it) if "://" in it else f"file://{self._package_list}/{it}" for it in listed.packages)
+        explicit = Path(self._installer.scratch, "conda.txt")
+        explicit.write_text("\n".join(["@EXPLICIT", *urls, ""]), "utf-8")
+        # Environments have hard links to the cache, so a task can change it. The checks compare each file's checksum.
+        checks = ["--safety-checks", "enabled", "--extra-safety-checks"]
+        create = [self._program, "create", "--yes", "--no-pyc", *checks, "--prefix", self.path, "--file", str(explicit)]
+        self._installer.create_with_conda(step, create)
+
+        def relocated(text: str) -> str:
+            """Replace the path of the user's own environment with the path of this one."""
+            return re.sub(rf"{re.escape(listed.prefix)}(?![\w.-])", lambda _: self.path, text)
+
+        state = {"env_vars": {name: relocated(value) for name, value in listed.variables.items()}}
+        Path(self.path, "conda-meta/state").write_bytes(msgspec.json.encode(state))
+        scripts = Path(self.path, "etc/conda/activate.d")
+        for name, script in listed.scripts.items():
+            scripts.mkdir(parents=True, exist_ok=True)
+            (scripts / name).write_text(relocated(script), "utf-8")
+
+    def activate(self, step: SetupStep) -> dict[str, str]:
+        """The variables that `conda activate` sets or changes."""
+        output = self._installer.output_of(
+            step, [shutil.which("bash") or SHELL, "-c", _ACTIVATE, self._program, self.path]
+        )
+        before, _, after = map(_variables_in, output.partition(b"\0\0"))
+        if "CONDA_PREFIX" not in after:
+            raise not_built("a script in etc/conda/activate.d of the conda environment has ended its shell")
+        return {name: value for name, value in after.items() - before.items() if name not in _OF_THE_SHELL}
+
+    def checksum(self, left_out: Collection[str]) -> int:
+        """A number that changes with the name, size, mode or time of any file, except those with these paths."""
+        total = os.stat(self._program).st_mtime_ns
+        directories = [self.path]
+        while directories:
+            with os.scandir(directories.pop()) as dir_entries:
+                for dir_entry in dir_entries:
+                    if dir_entry.is_dir(follow_symlinks=False):
+                        if not dir_entry.path.endswith(_UNCHECKED):
+                            directories.append(dir_entry.path)
+                    elif dir_entry.path not in left_out:
+                        total += checksum_of(dir_entry.path, dir_entry.stat(follow_symlinks=False))
+        return total
+
+
+def _variables_in(output: bytes) -> dict[str, str]:
+    """Parse the output of `env -0`."""
+    pairs = (os.fsdecode(line).partition("=") for line in output.split(b"\0") if line)
+    return {name: value for name, _, value in pairs}

@@ -1,0 +1,162 @@
+"""How one attempt ends: which signal is due when, and what the outcome is. This state machine does no I/O.
+
+    RUNNING -> STOPPING -> TERMINATED -> KILLED
+
+A cancel, a stop or the timeout leads to STOPPING, which lasts only while the program seems to be saving. Each stage can
+go straight to KILLED. The stage no longer changes once the command has exited. All times are monotonic.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+from enum import Enum
+
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
+
+LEFTOVERS_S = 2.0  # Time to wait for processes that a command leaves behind, such as `tee` after `exec > >(tee log)`.
+
+
+class EndingStage(Enum):
+    """How far the end of a command has come."""
+
+    RUNNING = "running"
+    STOPPING = "stopping"
+    TERMINATED = "terminated"
+    KILLED = "killed"
+
+
+_SIGNALS = {EndingStage.TERMINATED: signal.SIGTERM, EndingStage.KILLED: signal.SIGKILL}
+
+
+class AttemptEnding:
+    """The shim reports events, and sends the signals that `advance` returns.
+
+    Args:
+        timeout_s: 0 means no limit.
+        grace_s: From TERM to KILL after the timeout. After a cancel or a stop, the worker decides when to kill.
+        term_delay_s: The longest that TERM waits for a quiet moment.
+    """
+
+    def __init__(self, now: float, timeout_s: float, grace_s: float, term_delay_s: float = 0.0) -> None:
+        self.stage = EndingStage.RUNNING
+        self.error: ErrorInfo | None = None
+        self.must_end_now = False  # True: the grace period is over, or the supervisor is gone.
+        self._timeout_s = timeout_s or math.inf
+        self._grace_s = grace_s
+        self._term_delay_s = term_delay_s
+        self._timeout_at = now + self._timeout_s
+        self._term_at = math.inf
+        self._kill_at = math.inf
+        self._has_timed_out = False
+        self._has_exited = False
+        self._outcome: Outcome | None = None  # overrides the outcome that follows from the exit code
+
+    @property
+    def last_signal(self) -> int:
+        """The last signal that was sent to end the command, or 0."""
+        return _SIGNALS.get(self.stage, 0)
+
+    @property
+    def due_at(self) -> float:
+        """When `advance` has to be called at the latest."""
+        return min(self._timeout_at, self._term_at, self._kill_at)
+
+    # -- Events --------------------------------------------------------------------------------------------------------
+
+    def suspend_timeout(self) -> None:
+        self._timeout_at = math.inf
+
+    def restart_timeout(self, now: float) -> None:
+        self._timeout_at = now + self._timeout_s
+
+    def stop(self, now: float) -> None:
+        """Begin a graceful stop. TERM becomes due at the next quiet moment, or after `term_delay_s` at the latest."""
+        if self.stage is EndingStage.RUNNING and not self._has_exited:
+            self.stage = EndingStage.STOPPING
+            self._term_at = now + self._term_delay_s
+
+    def end_now(self) -> None:
+        """The command has to end at once, and nothing is waited for any more."""
+        self.must_end_now = True
+
+    def fail(self, error: ErrorInfo, outcome: Outcome | None = None) -> None:
+        """Record an error, so that `advance` kills the command. An earlier error or outcome takes precedence."""
+        self.error = self.error or error
+        self._outcome = self._outcome or outcome
+
+    def abort(self, error: ErrorInfo, outcome: Outcome) -> None:
+        """Record why the shim cannot go on. Unlike `fail`, this replaces an earlier error and outcome."""
+        self.error = error
+        self._outcome = outcome
+
+    def on_exit(self) -> None:
+        """The command has exited. Other processes of the attempt may still run."""
+        if self._has_exited:
+            return
+        self._has_exited = True
+        # The supervisor expects the delivery to begin by then, whatever sessions and leftovers do.
+        self._kill_at = min(self._kill_at, self._timeout_at + self._grace_s + LEFTOVERS_S)
+        self._timeout_at = math.inf
+        self._term_at = math.inf
+
+    def advance(self, now: float, *, is_quiet: bool = True) -> int:
+        """The signal to send to the command now, or 0. Each signal is returned at most once.
+
+        `is_quiet` is false while the program seems to be saving its state, which delays TERM.
+        """
+        if now >= self._timeout_at:
+            self._timeout_at = math.inf
+            self._has_timed_out = True
+            self.stop(now)
+            if self.last_signal:
+                self._begin_grace_of_timeout(now)
+        if now >= self._kill_at:
+            self._kill_at = math.inf
+            self.must_end_now = True
+        if self._has_exited or self.stage is EndingStage.KILLED:
+            return 0
+        if self.must_end_now or self.error is not None:
+            return self._enter_stage(EndingStage.KILLED, now)
+        if self.stage is EndingStage.STOPPING and (is_quiet or now >= self._term_at):
+            return self._enter_stage(EndingStage.TERMINATED, now)
+        return 0
+
+    def _enter_stage(self, stage: EndingStage, now: float) -> int:
+        """Enter a stage, and return the signal to send for it. After a timeout, this signal starts the grace period."""
+        if self.stage is EndingStage.STOPPING and self._has_timed_out:
+            self._begin_grace_of_timeout(now)
+        self.stage = stage
+        self._term_at = math.inf
+        return self.last_signal
+
+    def _begin_grace_of_timeout(self, now: float) -> None:
+        """Mark the attempt as timed out, unless it already has an outcome, and schedule KILL after the grace period."""
+        self._outcome = self._outcome or Outcome.TIMEOUT
+        self._kill_at = now + self._grace_s
+
+    # -- After the exit ------------------------------------------------------------------------------------------------
+
+    def leftovers_end_at(self, now: float) -> float:
+        """Until when the remaining processes may run.
+
+        After TERM they get the whole grace period, because a shell dies at once while its program saves a checkpoint.
+        """
+        if self.stage is EndingStage.KILLED:
+            return now
+        wait_s = max(LEFTOVERS_S, self._grace_s) if self.stage is EndingStage.TERMINATED else LEFTOVERS_S
+        return min(now + wait_s, self._kill_at)
+
+    def outcome(self, report: Report) -> Outcome:
+        """The outcome of an attempt with this report."""
+        if self._outcome is not None:
+            return self._outcome
+        if report.signal:
+            return Outcome.SIGNAL
+        if report.exit_code:
+            return Outcome.EXIT_NONZERO
+        if report.error is not None:
+            return Outcome.LOST if report.error.type == MACHINE_ERROR else Outcome.EXCEPTION
+        # A command that saves its state on TERM and exits with 0 has not done its work.
+        return Outcome.PREEMPTED if self.last_signal else Outcome.OK

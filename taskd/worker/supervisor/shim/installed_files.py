@@ -1,0 +1,171 @@
+"""Describes the files that the packages of a virtual environment have installed, so that a change is noticed.
+
+Each package lists its files in RECORD: see "Recording installed projects" in the Python Packaging User Guide. Further
+files inside a package do not count, because programs write caches there.
+
+An `info` is the path of a package's .dist-info directory. A *local* package was installed from a directory of the
+project.
+"""
+
+from __future__ import annotations
+
+import base64
+import csv
+import glob
+import hashlib
+import os
+import re
+import stat
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from taskd.worker.supervisor.shim.checked_copy import Description, checksum_of
+from taskd.worker.supervisor.shim.task_files import read_if_possible
+
+_TOPS = ("pyvenv.cfg", "bin/*", "lib/*/site-packages/*")  # patterns of the names that decide what a program finds
+_ORIGIN_BYTES_MAX = 1 << 16
+_OF_CONDA = "conda-meta/python-packages"
+_LIST_BYTES_MAX = 1 << 20
+
+
+class _ListedFile(NamedTuple):
+    info: str  # the path of its package's .dist-info directory
+    path: str
+    digest: str  # as listed, such as "sha256=…"; may be empty
+    size: str  # as listed; may be empty
+    status: os.stat_result | None  # None: the file is missing.
+
+
+def describe(environment: str, *, without_local: bool) -> Description:
+    """Checksums of the installed files, which change if a file is changed, or a program, module or .pth file is added.
+
+    `without_local` leaves out the packages that were installed from a directory. Raises OSError, also if the
+    environment's Python is gone.
+    """
+    os.stat(f"{environment}/bin/python")
+    files = list(_listed_files(environment))
+    left_out = set(_local_infos(environment)) if without_local else set()
+    checksums = [checksum_of(file.path, file.status) for file in files if file.status and file.info not in left_out]
+    listed = {_top_level_path(file) for file in files}
+    tops = [path for pattern in _TOPS for path in glob.glob(f"{glob.escape(environment)}/{pattern}")]
+    unlisted = [path for path in tops if path not in listed]
+    others = [checksum_of(path, os.lstat(path)) for path in unlisted if not path.endswith("/__pycache__")]
+    return Description(len(checksums), sum(checksums), sum(others))
+
+
+def _top_level_path(file: _ListedFile) -> str:
+    """The top-level module or directory in site-packages that contains a file. For a file elsewhere, its own path."""
+    site_packages = os.path.dirname(file.info)
+    top = file.path[len(site_packages) + 1 :].partition("/")[0]
+    return os.path.normpath(file.path) if top == ".." else f"{site_packages}/{top}"
+
+
+def local_packages(environment: str) -> list[str]:
+    """The names of the packages that were installed from a directory. Raises OSError."""
+    return sorted(map(_package_name, _local_infos(environment)))
+
+
+def local_files(environment: str) -> set[str]:
+    """The paths of all files of the local packages. Raises OSError."""
+    files = (file for info in _local_infos(environment) for file in _files_of(info))
+    return {os.path.normpath(file.path) for file in files}
+
+
+def _local_infos(environment: str) -> Iterator[str]:
+    """The .dist-info directories of the local packages, which have `dir_info` in their direct_url.json."""
+    infos = _infos(environment)
+    return (info for info in infos if b'"dir_info"' in read_if_possible(f"{info}/direct_url.json", _ORIGIN_BYTES_MAX))
+
+
+def _infos(environment: str) -> Iterator[str]:
+    """The .dist-info directories of the packages that uv has installed.
+
+    Those of conda are skipped, because their records describe the machine that built them.
+    """
+    built = _conda_info_names(environment)
+    for record in glob.glob(f"{glob.escape(environment)}/lib/*/site-packages/*.dist-info/RECORD"):
+        info = os.path.dirname(record)
+        if os.path.basename(info) not in built and not os.path.islink(info.rpartition("/site-packages/")[0]):
+            yield info
+
+
+def record_conda_packages(environment: str) -> None:
+    """Record which Python packages conda has installed, to tell them from those that uv adds later. Raises OSError."""
+    infos = glob.glob("lib/*/site-packages/*.dist-info", root_dir=environment)
+    Path(environment, _OF_CONDA).write_bytes(b"\n".join(os.fsencode(os.path.basename(info)) for info in infos))
+
+
+def _conda_info_names(environment: str) -> set[str]:
+    """The names of the .dist-info directories that `record_conda_packages` has recorded."""
+    return set(os.fsdecode(read_if_possible(f"{environment}/{_OF_CONDA}", _LIST_BYTES_MAX)).split("\n"))
+
+
+def _package_name(info: str) -> str:
+    return os.path.basename(info).partition("-")[0]
+
+
+def damaged_packages(environment: str) -> list[str]:
+    """The names of the packages with a file that is missing or differs from their RECORD. Raises OSError."""
+    files = list(_listed_files(environment))
+    unpacked_ns = {info: _modified_ns(f"{info}/METADATA") for info in {file.info for file in files}}
+    # Two packages may install the same file, and then one of them lists another content.
+    intact = {file.path for file in files if _is_intact(file, unpacked_ns[file.info])}
+    return sorted({_package_name(file.info) for file in files if file.path not in intact})
+
+
+def unrelated_packages(environment: str, modules: Mapping[str, Collection[str]]) -> list[str]:
+    """The installed packages that share only their name with the user's package. Raises OSError.
+
+    `modules` has digests of the user's files, by package. A package is unrelated if its RECORD has none of them.
+    """
+    found = []
+    for info in _infos(environment):
+        name = re.sub(r"[-_.]+", "-", _package_name(info)).lower()
+        record = Path(info, "RECORD").read_text("utf-8", "replace")
+        if name in modules and not any(digest in record for digest in modules[name]):
+            found.append(name)
+    return found
+
+
+def _modified_ns(path: str) -> int:
+    return os.stat(path).st_mtime_ns if os.path.exists(path) else 0
+
+
+def _is_intact(file: _ListedFile, unpacked_ns: int) -> bool:
+    """Whether a file is readable, and has the size and the digest that its package lists.
+
+    Environments have hard links to uv's cache, so a task that writes to a file changes the cache too. Such a file is
+    newer than `unpacked_ns`, when its package was unpacked. Only those files are hashed.
+    """
+    if file.status is None or file.size not in ("", str(file.status.st_size)) or not file.status.st_mode & stat.S_IRUSR:
+        return False
+    algorithm, _, listed = file.digest.partition("=")
+    if algorithm != "sha256" or file.status.st_mtime_ns <= unpacked_ns:
+        return True
+    with open(file.path, "rb") as content:
+        digest = hashlib.file_digest(content, "sha256").digest()
+    return listed.rstrip("=") in (base64.urlsafe_b64encode(digest).decode().rstrip("="), digest.hex())
+
+
+def _listed_files(environment: str) -> Iterator[_ListedFile]:
+    return (file for info in _infos(environment) for file in _files_of(info))
+
+
+def _files_of(info: str) -> Iterator[_ListedFile]:
+    """The files in a package's RECORD, except bytecode, each with its current status on the disk."""
+    site_packages = os.path.dirname(info)
+    with open(f"{info}/RECORD", encoding="utf-8", errors="surrogateescape", newline="") as file:
+        try:
+            rows = [row for row in csv.reader(file) if len(row) == 3]
+        except csv.Error:
+            return
+    for name, digest, size in rows:
+        if name.endswith(".pyc"):
+            continue
+        path = f"{site_packages}/{name}"
+        try:
+            status = os.stat(path)
+        except (FileNotFoundError, NotADirectoryError, ValueError):
+            status = None
+        yield _ListedFile(info, path, digest, size, status)

@@ -1,0 +1,430 @@
+"""Runs uv and micromamba for one attempt, in its shim, and turns their failures into errors of the attempt.
+
+uv first tries with what it has downloaded before. Only an attempt that holds the lock of the environments lets
+uv use the network, so attempts that start together download each package once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import glob
+import os
+import re
+import shutil
+import signal
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.files import environment_archive
+from taskd.util.formats.urls import without_login
+from taskd.util.system import linux
+from taskd.util.system.uv_program import uv_variables
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_disk
+from taskd.worker.supervisor.shim import cached_directory
+from taskd.worker.supervisor.shim.command import SETUP_FAILED_STATUS, NotStarted
+from taskd.worker.supervisor.shim.task_files import AttemptDirectory, read_if_possible
+from taskd.worker.supervisor.shim_messages import SetupStep
+
+_CACHE_TAG = b"Signature: 8a477f597d28d172789f06886806bc55"  # of the Cache Directory Tagging Specification
+TOOL_S_MAX = 2 * 3600.0  # Time limit for all runs of uv in an attempt. The task's own limit does not apply to that.
+FAILURE_KEPT_S = 60.0  # For this time after a failed build, other entries of the same array fail without a new build.
+MESSAGE_BYTES_MAX = 3000  # of uv's output, in an error
+BUILD_BYTES_MAX = 10 << 30  # A build of the project is not expected to fill more of the disk.
+_CONDA_SETTINGS = (".condarc", ".mambarc", ".config", ".netrc", ".mamba", ".continuum")  # in a home, with logins
+# uv searches upwards for settings and for a workspace. It stops at a project that has settings, even empty ones.
+_END_OF_SEARCH = '[project]\nname = "taskd-attempt"\nversion = "0"\n[tool.uv]\n'
+
+
+class ToolEnd(NamedTuple):
+    """How a program has ended."""
+
+    status: int  # its exit code, or its negative signal number
+    cpu_s: float
+
+
+class SetupHost(Protocol):
+    """What the setup needs from its shim. `pause` and `run_tool` raise if the attempt has to end."""
+
+    def report_step(self, step: SetupStep) -> None:
+        """Tell the user what the worker does now."""
+
+    def warn(self, text: str) -> None:
+        """Add a warning to the report of the attempt."""
+
+    def pause(self) -> None:
+        """Wait for a moment."""
+
+    def close_at_end(self, descriptor: int) -> None:
+        """Keep a descriptor open until the attempt has ended."""
+
+    def run_tool(
+        self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
+    ) -> ToolEnd:
+        """Run a program with these descriptors, from 0 on; within the task's limits or outside of them."""
+
+
+class UvPlaces(NamedTuple):
+    """The paths with which uv works."""
+
+    program: str
+    environments: str  # the directory of the cache with the environments
+    downloads: str  # the directory with uv's own cache
+    attempt: AttemptDirectory
+    list_directory: str  # see ProjectSpec
+
+
+class _Run(NamedTuple):
+    step: SetupStep
+    arguments: Sequence[str]
+    directory: str
+    variables: Mapping[str, str]
+    is_own_code: bool = False  # True: the task's limits hold, and a failure says nothing about other tasks.
+    is_uv: bool = True  # False: `arguments` begin with the program.
+    stdout: int | None = None  # a descriptor. None: the log, which becomes the message of a failure
+
+    @property
+    def program(self) -> str:
+        return "uv" if self.is_uv else os.path.basename(self.arguments[0])
+
+
+class _BuildFailure(Struct, frozen=True):
+    message: str
+    failed_utc: float = msgspec.field(name="failed_s")
+    array: str  # the id of the array whose entry has failed; empty for other tasks
+
+
+class Installer:
+    """uv for one attempt. Methods raise OSError, NotStarted, and what the host raises.
+
+    Args:
+        variables: The variables of the task, including the worker's. uv and its builds get them, as by hand.
+        is_offline: uv must never use the network.
+    """
+
+    def __init__(self, host: SetupHost, places: UvPlaces, variables: Mapping[str, str], *, is_offline: bool) -> None:
+        self.environments = places.environments
+        self.activation: dict[str, str] = {}  # the variables of a conda environment, whose compilers builds may need
+        self.root = places.attempt.work
+        self.scratch = places.attempt.path  # for files of ours, which the task does not see
+        self._list_directory = os.path.join(self.root, places.list_directory)
+        self._host = host
+        self._places = places
+        self._cache = f"{places.downloads}/uv"
+        self._variables = {
+            **uv_variables(),
+            "UV_LOCK_TIMEOUT": f"{TOOL_S_MAX:.0f}",  # Another attempt may build the same package for a long time.
+            "UV_LINK_MODE": "hardlink",  # Symbolic links would break when the cache is cleaned.
+            **variables,
+            **_cache_variables(places.downloads),
+            "UV_PYTHON_INSTALL_DIR": f"{places.environments}/python",
+        }
+        self._is_offline = is_offline
+        self._log = f"{self.scratch}/uv.log"
+        self._inherited_fds: list[int] = []
+        self._has_downloaded = False
+        self._had_cache = bool(os.listdir(places.downloads))
+        self._started_utc = time.time()
+
+    @contextlib.contextmanager
+    def session(self, lock: int) -> Iterator[None]:
+        """Prepare for runs of uv within the block: hide settings above the attempt's directory, and drop a bad cache.
+
+        uv inherits `lock`. So if the shim is killed, nobody gets its environment until uv has stopped too.
+        """
+        self._inherited_fds = [lock]
+        end_of_search = Path(self._places.attempt.top, "pyproject.toml")
+        end_of_search.write_text(_END_OF_SEARCH, "utf-8")
+        try:
+            self._discard_untrusted_cache()
+            yield
+        finally:
+            end_of_search.unlink(missing_ok=True)  # pytest and other tools of the task would find it too.
+
+    def _discard_untrusted_cache(self) -> None:
+        """Delete the downloads of uv and conda if a crash has interrupted them, or a run has found them damaged."""
+        downloads = self._places.downloads
+        if not cached_directory.abandoned_marks(downloads):
+            return
+        step = SetupStep("installing", "removes downloads that were interrupted")
+        with self._lock(downloads, step):
+            if marks := cached_directory.abandoned_marks(downloads):
+                with contextlib.suppress(FileNotFoundError):  # A power cut can empty it, and then uv refuses to clean.
+                    Path(downloads, "uv/CACHEDIR.TAG").write_bytes(_CACHE_TAG)
+                if self._run(_Run(step, ["cache", "clean"], self._places.attempt.top, {})).status:
+                    raise _machine_error(self._read_log())
+                shutil.rmtree(f"{downloads}/conda", ignore_errors=True)
+                if cached_directory.recorded_usage(self.environments) is None:
+                    shutil.rmtree(f"{self.environments}/python", ignore_errors=True)
+                for mark in marks:
+                    os.unlink(mark)
+
+    def make_venv(self, step: SetupStep, arguments: Sequence[str]) -> None:
+        """Run `uv venv` outside the project, whose settings for choosing a Python are meant for the user's machine."""
+        self._run_offline_first(_Run(step, arguments, self._places.attempt.top, {}))
+
+    def create_with_conda(self, step: SetupStep, command: Sequence[str]) -> None:
+        """Run `micromamba create` with a temporary home. It cannot share its cache, so the downloads are locked."""
+        home = Path(self.scratch, "home")  # micromamba would register each environment in the real one, or fail.
+        home.mkdir()
+        for name in _CONDA_SETTINGS:
+            if os.path.exists(path := os.path.join(self._variables.get("HOME", "/"), name)):
+                (home / name).symlink_to(path)
+        with self._lock(self._places.downloads, step), open(os.devnull, "wb") as nowhere:
+            variables = {"HOME": str(home)}
+            self._run_online(_Run(step, command, self.root, variables, is_uv=False, stdout=nowhere.fileno()))
+
+    def forget_conda_packages(self, step: SetupStep) -> None:
+        """Delete the unpacked packages in micromamba's cache, so that it unpacks its downloads again.
+
+        Its own checks would not notice that a task has changed the mode of a file.
+        """
+        with self._lock(self._places.downloads, step):
+            for parent, directories, _ in os.walk(f"{self._places.downloads}/conda/pkgs"):
+                if os.path.exists(f"{parent}/info/index.json"):
+                    directories.clear()
+                    shutil.rmtree(parent, ignore_errors=True)
+
+    def output_of(self, step: SetupStep, command: Sequence[str]) -> bytes:
+        """The standard output of a program that downloads nothing, within the task's limits."""
+        with open(linux.memfd_create("output"), "w+b") as output:  # It may have secrets.
+            run = _Run(step, command, self._list_directory, {}, is_own_code=True, is_uv=False, stdout=output.fileno())
+            if (end := self._run(run)).status:
+                raise self._diagnose_failure(run, end)
+            output.seek(0)
+            return output.read()
+
+    def install(self, step: SetupStep, arguments: Sequence[str]) -> None:
+        """Run uv in the project's copy, for the listed packages."""
+        self._run_offline_first(_Run(step, arguments, self._list_directory, {}))
+        if self._has_downloaded:
+            self._tidy_cache(step)
+
+    def forget(self, step: SetupStep, packages: Sequence[str]) -> None:
+        """Remove damaged packages from uv's cache, even while another uv uses it."""
+        self._run(_Run(step, ["cache", "clean", "--force", *packages], self._places.attempt.top, {}))
+        self._unlink_shared_files()
+
+    def build(self, step: SetupStep, arguments: Sequence[str], variables: Mapping[str, str]) -> float:
+        """Run uv for the project's own packages, within the task's limits. Returns the CPU seconds of the build."""
+        cpu_s = self._run_offline_first(_Run(step, arguments, self._list_directory, variables, is_own_code=True))
+        self._tidy_cache(step)
+        return cpu_s
+
+    def record_sizes(self, step: SetupStep, new_place: str) -> None:
+        """Mark the environments and the downloads as complete, and record their sizes for the supervisor.
+
+        Only the new environment in `new_place` is measured. The other numbered environments have the same packages, and
+        are assumed to be as large.
+        """
+        sizes = {
+            self.environments: cached_directory.measure(new_place).times(
+                len(glob.glob("[0-9]*", root_dir=self.environments))
+            )
+        }
+        if self._has_downloaded or cached_directory.recorded_usage(self._places.downloads) is None:
+            sizes[self._places.downloads] = cached_directory.measure(self._places.downloads)
+        self._host.report_step(replace(step, text=f"{step.text}: writes to the disk", activity="disk"))
+        for cached_path, usage in sizes.items():
+            cached_directory.mark_complete(cached_path, usage)
+
+    def _run_offline_first(self, run: _Run) -> float:
+        """Try without the network, and then with it. Returns the CPU seconds of the run that succeeded."""
+        end = self._run(run, "--offline")
+        if end.status and self._is_offline:
+            return self._run_without_cache(run, end, "--offline")
+        if end.status == 0:
+            return end.cpu_s
+        with self._lock(self.environments, run.step) as has_waited:
+            if not has_waited:
+                return self._run_online(run)
+        # Another attempt has downloaded something meanwhile. Builds that use it need not wait for each other.
+        if (end := self._run(run, "--offline")).status == 0:
+            return end.cpu_s
+        with self._lock(self.environments, run.step):
+            return self._run_online(run)
+
+    def _run_online(self, run: _Run) -> float:
+        """Run a tool with network access, and retry with an empty cache if it fails. Returns its CPU seconds."""
+        self._has_downloaded = True
+        with cached_directory.filling(self._places.downloads):
+            end = self._run(run)
+            self._host.report_step(replace(run.step, text=f"{run.step.text}: writes to the disk", activity="disk"))
+        return self._run_without_cache(run, end) if end.status else end.cpu_s
+
+    def _run_without_cache(self, run: _Run, failed: ToolEnd, *options: str) -> float:
+        """Repeat a failed run with an empty cache. If that helps, the next installation discards the old cache."""
+        failure = self._diagnose_failure(run, failed)
+        if failure.error.type == MACHINE_ERROR or not self._had_cache:
+            raise failure
+        empty = f"{self.scratch}/empty-cache"
+        try:
+            end = self._run(run._replace(variables={**run.variables, **_cache_variables(empty)}), *options)
+        finally:
+            shutil.rmtree(empty, ignore_errors=True)
+        if end.status:
+            raise failure
+        Path(self.environments, "failure").unlink(missing_ok=True)
+        cached_directory.distrust(self._places.downloads)
+        return end.cpu_s
+
+    @contextlib.contextmanager
+    def _lock(self, cached_path: str, step: SetupStep) -> Iterator[bool]:
+        """Hold the lock of a cached directory, and yield whether this attempt had to wait for it.
+
+        The wait is reported, but not as progress. Raises NotStarted if the same installation has just failed for
+        another entry of the array.
+        """
+        has_waited = False
+
+        def wait() -> None:
+            nonlocal has_waited
+            if not has_waited:
+                self._host.report_step(replace(step, text=f"{step.text} for another task first", activity="none"))
+            has_waited = True
+            self._host.pause()
+
+        with cached_directory.locked(cached_path, wait):
+            self._raise_recent_failure()
+            yield has_waited
+
+    def _run(self, run: _Run, *options: str) -> ToolEnd:
+        """Run a tool once, with its messages in the log file.
+
+        Raises NotStarted if it is killed, but not if it fails.
+        """
+        self._host.report_step(replace(run.step, activity="tool"))
+        os.chdir(run.directory)
+        with open(self._log, "wb") as log:
+            end = self._host.run_tool(
+                [self._places.program, "--quiet", *options, *run.arguments] if run.is_uv else run.arguments,
+                {**self._variables, **self.activation, **run.variables},
+                [0, log.fileno() if run.stdout is None else run.stdout, log.fileno(), *self._inherited_fds],
+                has_limits=run.is_own_code,
+            )
+        self._host.report_step(run.step)
+        if -end.status in (signal.SIGKILL, signal.SIGTERM):  # This says nothing about the project.
+            raise _machine_error(f"{run.program} was killed by the signal {-end.status}")
+        return end
+
+    def _tidy_cache(self, step: SetupStep) -> None:
+        """Free space in uv's cache, and keep files that a task has changed out of new installations.
+
+        While another uv uses the cache, locking it fails, and all this is left to a later attempt.
+        """
+        with contextlib.suppress(OSError):
+            with open(f"{self._cache}/.lock", "rb") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                self._remove_builds_of_attempts()
+                self._unlink_shared_files()  # A task may have changed them through its hard links.
+            # Pruning removes what killed runs have left. uv takes the same lock for that, so ours is released first.
+            self._run(_Run(step, ["cache", "prune"], self._places.attempt.top, {"UV_LOCK_TIMEOUT": "0"}))
+
+    def _remove_builds_of_attempts(self) -> None:
+        """Remove the cached builds whose sources were in the directories of attempts. uv has no command for that."""
+        for kind in ("editable", "path"):
+            for name in glob.glob(f"sdists-v*/{kind}", root_dir=self._cache):
+                shutil.rmtree(f"{self._cache}/{name}")
+
+    def _unlink_shared_files(self) -> None:
+        """Remove uv's index of unpacked files, so that a changed file cannot get into a new installation.
+
+        Since 0.14, uv keeps a hard link to each unpacked file, named by its hash, and uses it in place of a newly
+        downloaded file without a check. A task may have changed that file. Packages keep their own links.
+        """
+        for path in Path(self._cache).glob("files-v*/*/*"):
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+    def _diagnose_failure(self, run: _Run, end: ToolEnd) -> NotStarted:
+        """The error for a failed run, which blames the machine's disk, the project's own code, or its list of packages.
+
+        A fault of the list is also written to a file, so that the other entries of the array fail without a new try.
+        """
+        output = self._without_logins(self._read_log()) or f"{run.program} ended with the status {end.status}"
+        problem = check_disk(self.environments, "Python environments", margin=1)
+        # A build of the project can print anything. That must not take a worker with a good disk away from others.
+        is_credible = not run.is_own_code or shutil.disk_usage(self.environments).free < BUILD_BYTES_MAX
+        cause = _lack_of_space_in(output) if is_credible else ""
+        if not cause and problem is not None:
+            cause = problem.text
+        if cause:
+            return _machine_error(cause, lacks_room=cause == os.strerror(errno.ENOSPC))
+        if run.is_own_code:
+            what = "the project cannot be built" if run.is_uv else "the conda environment cannot be activated"
+            if run.is_uv and "No module named" in output:
+                output += "\nIf you build it with --no-build-isolation by hand, add --env UV_NO_BUILD_ISOLATION=1"
+            return not_built(f"{what}:\n{output}")
+        message = f"the project's packages cannot be installed:\n{output}"
+        failure = _BuildFailure(message, time.time(), self._variables.get("TASKD_ARRAY_ID", ""))
+        Path(self.environments, "failure").write_bytes(msgspec.json.encode(failure))
+        return not_built(message)
+
+    def _read_log(self) -> str:
+        """The messages of the last run.
+
+        A long log is cut to its start, which names the package, and its end, the cause.
+        """
+        if os.path.getsize(self._log) <= MESSAGE_BYTES_MAX:
+            return read_if_possible(self._log, MESSAGE_BYTES_MAX).decode(errors="replace")
+        beginning = read_if_possible(self._log, MESSAGE_BYTES_MAX // 3)
+        end = read_if_possible(self._log, MESSAGE_BYTES_MAX * 2 // 3, is_end=True)
+        whole_lines = beginning.rpartition(b"\n")[0], end.partition(b"\n")[2]  # A cut login would not be hidden.
+        return "\n…\n".join(part.decode(errors="replace") for part in whole_lines)
+
+    def _without_logins(self, output: str) -> str:
+        """Remove credentials from a tool's output, because uv itself hides only well-formed passwords.
+
+        The value of each variable that can be part of a package URL is replaced with `${NAME}`.
+        """
+        package_list = Path(self._variables[environment_archive.TOP_VARIABLE], environment_archive.PACKAGES)
+        in_urls = set(re.findall(r"\$\{(\w+)\}", package_list.read_text("utf-8", "replace")))
+        for name, value in self._variables.items():
+            if name in in_urls or re.fullmatch(r"UV_\w*(INDEX|URL|LINKS|PASSWORD)", name):
+                for word in value.split():
+                    output = output.replace(re.sub(r"^[\w-]+=(?=http)", "", word).rstrip("/") or word, f"${{{name}}}")
+        return without_login(output)
+
+    def _raise_recent_failure(self) -> None:
+        """Raise NotStarted if the installation has just failed for another entry of the same array.
+
+        A first attempt accepts a failure from up to FAILURE_KEPT_S before its start, and a retry only one since its
+        start. Tasks outside the array always try for themselves, because their variables may differ.
+        """
+        with contextlib.suppress(msgspec.DecodeError):
+            text = read_if_possible(f"{self.environments}/failure", 10 * MESSAGE_BYTES_MAX)
+            failure = msgspec.json.decode(text, type=_BuildFailure)
+            kept_s = FAILURE_KEPT_S if self._variables.get("TASKD_ATTEMPT") == "1" else 0.0
+            if (
+                failure.array == self._variables.get("TASKD_ARRAY_ID")
+                and self._started_utc < failure.failed_utc + kept_s
+            ):
+                raise not_built(failure.message)
+
+
+def _cache_variables(directory: str) -> dict[str, str]:
+    conda = f"{directory}/conda"
+    return {"UV_CACHE_DIR": f"{directory}/uv", "MAMBA_ROOT_PREFIX": conda, "CONDA_PKGS_DIRS": f"{conda}/pkgs"}
+
+
+def not_built(message: str) -> NotStarted:
+    """The error of an attempt whose environment cannot be made, through no fault of the machine."""
+    return NotStarted("EnvironmentFailed", message, SETUP_FAILED_STATUS)
+
+
+def _machine_error(cause: str, *, lacks_room: bool = False) -> NotStarted:
+    return NotStarted(
+        MACHINE_ERROR, f"its packages cannot be installed: {cause}", SETUP_FAILED_STATUS, lacks_room=lacks_room
+    )
+
+
+def _lack_of_space_in(output: str) -> str:
+    """The error for a full disk in the output of uv; empty if there is none. uv frees its space again when it fails."""
+    return next((text for text in map(os.strerror, (errno.ENOSPC, errno.EDQUOT)) if text in output), "")

@@ -1,0 +1,176 @@
+"""Measures what the processes of an attempt need, and notices when the kernel kills one for lack of memory.
+
+The need is their anonymous, shared and swapped pages, each counted once. The kernel keeps no peak of that, so it is
+sampled. A control group gives exact figures. Without one, files in /dev/shm count only while they are mapped, and the
+kernel only counts its kills for the whole machine.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import time
+from collections import Counter
+
+from taskd.worker.supervisor import process_tree
+
+FIRST_INTERVAL_S = 0.25  # A shorter command is never sampled. The interval grows with the age of the attempt.
+INTERVAL_S = 1.0
+CPU_FRACTION_MAX = 0.02  # Samples of large processes without a control group are slow, and so they come more rarely.
+PERIOD_S = 300.0  # The recent peak is that of this period and the one before.
+RECENT_KILL_S = 10.0  # A large process takes seconds to die.
+LIKELY_VICTIM_BYTES = 64 << 20  # The kernel chooses a large process.
+
+
+class SteadySize:
+    """The memory that an attempt has steadily held: the average of its sizes, in which old ones fade."""
+
+    EMPTY_S = 10.0  # The average begins with this much time at size 0, so a new attempt has no steady memory.
+    FADING_S = 600.0  # the time constant
+
+    def __init__(self) -> None:
+        self.size_bytes = 0.0
+        self._age_s = 0.0
+
+    def add(self, size_bytes: int, age_s: float) -> None:
+        """Add a sample to the average, weighted by the time since the last one. `age_s` is the age of the attempt."""
+        weight = (age_s - self._age_s) / min(self.EMPTY_S + age_s, self.FADING_S)
+        self.size_bytes += min(1.0, weight) * (size_bytes - self.size_bytes)
+        self._age_s = age_s
+
+
+class MemoryMeter:
+    """The memory of one attempt. `group` is the path of a control group that it shares only with its shim, or empty."""
+
+    def __init__(self, group: str) -> None:
+        self.events: int | None = None  # a descriptor that `select` reports as exceptional until `kills` is called
+        self.has_lost_large_process = False  # Only without a group: one has ended just when the kernel killed some.
+        self.process_bytes: dict[int, int] = {}  # by pid: all pages of each process at the last sample
+        self.growth_bytes = 0  # by how much the last sample exceeds the steady size
+        self._steady = SteadySize()
+        self._group = group
+        if group:
+            with contextlib.suppress(OSError):
+                self.events = os.open(f"{group}/memory.events", os.O_RDONLY | os.O_CLOEXEC)
+        self._began_at = time.monotonic()
+        self.due_at = self._began_at + FIRST_INTERVAL_S
+        self._kills_before = self._count_kills()
+        self._killed_at = -math.inf
+        # The shim's own pages, and what earlier attempts have left in /dev/shm.
+        self._base_bytes = self._group_bytes() if self.events is not None else 0
+        self._sampled_bytes = 0
+        self._period_peaks = [0, 0]
+        self._period_began_at = self._began_at
+        self._mapped_bytes = 0  # the most pages of files that one process had
+        self._large_pids: set[int] = set()
+
+    def close(self) -> None:
+        if self.events is not None:
+            os.close(self.events)
+            self.events = None
+
+    def peak_bytes(self, resident_peak_bytes: int = 0) -> int:
+        """The most memory that the attempt has needed so far.
+
+        `resident_peak_bytes` is the kernel's peak for the largest process, which also covers the time between samples.
+        It includes mapped files, so those are subtracted.
+        """
+        return max(self._sampled_bytes, resident_peak_bytes - self._mapped_bytes)
+
+    @property
+    def recent_peak_bytes(self) -> int:
+        """The greatest sample of the last minutes. Memory that was freed before is no longer needed."""
+        return max(self._period_peaks)
+
+    def sample(self) -> None:
+        """Measure the memory in use, update the peaks and the growth, and set `due_at` for the next sample.
+
+        Without a control group, the sum over all processes counts shared pages repeatedly. The slow, exact count is
+        made only if that sum would be a new peak.
+        """
+        cpu_s = time.thread_time()
+        if time.monotonic() >= self._period_began_at + PERIOD_S:
+            self._period_began_at = time.monotonic()
+            self._period_peaks = [self._period_peaks[-1], 0]
+        sizes = {pid: process_tree.memory_of(pid) for pid in process_tree.descendants()}
+        self._mapped_bytes = max([self._mapped_bytes, *(size.file_bytes for size in sizes.values())])
+        if self.events is not None:
+            group_bytes = self._group_bytes()
+            self._base_bytes = min(self._base_bytes, group_bytes)
+            used_bytes = group_bytes - self._base_bytes
+        else:
+            used_bytes = sum(size.own_bytes for size in sizes.values())
+            if len(sizes) > 1 and used_bytes > self._period_peaks[-1]:
+                used_bytes = process_tree.used_bytes(sizes)
+                if used_bytes > self._sampled_bytes:  # A process that ends during a count shifts its share to others.
+                    used_bytes = min(used_bytes, process_tree.used_bytes(sizes))
+            self._note_machine_kills({pid for pid, size in sizes.items() if size.own_bytes >= LIKELY_VICTIM_BYTES})
+        self._sampled_bytes = max(self._sampled_bytes, used_bytes)
+        self._period_peaks[-1] = max(self._period_peaks[-1], used_bytes)
+        now = time.monotonic()
+        # With the recent peak, memory that is freed and taken again in each epoch does not count as growth.
+        self._steady.add(self.recent_peak_bytes, now - self._began_at)
+        self.growth_bytes = max(0, used_bytes - int(self._steady.size_bytes))
+        self.process_bytes = {pid: size.own_bytes + size.file_bytes for pid, size in sizes.items()}
+        interval_s = min(INTERVAL_S, max(FIRST_INTERVAL_S, (now - self._began_at) / 20))
+        self.due_at = now + max(interval_s, (time.thread_time() - cpu_s) / CPU_FRACTION_MAX)
+
+    def kills(self) -> int:
+        """How many processes of the attempt the kernel has killed. Always 0 without a group."""
+        return self._count_kills() - self._kills_before if self.events is not None else 0
+
+    def was_killed(self, resident_peak_bytes: int, *, has_failed: bool, has_ended_by_kill: bool) -> bool:
+        """After the end: whether the kernel has killed a process. Without a group, that is assumed if a large command
+        has failed just after a kill on this machine, by KILL or after the loss of a large process."""
+        if self.events is not None:
+            return self.kills() > 0
+        if has_ended_by_kill or self._large_pids:
+            self._note_machine_kills(set())
+        is_large = self.peak_bytes(resident_peak_bytes) >= LIKELY_VICTIM_BYTES
+        may_be_victim = has_ended_by_kill and is_large
+        child_may_be_victim = has_failed and self.has_lost_large_process
+        is_kill_recent = time.monotonic() - self._killed_at < RECENT_KILL_S
+        return is_kill_recent and (may_be_victim or child_may_be_victim)
+
+    def has_reached_own_limit(self) -> bool:
+        """Whether the limit of the group was the cause of a kill, and not the memory of the machine."""
+        return self.events is not None and _parse_counters(os.pread(self.events, 4096, 0))[b"oom"] > 0
+
+    def _note_machine_kills(self, large_pids: set[int]) -> None:
+        """Without a control group: note new OOM kills on the machine, and whether a large process vanished just then.
+
+        `large_pids` are the large processes that the attempt has now.
+        """
+        kills = self._count_kills()
+        if kills > self._kills_before:
+            self._kills_before = kills
+            self._killed_at = time.monotonic()
+        if self._large_pids - large_pids and time.monotonic() - self._killed_at < 2 * INTERVAL_S:
+            self.has_lost_large_process = True
+        self._large_pids = large_pids
+
+    def _count_kills(self) -> int:
+        """The kernel's counter of OOM kills: for the control group if there is one, otherwise for the whole machine."""
+        text = _read("/proc/vmstat") if self.events is None else os.pread(self.events, 4096, 0)
+        return int(text.partition(b"oom_kill ")[2].partition(b"\n")[0] or 0)
+
+    def _group_bytes(self) -> int:
+        """The anonymous, shared and swapped memory of the control group. A page in both RAM and swap counts once."""
+        stat = _parse_counters(_read(f"{self._group}/memory.stat"))
+        swapped_bytes = int(_read(f"{self._group}/memory.swap.current") or 0) - stat[b"swapcached"]
+        return stat[b"anon"] + stat[b"shmem"] + max(0, swapped_bytes)
+
+
+def _parse_counters(text: bytes) -> Counter[bytes]:
+    """Parse lines of the form `name number`."""
+    words = text.split()
+    return Counter(dict(zip(words[::2], map(int, words[1::2]), strict=True)))
+
+
+def _read(path: str) -> bytes:
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return file.readall()
+    except OSError:
+        return b""

@@ -1,0 +1,88 @@
+"""Decides which task the kernel kills when memory runs out (decision 0119).
+
+The kernel kills the process with the most points: its size, plus a thousandth of all memory for each unit of its
+oom_score_adj. See proc(5). A task without a reservation gets 1000 units, so it dies before any task with one. Its
+processes then lose the units for the memory that the task has steadily held, so that only its recent growth counts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from taskd.util.system.memory import bytes_for_tasks
+
+ALL_MEMORY = 1000  # in units of oom_score_adj
+
+
+class OomScore:
+    """Sets the scores of a shim's processes. Make it while the shim still has its rights: its first write sets the
+    score down to which any user may go later. The shim itself has the score of any program, not the supervisor's.
+
+    Args:
+        tasks_group: The control group that limits the memory of all tasks together, if there is one.
+    """
+
+    def __init__(self, tasks_group: Path | None) -> None:
+        self._tasks_group = tasks_group
+        self._file: int | None = None
+        self._usual_score = 0
+        with contextlib.suppress(OSError):
+            self._file = os.open("/proc/self/oom_score_adj", os.O_RDWR | os.O_CLOEXEC)
+            self._usual_score = max(0, int(os.read(self._file, 16)))
+        self._set_own_score(self._usual_score)
+
+    @contextlib.contextmanager
+    def for_children(self, *, has_reservation: bool) -> Iterator[None]:
+        """Processes that start in this block inherit their score. Setting it later would miss their first children."""
+        self._set_own_score(self._usual_score if has_reservation else ALL_MEMORY)
+        try:
+            yield
+        finally:
+            self._set_own_score(self._usual_score)
+
+    def update(self, process_bytes: Mapping[int, int], growth_bytes: int, *, has_reservation: bool) -> None:
+        """Adjust each process's score, so that the kernel judges it by the task's recent growth instead of its size.
+
+        `process_bytes` is by pid. The growth is that of the whole task, because a helper that was just forked looks as
+        large as its parent. With a reservation, all processes get the usual score.
+        """
+        all_bytes = self._all_bytes()
+        for pid, size_bytes in process_bytes.items():
+            steady_units = ALL_MEMORY * max(0, size_bytes - growth_bytes) // all_bytes
+            score = self._usual_score if has_reservation else max(self._usual_score, ALL_MEMORY - steady_units)
+            with contextlib.suppress(OSError):  # The process has ended, or is not dumpable.
+                Path(f"/proc/{pid}/oom_score_adj").write_bytes(b"%d" % score)
+
+    def _all_bytes(self) -> int:
+        """The total memory, including swap, of which one unit of oom_score_adj is a thousandth.
+
+        The kernel uses the limit that was reached: that of the tasks' control group, or the machine's memory. So this
+        predicts which of the two will be full first.
+        """
+        machine_kib = _counters(Path("/proc/meminfo"))
+        ram_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        if self._tasks_group is not None:
+            tasks = _counters(self._tasks_group / "memory.stat")
+            used_bytes = tasks["anon"] + tasks["shmem"] + tasks["kernel"]
+            free_kib = sum(machine_kib[name] for name in ("MemFree", "Active(file)", "Inactive(file)", "SReclaimable"))
+            if used_bytes + (free_kib << 10) >= bytes_for_tasks(ram_bytes):
+                ram_bytes = bytes_for_tasks(ram_bytes)
+        return ram_bytes + (machine_kib["SwapTotal"] << 10)
+
+    def _set_own_score(self, score: int) -> None:
+        if self._file is not None:
+            with contextlib.suppress(OSError):
+                os.write(self._file, b"%d" % score)
+
+
+def _counters(path: Path) -> Counter[str]:
+    """The numbers in lines such as `anon 4096` or `MemFree: 4 kB`. Empty if the file cannot be read."""
+    try:
+        lines = map(str.split, path.read_bytes().decode().splitlines())
+    except OSError:
+        return Counter()
+    return Counter({name.rstrip(":"): int(number) for name, number, *_ in lines})

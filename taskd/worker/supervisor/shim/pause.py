@@ -1,0 +1,175 @@
+"""Pauses all processes of an attempt for a moment, so that its files stand still.
+
+If the shim dies during a pause, the supervisor kills the processes, as it does whenever a shim dies.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from typing import Protocol
+
+from taskd.errors import TaskdError
+from taskd.worker.supervisor import process_tree
+
+PAUSE_S_MAX = 58.0  # `end_if_overdue` is called once a second, so no pause lasts a minute.
+STOPPING_S_MAX = 10.0  # A process that waits for a disk stops only afterwards, while the others already stand still.
+POLL_S = 0.001
+# Open MPI's mpirun prints a line for each CONT, and passes it on to the ranks. It only relays their output, and does
+# not see them stop. So it is left running.
+_LEFT_RUNNING = frozenset({"orterun", "prterun", "prte"})
+# These learn of a child's STOP even after its CONT. `script` then stops itself for ever, and `gdb -batch` goes on to
+# its next command, and kills the program.
+_BROKEN_BY_STOP = frozenset({"script", "gdb", "cuda-gdb"})
+
+
+class Freezer(Protocol):
+    """A way to stop processes. Methods raise OSError, TaskdError."""
+
+    def advance(self) -> bool:
+        """Take the next step. Returns True if all processes were already standing still."""
+
+    def release(self) -> None:
+        """Let the processes go on."""
+
+
+class GroupFreezer:
+    """The freezer of cgroup v2, which processes cannot observe.
+
+    Args:
+        control: The open file `cgroup.freeze` of the group at `path`.
+    """
+
+    def __init__(self, control: int, path: str) -> None:
+        self._control = control
+        self._events = f"{path}/cgroup.events"
+
+    def advance(self) -> bool:
+        """Return True if the group is frozen. Otherwise ask the kernel to freeze it, and return False."""
+        with open(self._events, "rb") as events:
+            if b"frozen 1" in events.read():
+                return True
+        os.pwrite(self._control, b"1", 0)
+        return False
+
+    def release(self) -> None:
+        os.pwrite(self._control, b"0", 0)
+
+
+class SignalFreezer:
+    """Stops the descendants of this process with STOP.
+
+    A shell with job control goes on to its next command when it sees a child stop. So a process is stopped only while
+    its parent stands still. A process that was stopped before stays so.
+    """
+
+    def __init__(self) -> None:
+        self._signalled: dict[int, None] = {}  # parents first
+        self._previously_stopped: list[int] = []
+
+    def advance(self) -> bool:
+        """Send STOP to the next level of the process tree. Returns True once all processes are known to be stopped."""
+        for program in map(process_tree.program_of, process_tree.descendants()):
+            if program in _BROKEN_BY_STOP:
+                raise TaskdError(f"`{program}` cannot be paused on this worker, so run the program without it")
+        still = [os.getpid()]
+        has_running = False
+        for parent in still:  # The loop also visits the items that it appends.
+            for pid in process_tree.children(parent):
+                if process_tree.stands_still(pid) or process_tree.program_of(pid) in _LEFT_RUNNING:
+                    still.append(pid)
+                    continue
+                has_running = True
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGSTOP)
+                    self._signalled[pid] = None
+        # A process that ends during a look hands its children to us, so only a second look is sure to find them.
+        is_complete = not has_running and set(still) <= set(self._previously_stopped)
+        self._previously_stopped = still
+        return is_complete
+
+    def release(self) -> None:
+        """Send CONT to the processes that `advance` has stopped, children first."""
+        self._previously_stopped = []
+        while self._signalled:
+            pid, _ = self._signalled.popitem()
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGCONT)
+
+
+class Pauses:
+    """The pauses of one attempt. One thread makes them, and another may end them early."""
+
+    def __init__(self, freezer: Freezer) -> None:
+        self.total_s = 0.0
+        self.cpu_s = 0.0  # the CPU time that the pausing thread has used in them
+        self._freezer = freezer
+        self._lock = threading.RLock()
+        self._began_at = math.inf  # monotonic; infinite while the processes run
+        self._ended_because = ""
+        self._is_forbidden = False
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Pause all processes during the block. Raises TaskdError unless they stay paused throughout, and OSError."""
+        began_at = self._began_at = time.monotonic()
+        cpu_before_s = time.thread_time()
+        try:
+            while not self._advance_freezer():
+                if time.monotonic() > began_at + STOPPING_S_MAX:
+                    raise TaskdError(f"its processes could not be paused within {STOPPING_S_MAX:g} s")
+                time.sleep(POLL_S)
+            yield
+            if not self._advance_freezer():
+                raise TaskdError("one of its processes kept running during the pause")
+        finally:
+            self.end("")
+            self.cpu_s += time.thread_time() - cpu_before_s
+            self._ended_because = ""
+
+    def check(self) -> None:
+        """Raise TaskdError if the present pause was ended early."""
+        self.end_if_overdue()
+        if self._ended_because:
+            raise TaskdError(self._ended_because)
+
+    def end_if_overdue(self) -> None:
+        if time.monotonic() > self._began_at + PAUSE_S_MAX:
+            self.end("the files that it has open or has just changed cannot be read in a pause of one minute")
+
+    def end(self, reason: str) -> None:
+        """Let the processes go on, if they are paused. A `reason` that is not empty makes the `paused` block fail."""
+        with self._lock:
+            if self._began_at < math.inf:
+                self.total_s += time.monotonic() - self._began_at
+                self._began_at = math.inf
+                self._ended_because = reason
+                with contextlib.suppress(OSError):  # The group is gone.
+                    self._freezer.release()
+
+    @contextlib.contextmanager
+    def held_off(self) -> Iterator[None]:
+        """End the present pause, and let none begin during the block. Starting a frozen process would block."""
+        with self._lock:
+            self.end("`taskd exec` has entered the task")
+            yield
+
+    def forbid(self) -> None:
+        """End the present pause, and let all later ones fail."""
+        self._is_forbidden = True
+        self.end("the attempt is ending")
+
+    def _advance_freezer(self) -> bool:
+        """Continue to stop the processes, and return whether all are stopped.
+
+        Raises TaskdError if the pause was ended.
+        """
+        with self._lock:
+            if self._ended_because or self._is_forbidden:
+                raise TaskdError(self._ended_because or "the attempt is ending")
+            return self._freezer.advance()

@@ -1,0 +1,263 @@
+"""Gives an attempt the environment of its project. This runs in the shim, as the user of the task.
+
+An environment serves one attempt at a time, because the project's own packages are installed from that attempt's
+directory. The next attempt with the same owner and versions uses it again, unless its files have changed. See
+docs/decisions/0071-projects.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import os
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from taskd.core.tasks.spec import LocalPackage, ProjectSpec
+from taskd.files import environment_archive
+from taskd.worker.supervisor.shim import cached_directory, installed_files
+from taskd.worker.supervisor.shim.command import NotStarted
+from taskd.worker.supervisor.shim.conda_environment import CondaPrefix
+from taskd.worker.supervisor.shim.installer import Installer, SetupHost, not_built
+from taskd.worker.supervisor.shim.task_files import read_if_possible
+from taskd.worker.supervisor.shim_messages import SetupStep
+from taskd.worker.supervisor.workdirs import remove_contents
+
+SLOW_BUILD_CPU_S = 10.0  # A project that takes longer to build gets a warning. One without extensions takes 1 to 3 s.
+# The variables by which build plugins take the version that they would otherwise ask git for.
+VERSION_VARIABLES = (
+    "SETUPTOOLS_SCM_PRETEND_VERSION",  # also for hatch-vcs and flit-scm
+    "PDM_BUILD_SCM_VERSION",
+    "POETRY_DYNAMIC_VERSIONING_BYPASS",
+    "UV_DYNAMIC_VERSIONING_BYPASS",
+    "PBR_VERSION",
+)
+_RECORD_BYTES_MAX = 1000
+
+
+class PythonEnvironment:
+    """The environment of one attempt: a virtual environment, one of conda, or both if conda brings no Python.
+
+    It is ours until the attempt ends. Methods raise OSError, NotStarted, and what the host raises.
+
+    Args:
+        installer: Runs uv in the attempt's copy of the project.
+        pythons: The paths of the worker's Pythons, by minor version.
+        package_list: The directory with the files of environment_archive.py.
+    """
+
+    def __init__(
+        self, host: SetupHost, installer: Installer, project: ProjectSpec, pythons: Mapping[str, str], package_list: str
+    ) -> None:
+        self._host = host
+        self._installer = installer
+        self._project = project
+        self._pythons = pythons
+        self._package_list = package_list
+        self._place, self._lock = self._lock_free_place()
+        self._venv = f"{self._place}/venv"
+        self._conda = CondaPrefix(installer, self._place, package_list) if project.glibc else None
+
+    def provide(self, search_path: str) -> dict[str, str]:
+        """Install the listed packages and the project's own. Returns the variables that activate the environment.
+
+        `search_path` is the task's PATH so far.
+        """
+        packages = "1 package" if self._project.packages == 1 else f"{self._project.packages} packages"
+        checking = SetupStep("installing", "checks its environment")
+        installing = SetupStep("installing", f"installs {packages}") if self._project.packages else checking
+        self._host.report_step(checking)
+        record = Path(self._place, "record")  # It exists only while no tool is at work.
+        description = read_if_possible(str(record), _RECORD_BYTES_MAX)
+        is_intact = self._matches(description)
+        if is_intact and self._conda is not None:
+            self._installer.activation = self._conda.activate(checking)
+        if not is_intact or self._project.local_packages:
+            record.unlink(missing_ok=True)
+            with self._installer.session(self._lock):
+                if description and not is_intact and self._conda is not None:
+                    self._installer.forget_conda_packages(installing)
+                if not is_intact:
+                    description = self._make(installing)
+                if self._project.local_packages:
+                    self._add_local_packages(self._install_target)
+            record.write_bytes(description)
+        variables = {"PATH": search_path, **self._installer.activation}
+        if self._has_venv:
+            variables |= {"VIRTUAL_ENV": self._venv, "PATH": f"{self._venv}/bin:{variables['PATH']}"}
+        return variables
+
+    @property
+    def _install_target(self) -> str:
+        """The environment into which uv installs: that of conda if it has a Python, otherwise the virtual one."""
+        conda = self._conda
+        return conda.path if conda is not None and os.path.exists(f"{conda.path}/bin/python") else self._venv
+
+    @property
+    def _has_venv(self) -> bool:
+        """Whether the project uses a virtual environment: it needs Python, and conda provides none."""
+        return bool(self._project.pythons) and self._install_target == self._venv
+
+    def _describe(self) -> bytes:
+        """A fingerprint of the installed files, by which a later attempt notices changes.
+
+        The project's own packages are left out, because each attempt replaces them.
+        """
+        has_own = bool(self._project.local_packages)
+        parts: list[object] = [installed_files.describe(self._venv, without_local=has_own)] if self._has_venv else []
+        if self._conda is not None:
+            parts.append(self._conda.checksum(installed_files.local_files(self._conda.path) if has_own else ()))
+        return msgspec.json.encode(parts)
+
+    def _matches(self, description: bytes) -> bool:
+        """Whether the installed files still have this fingerprint from `_describe`."""
+        with contextlib.suppress(OSError):
+            return bool(description) and description == self._describe()
+        return False
+
+    def _lock_free_place(self) -> tuple[str, int]:
+        """The first directory for an environment that no other attempt has locked, and its lock."""
+        for number in itertools.count():
+            place = f"{self._installer.environments}/{number}"
+            os.makedirs(place, 0o700, exist_ok=True)
+            if (lock := cached_directory.try_lock(place)) is not None:
+                self._host.close_at_end(lock)
+                return place, lock
+        raise AssertionError
+
+    def _make(self, step: SetupStep) -> bytes:
+        """Make an environment with the listed packages. Returns its description."""
+        remove_contents(self._place)
+        try:
+            if self._conda is not None:
+                self._conda.make(step)
+                installed_files.record_conda_packages(self._conda.path)
+                self._installer.activation = self._conda.activate(step)
+            if self._has_venv:
+                self._make_venv(step)
+            target = self._install_target
+            if self._has_venv or self._lists_packages():
+                self._installer.install(step, self._sync_arguments(target))
+            description = self._describe()  # A task can change shared files at any time, so the check comes second.
+            if damaged := installed_files.damaged_packages(target):  # uv does not notice damage in its own cache.
+                self._installer.forget(step, damaged)
+                self._installer.install(step, [*self._sync_arguments(target), *_reinstall_options(damaged)])
+                description = self._describe()
+            self._require_same_packages(target)
+        except Exception:
+            remove_contents(self._place)  # Otherwise a disk that these files have filled would stay full.
+            raise
+        self._installer.record_sizes(step, self._place)
+        return description
+
+    def _require_same_packages(self, target: str) -> None:
+        """Raise NotStarted if the index has supplied a stranger's package under the name of one of the user's."""
+        path = Path(self._package_list, environment_archive.MODULES)
+        modules = msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]]) if path.exists() else {}
+        if names := installed_files.unrelated_packages(target, modules):
+            raise not_built(
+                f"the index and your environment have different programs under the name {', '.join(names)}: "
+                "name the right index in the project, or install the package from its wheel file"
+            )
+
+    def _lists_packages(self) -> bool:
+        """Whether the requirements file names any package, and not just comments and options."""
+        lines = Path(self._package_list, environment_archive.PACKAGES).read_bytes().splitlines()
+        return any(not line.startswith((b"#", b"-")) for line in lines)
+
+    def _make_venv(self, step: SetupStep) -> None:
+        """Create the virtual environment with the project's preferred Python, if the worker has it or can download it.
+
+        Otherwise use the first of the project's other Python versions that the worker has.
+        """
+        chosen = self._project.pythons[0]
+        present = next((version for version in self._project.pythons if version in self._pythons), None)
+        arguments = ["venv", "--no-project", "--clear", self._venv, "--python"]
+        if present is None or (present != chosen and self._project.may_download_python):
+            try:
+                self._installer.make_venv(step, [*arguments, chosen])
+                return
+            except NotStarted:
+                if present is None:
+                    raise
+                self._host.warn(f"this worker cannot download Python {chosen}, and uses Python {present}")
+        self._installer.make_venv(step, [*arguments, self._pythons[present]])
+
+    def _add_local_packages(self, venv: str) -> None:
+        """Build the project's own packages. Those that need the same variables share a run of uv."""
+        step = SetupStep("installing", "builds the project")
+        # uv leaves this bytecode, and Python would take it for that of a new module of the same size and second.
+        for bytecode in Path(venv).glob("lib/*/site-packages/__pycache__"):
+            remove_contents(str(bytecode))
+        installed: list[LocalPackage] = []
+        cpu_s = 0.0
+        earlier = installed_files.local_packages(venv)
+        for variables, members in itertools.groupby(self._in_order_of_building(), self._build_variables):
+            group = list(members)
+            installed += group
+            # uv would keep an earlier build from a directory of the same path, unless its `cache-keys` have changed.
+            again = _reinstall_options([*(package.name for package in group if package.name), *earlier])
+            earlier = []
+            arguments = [*self._sync_arguments(venv, self._requirements_for(installed)), *again]
+            cpu_s += self._installer.build(step, arguments, variables)
+        if cpu_s > SLOW_BUILD_CPU_S:
+            paths = shlex.join(package.path or "." for package in installed)
+            self._host.warn(
+                f"each attempt builds {paths} again, which took {cpu_s:.0f} s of CPU time. To build it once, "
+                "make a wheel with `uv build --wheel`, and depend on that file"
+            )
+
+    def _in_order_of_building(self) -> list[LocalPackage]:
+        """A build without isolation comes last, because it may import the project's other packages."""
+        return sorted(self._project.local_packages, key=lambda it: (it.path in self._not_isolated, it.version))
+
+    def _build_variables(self, package: LocalPackage) -> dict[str, str]:
+        """The variables for building a local package: its version and, without isolation, the installed packages."""
+        variables = dict.fromkeys(VERSION_VARIABLES, package.version) if package.version else {}
+        if package.path in self._not_isolated:
+            # With --no-build-isolation, uv would not add the package `wheel`, which an older setuptools needs.
+            variables["PYTHONPATH"] = ":".join(map(str, Path(self._install_target).glob("lib/*/site-packages")))
+        return variables
+
+    @functools.cached_property
+    def _not_isolated(self) -> list[str]:
+        """The paths of the local packages whose builds may import the installed packages."""
+        path = Path(self._package_list, environment_archive.NOT_ISOLATED)
+        return msgspec.json.decode(path.read_bytes(), type=list[str]) if path.exists() else []
+
+    def _requirements_for(self, packages: Sequence[LocalPackage]) -> str:
+        """The path of a new requirements file with these packages."""
+        path = Path(self._installer.scratch, "local-packages.txt")
+        with path.open("w", encoding="utf-8") as file:
+            for package in packages:
+                url = Path(self._installer.root, package.path).as_uri()
+                named = f"{package.name} @ {url}" if package.name else url  # Settings for a build go by the name.
+                print(f"-e {named}" if package.is_editable else named, file=file)
+        return str(path)
+
+    def _sync_arguments(self, venv: str, *more_files: str) -> list[str]:
+        """The arguments with which uv installs the listed packages, and those in `more_files`, into an environment.
+
+        Dependencies are not resolved again, so the overrides of a lock file stay in effect.
+        """
+        names = (environment_archive.PACKAGES, environment_archive.INDEX_PINS)
+        files = [*filter(os.path.exists, (f"{self._package_list}/{name}" for name in names)), *more_files]
+        if self._has_venv:
+            arguments = ["pip", "sync", "--python", venv, "--allow-empty-requirements", *files]
+        else:  # `sync` would remove the packages of conda.
+            arguments = ["pip", "install", "--python", venv, "--no-deps", *(f"--requirements={file}" for file in files)]
+        arguments += ["--verify-hashes", "--no-require-hashes"]  # A directory has no hash.
+        if self._project.wheelhouse:
+            wheelhouse = os.path.realpath(f"{self._installer.root}/{self._project.wheelhouse}")
+            return [*arguments, "--no-index", "--find-links", wheelhouse]
+        if os.path.exists(f"{self._package_list}/{environment_archive.EQUAL_INDEXES}"):
+            return [*arguments, "--index-strategy", "unsafe-best-match"]
+        return arguments
+
+
+def _reinstall_options(names: Sequence[str]) -> list[str]:
+    return [f"--reinstall-package={name}" for name in names]

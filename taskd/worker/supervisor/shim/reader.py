@@ -1,0 +1,204 @@
+"""Lists or packs files of an attempt's directory, for `taskd show` and `taskd fetch`.
+
+A shim does this in place of running a command. So it has the rights of the task's user, and can read nothing that the
+task could not. It may block: the supervisor ends a reader that makes no progress.
+
+`top` is the parent of the attempt's private directory. *Left* files are those that the command has created or changed,
+and has not returned.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import io
+import os
+import posixpath
+import shlex
+import stat
+import time
+import zlib
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from taskd.core.tasks.spec import Outcome, Report, encodable, error_info
+from taskd.errors import TaskdError
+from taskd.files.archive import GZIP, INLINE_BYTES_MAX, ArchiveWriter, Member, Sink
+from taskd.files.directory_query import LISTED_MAX, NEWEST_MAX, WARNINGS_MAX, FileQuery, FoundFiles
+from taskd.files.left_files import BYTES_MAX, WORK, KnownFiles, survey
+from taskd.files.patterns import expand_braces, matches, split_parents
+from taskd.files.results import ResultSearch, SentTree, result_name
+from taskd.files.tar import BLOCK_BYTES, Header
+from taskd.util.formats.limits import MOMENT_MAX
+from taskd.util.ipc.stream_frames import BUFFER_BYTES_MAX, FrameKind, StreamEnd, request_head
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor import shim_messages as shim_msg
+from taskd.worker.supervisor.shim.process import SupervisorConnection
+
+ALIVE_S = 3.0
+_decode_request = msgspec.msgpack.Decoder(msg.ReadRequest).decode
+
+
+def read_directory(
+    supervisor: SupervisorConnection, assignment: shim_msg.Assign, files: list[int]
+) -> shim_msg.AssignmentEnded:
+    """Answer one request to list or fetch files, by writing FoundFiles to the descriptor `files[0]`.
+
+    An archive that is too large for this answer is then sent through a stream.
+    """
+    request = _decode_request(assignment.start.command)
+    top = assignment.private_top
+    supervisor.send(shim_msg.CommandStarting())
+    try:
+        with open(files[0], "wb") as answer:
+            os.listdir(top)  # If tasks now run as another user, that is an error and not an empty directory.
+            found, members = (
+                _select(top, request.query) if request.query.patterns else (_list_left_files(top, request.query), [])
+            )
+            answer.write(msg.encode(found))
+        if found.is_streamed:
+            _send(members, request, supervisor)
+    except (OSError, TaskdError) as error:
+        problem = error_info(type(error).__name__, str(error))
+        return shim_msg.AssignmentEnded(Outcome.EXCEPTION, time.time(), Report(error=problem))
+    return shim_msg.AssignmentEnded(Outcome.OK, time.time(), Report())
+
+
+def _list_left_files(top: str, query: FileQuery) -> FoundFiles:
+    """Count the left files, and name the largest and the newest of them."""
+    found = survey(top, KnownFiles.load(top), query.data_links)
+    names = heapq.nsmallest(LISTED_MAX, found.left, key=lambda name: (-found.left[name], name))
+    largest = [(_as_pattern(name, query), min(found.left[name], BYTES_MAX)) for name in names]
+    newest = []
+    for name in heapq.nlargest(NEWEST_MAX, found.modified_utc, key=lambda name: found.modified_utc[name]):
+        modified_utc = min(max(0.0, found.modified_utc[name]), MOMENT_MAX)
+        newest.append((_as_pattern(name, query), min(found.left[name], BYTES_MAX), modified_utc))
+    return FoundFiles(len(found.left), found.left_bytes, largest, newest)
+
+
+def _as_pattern(name: str, query: FileQuery) -> str:
+    """A file's path as the user would pass it to `taskd fetch`: relative to where the command started.
+
+    A byte that is not UTF-8 becomes `?`, which matches that byte.
+    """
+    return posixpath.relpath(f"/{WORK}/{name}", f"/{WORK}/{query.start}").encode(errors="replace").decode()
+
+
+def _select(top: str, query: FileQuery) -> tuple[FoundFiles, list[Member]]:
+    """Find the readable files that match the query's patterns. Returns the answer, and the members of their archive.
+
+    A small archive is included in the answer. The caller has to stream a larger one.
+    """
+    known = KnownFiles.load(top)
+    warnings = _about_files_above(top, known, query) if "." in query.patterns else []
+    start = posixpath.normpath(f"{WORK}/{query.start}")
+    search = ResultSearch(top, start, query.patterns, _sent_tree(known, start, query), warnings.append)
+    search.run()
+    members = _readable_members(search, warnings)
+
+    size_bytes = sum(member.size for member in members)
+    is_small = size_bytes + BLOCK_BYTES * len(members) < INLINE_BYTES_MAX
+    inline_archive = _inline(members) if members and is_small else None
+    were_sent = [it for it in members if it.is_file and it.path.removeprefix(f"{top}/{WORK}/") in known.sent]
+    found = FoundFiles(
+        count=sum(member.is_file for member in members),
+        size_bytes=min(size_bytes, BYTES_MAX),
+        unmatched=search.unmatched,
+        warnings=[encodable(text.replace(f"'{WORK}/", "'", 1)) for text in warnings[:WARNINGS_MAX]],
+        data=inline_archive,
+        is_streamed=bool(members) and inline_archive is None,
+        sent=[encodable(result_name(it.name)) for it in were_sent[:LISTED_MAX]],
+    )
+    return found, members
+
+
+def _readable_members(search: ResultSearch, warnings: list[str]) -> list[Member]:
+    """The members that the search has found. A file that cannot be read is left out, with a warning."""
+    members = []
+    for member in search.members():
+        if member.is_file and not os.access(member.path, os.R_OK):
+            warnings.append(f"not returned: {result_name(member.name)!r} cannot be read")
+        else:
+            members.append(member)
+    return members
+
+
+def _about_files_above(top: str, known: KnownFiles, query: FileQuery) -> list[str]:
+    """A warning if `.` misses left files, because they are above the directory in which the command has started."""
+    names = (_as_pattern(name, query) for name in survey(top, known, query.data_links).left)
+    above = (name for name in names if name.startswith("../"))
+    missed = (split_parents(name) for name in above if not matches(name, query.patterns))
+    patterns = sorted({"../" * parents + rest.partition("/")[0] for parents, rest in missed})
+    return [f"more files are above `.`: add {shlex.join(patterns[:WARNINGS_MAX])}"] if patterns else []
+
+
+def _sent_tree(known: KnownFiles, start: str, query: FileQuery) -> SentTree:
+    """Describe the files that were sent with the task, so that the search skips those that have not changed.
+
+    Otherwise `*` would put old copies over the user's source files. A file that a pattern names exactly is not skipped.
+    """
+    states = {f"{WORK}/{name}": state for name, state in known.sent.items()}
+    for pattern in (*query.patterns, *expand_braces(query.patterns)):
+        states.pop(posixpath.normpath(f"{start}/{pattern}"), None)
+    links = {f"{WORK}/{name}": Header(name, stat.S_IFLNK, target=target) for name, target in known.sent_links.items()}
+    return SentTree(states, links, [f"{WORK}/{name}" for name in query.data_links])
+
+
+def _inline(members: Sequence[Member]) -> bytes | None:
+    """The compressed archive, unless its headers or a growing file have made it too large."""
+    archive = io.BytesIO()
+    _pack(members, archive)
+    return zlib.compress(archive.getvalue(), wbits=GZIP) if archive.tell() <= INLINE_BYTES_MAX else None
+
+
+def _pack(members: Sequence[Member], file: Sink) -> None:
+    """Pack each file as it is when its turn comes, as `cp` would copy it. Raises OSError, TaskdError."""
+    writer = ArchiveWriter(file)
+    for member in members:
+        with contextlib.suppress(FileNotFoundError):  # The client compares the count.
+            writer.add(member, as_it_is_now=True)
+        if writer.has_padded:
+            raise TaskdError(f"{result_name(member.name)!r} became shorter while it was being read")
+    writer.end()
+
+
+def _send(members: Sequence[Member], request: msg.ReadRequest, supervisor: SupervisorConnection) -> None:
+    """Stream an archive of these files to the client, and wait until the client has closed the stream."""
+    head = request_head(request.query.stream, "task", request.key)
+    with contextlib.closing(StreamEnd(request.socket, head)) as stream:
+        sink = _StreamSink(stream, supervisor)
+        _pack(members, sink)
+        stream.send(FrameKind.EOF)
+        sink.wait_until(lambda: stream.is_closed)
+
+
+class _StreamSink:
+    """Writes to a stream at the speed of its reader. Methods raise TaskdError."""
+
+    def __init__(self, stream: StreamEnd, supervisor: SupervisorConnection) -> None:
+        self._stream = stream
+        self._supervisor = supervisor
+        self._alive_at = 0.0
+
+    def write(self, data: bytes, /) -> None:
+        for start in range(0, len(data), BUFFER_BYTES_MAX):
+            self._stream.send(FrameKind.DATA, data[start : start + BUFFER_BYTES_MAX])
+            self.wait_until(lambda: not (self._stream.is_full or self._stream.has_write_failed))
+        if time.monotonic() >= self._alive_at:
+            self._alive_at = time.monotonic() + ALIVE_S
+            self._supervisor.send(shim_msg.ShimAlive())
+
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Serve the stream until `condition` holds.
+
+        Raises TaskdError if the stream closes or the supervisor intervenes.
+        """
+        stream = self._stream
+        while not condition():
+            if stream.is_closed or self._supervisor.received or self._supervisor.is_closed:
+                raise TaskdError("the transfer was ended")
+            writers = [stream.fileno()] if stream.wants_to_write else []
+            self._supervisor.wait(None, readers=[stream.fileno()], writers=writers)
+            stream.flush()
+            stream.receive()

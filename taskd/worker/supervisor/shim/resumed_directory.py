@@ -1,0 +1,180 @@
+"""Prepares the directory of an attempt with `resume`: the state of earlier attempts, and the sent files over it.
+
+The *top* is the parent of the private directory. Its *history* records which files were sent, and which paths the top
+has had in earlier attempts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import time
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from taskd.core.tasks.spec import ResumePlan, encodable
+from taskd.errors import ProtocolError, short_list
+from taskd.files.archive import OPEN_REGULAR
+from taskd.files.copies.former_paths import FormerPaths
+from taskd.files.copies.index import INDEX_BYTES_MAX, CopyIndex, DataVersion, DirectoryHistory, decode_index
+from taskd.files.copies.restore import restore, restored_bytes
+from taskd.files.copies.sent_files import SentFiles
+from taskd.files.left_files import HISTORY, WORK
+from taskd.files.patterns import from_root, matches, with_plain_parents
+from taskd.files.results import State, state_of
+from taskd.files.staging import FileTransfer, Staging, StoredFiles
+from taskd.files.tar import Header
+from taskd.files.writing import OnBytes, make_durable, replace_file
+from taskd.protocol.messages import AttemptOrigin
+from taskd.worker.supervisor.shim.task_files import AttemptDirectory
+from taskd.worker.supervisor.workdirs import remove_contents
+
+NAMED_MAX = 3
+TOPS_MAX = 32
+
+
+class ResumedDirectory:
+    """The directory of one attempt. Methods raise OSError, TaskdError, and what `on_bytes` raises."""
+
+    def __init__(
+        self, directory: AttemptDirectory, transfer: FileTransfer, stored: StoredFiles, fence: str, on_bytes: OnBytes
+    ) -> None:
+        assert transfer.resume is not None
+        self._plan: ResumePlan = transfer.resume
+        self._directory = directory
+        self._transfer = transfer
+        self._stored = stored
+        self._on_bytes = on_bytes
+        self._remarks: list[str] = []
+        self._patterns = [from_root(transfer.directory, pattern) for pattern in with_plain_parents(transfer.fetch)]
+        self.index = CopyIndex(fence, DirectoryHistory(), {}, {})
+        if stored.copy:
+            self.index = decode_index(_read_whole(stored.copy[0]))
+            self.index.fence = fence
+        if self._plan.directory:
+            self._load_history()
+        self.former_paths = FormerPaths(directory.top, self.index.history.tops[-TOPS_MAX:])
+
+    def fill(self, staging: Staging) -> None:
+        """Restore the state of earlier attempts if necessary, merge the sent files into it, and save the history.
+
+        The plan's kind says where that state is: in a "copy" to restore, already in the directory, or nowhere, if the
+        task starts from the "beginning".
+
+        The sent files are first unpacked elsewhere, because the task may have its own versions of them. Afterwards
+        `staging` knows which files are still as they were sent.
+        """
+        top = self._directory.top
+        history = self.index.history
+        unpacked = f"{self._directory.path}/sent"
+        os.makedirs(f"{unpacked}/{WORK}", 0o700)
+        with staging.redirected_to(f"{unpacked}/{WORK}"):
+            staging.unpack_sent(self._stored)
+        sent = SentFiles(top, unpacked, history, self._on_bytes)
+        if self._plan.kind == "copy":
+            self._restore_copy(staging, sent)
+        if self.is_replaced:  # A link is in place of the private directory, and may lead to another attempt's files.
+            raise ProtocolError("its directory is a link")
+        if self._plan.kind == "beginning":
+            sent.move_all()
+        else:
+            sent.overlay(is_result=lambda name: matches(_in_work(name), self._patterns))
+        remove_contents(unpacked)
+        os.makedirs(f"{self._directory.work}/{self._transfer.directory}", exist_ok=True)
+        # These names are relative to the top, so a name without a slash is not inside the private directory.
+        staging.set_sent([_in_work(name) for name in sent.unchanged() if b"/" in name])
+        history.tops = list(dict.fromkeys([*history.tops, os.fsencode(top)]))[-TOPS_MAX:]
+        make_durable([f"{top}/{os.fsdecode(name)}" for name in sent.updated])  # The history says that they are there.
+        self._record_data_versions()
+        self._save_history()
+        if sent.updated:
+            self._remarks.append(f"Your changes apply to {_listed(sent.updated)}")
+        if sent.declined:
+            self._remarks.append(f"The task keeps its own {_listed(sent.declined)}")
+
+    def data_times_ns(self) -> dict[str, int]:
+        """The modification time for each link to data, and for the directories behind it. Call this after `fill`.
+
+        Each worker recreates them. If they got a new time, `make` would rebuild everything that depends on them.
+        """
+        return {link: version.laid_ns for link, version in self.index.history.data.items()}
+
+    def installed(self, known: Mapping[str, State]) -> dict[bytes, State]:
+        """The state of each link to data and each file that the installation has made, by its name below the top.
+
+        `known` is `KnownFiles.sent`, which has the installed files as well as those that the user has sent.
+        """
+        found = {}
+        for name in (*known, *self._transfer.data):
+            whole_name = os.fsencode(f"{WORK}/{name}")
+            if whole_name in self.index.history.sent:
+                continue
+            with contextlib.suppress(FileNotFoundError):
+                status = os.lstat(f"{self._directory.work}/{name}")
+                is_data = name in self._transfer.data and stat.S_ISLNK(status.st_mode)
+                if is_data or (stat.S_ISREG(status.st_mode) and state_of(status) == known.get(name)):
+                    found[whole_name] = state_of(status)
+        return found
+
+    def origin(self) -> AttemptOrigin:
+        """Describe for the user from which state the attempt starts. Call this after the former paths are linked."""
+        remarks = list(self._remarks)
+        for path in self.former_paths.paths[-1:]:  # only the latest, if there is any
+            fate = "leads there" if self.former_paths.leads_here(path) else "cannot be used"
+            remarks.append(f"On this worker its directory is {self._directory.work}, and the old path {fate}")
+        plan = self._plan
+        index = plan.index if plan.kind == "copy" else ""
+        return AttemptOrigin(plan.kind, index, ". ".join([plan.text, *remarks]), plan.uncopied_s).bounded()
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a later attempt on another worker of this machine has taken the path: see FormerPaths."""
+        return os.path.islink(self._directory.work)
+
+    def _restore_copy(self, staging: Staging, sent: SentFiles) -> None:
+        """Replace the empty private directory with the state in the copy of an earlier attempt."""
+        staging.require_bytes(restored_bytes(self.index))
+        os.rmdir(self._directory.work)
+        pack_descriptors = self._stored.copy[1:]  # The first descriptor is the index.
+        packs_by_name = dict(zip(self._plan.packs, pack_descriptors, strict=True))
+        restore(self._directory.top, self.index, packs_by_name, sent, self._on_bytes)
+
+    def _record_data_versions(self) -> None:
+        """Note the present time in the history for all data that is new or has changed."""
+        versions = self.index.history.data
+        for link, parts in self._stored.data.items():
+            if link not in versions or versions[link].parts != list(parts):
+                versions[link] = DataVersion(list(parts), time.time_ns())
+
+    def _save_history(self) -> None:
+        """Write the history into the top, for an attempt that continues there."""
+        path = f"{self._directory.top}/{HISTORY}"
+        replace_file(path, Header(HISTORY, 0o600), [msgspec.msgpack.encode(self.index.history)])
+        make_durable([path])
+
+    def _load_history(self) -> None:
+        """Read the history that an earlier attempt saved in the top.
+
+        If that fails, the history of the copy stays in use.
+        """
+        path = f"{self._directory.top}/{HISTORY}"
+        with contextlib.suppress(OSError, ValueError, ProtocolError), open(os.open(path, OPEN_REGULAR), "rb") as file:
+            self.index.history = msgspec.msgpack.decode(_read_whole(file.fileno()), type=DirectoryHistory)
+
+
+def _read_whole(descriptor: int) -> bytes:
+    size_bytes = os.fstat(descriptor).st_size
+    if size_bytes > INDEX_BYTES_MAX:
+        raise ProtocolError("the list of the files in its copy is too large")
+    return os.pread(descriptor, size_bytes, 0)
+
+
+def _in_work(name: bytes) -> str:
+    """Convert a name relative to the top into one relative to the private directory."""
+    return os.fsdecode(name).removeprefix(f"{WORK}/")
+
+
+def _listed(names: Sequence[bytes]) -> str:
+    return short_list(sorted(encodable(_in_work(name)) for name in names), NAMED_MAX)

@@ -1,0 +1,279 @@
+"""The streams into one attempt, in its shim: accepts them, and starts what each client asks for."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import termios
+import time
+from collections.abc import Callable, Sequence
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+from taskd.util.ipc.frames import close_all
+from taskd.util.ipc.stream_frames import LOOPBACK, TASK_TERMINAL, FrameKind, StreamEnd, request_head, reset_at_close
+from taskd.util.system import programs
+from taskd.worker.supervisor.messages import EnterProcess
+from taskd.worker.supervisor.shim.command import SETUP_FAILED_STATUS, NotStarted
+from taskd.worker.supervisor.shim.session import AttemptSession
+
+SESSIONS_MAX = 200  # Each has up to four descriptors, and a shim has 1024.
+OPEN_TIMEOUT_S = 30.0
+PORT_TIMEOUT_S = 0.1  # On loopback, a connection takes longer only if the program accepts none.
+_LISTEN = b"0A"  # the state of a listening socket in /proc/net/tcp
+IUTF8 = 0o40000  # The terminal erases whole characters of UTF-8. The module termios lacks this flag.
+
+StartCommand = Callable[[Sequence[str], dict[str, str], Sequence[int]], int]
+"""Starts a further process of the attempt, with more variables and with its descriptors. Raises NotStarted."""
+
+
+class OpenRequest(Struct, frozen=True):
+    """The content of the frame OPEN.
+
+    Attributes:
+        kind: "terminal" starts `argv` on a new terminal with this `name`, unless there is one. "attach" needs a
+            terminal that is there. "process" starts `argv` with pipes. "port" connects to the port of the task, and
+            "describe" only asks for that port, which is 0 until a program listens on it.
+        argv: Empty for a shell.
+        term: The variable TERM of the client.
+        port: Another port than the one that the task was given.
+    """
+
+    kind: Literal["terminal", "attach", "process", "port", "describe"]
+    name: str = ""
+    argv: tuple[str, ...] = ()
+    term: str = ""
+    rows: int = 24
+    columns: int = 80
+    port: Annotated[int, Meta(ge=0, le=65535)] = 0
+
+
+_decode_request = msgspec.json.Decoder(OpenRequest).decode
+
+
+class Sessions:
+    """All sessions of one attempt.
+
+    Attributes:
+        port: The port of the task; 0 if it has none.
+        start_command: Set once the task's command has started.
+        task_terminal: The end of the task's own terminal for its command, and its TERM, once a client has attached.
+    """
+
+    def __init__(self, *, has_terminal: bool) -> None:
+        self.port = 0
+        self.start_command: StartCommand | None = None
+        self.task_terminal: tuple[int, str] | None = None
+        self._awaits_terminal = has_terminal
+        self._handshake_deadlines: dict[StreamEnd, float] = {}  # the streams without a session, each with its deadline
+        self._sessions: list[AttemptSession] = []
+        self._terminals: dict[str, AttemptSession] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._handshake_deadlines or self._sessions)
+
+    @property
+    def are_open(self) -> bool:
+        return bool(self._sessions)
+
+    def connect(self, message: EnterProcess) -> None:
+        """Connect to a client's stream, which then has OPEN_TIMEOUT_S to send its request.
+
+        Nothing happens after an error, or if too many streams are waiting. The client then tries again.
+        """
+        if len(self._handshake_deadlines) < SESSIONS_MAX // 4:
+            with contextlib.suppress(OSError):
+                stream = StreamEnd(message.socket, request_head(message.stream, "task", message.key))
+                self._handshake_deadlines[stream] = time.monotonic() + OPEN_TIMEOUT_S
+
+    def choose_port(self) -> None:
+        """Find a free port. Raises OSError."""
+        with socket.socket() as probe:
+            probe.bind((LOOPBACK, 0))
+            self.port = probe.getsockname()[1]
+
+    def descriptors(self) -> tuple[list[int], list[int]]:
+        """The descriptors for which `advance` waits: to read, and to write."""
+        readers = [stream.fileno() for stream in self._handshake_deadlines]
+        writers: list[int] = []
+        for session in self._sessions:
+            session.add_descriptors(readers, writers)
+        return readers, writers
+
+    def advance(self) -> None:
+        """Answer new clients, drop those that are overdue, and move the data of all sessions, without blocking.
+
+        Call this after each wait, and at least once a second.
+        """
+        for stream, deadline in list(self._handshake_deadlines.items()):
+            frames = stream.receive()
+            if frames and not stream.is_closed:
+                kind, payload = frames[0]
+                if kind == FrameKind.OPEN:
+                    self._answer(stream, payload)
+                    continue
+            if stream.is_closed or time.monotonic() > deadline:
+                del self._handshake_deadlines[stream]
+                stream.close()
+        for session in self._sessions:
+            session.advance()
+        self._forget_ended()
+
+    def on_task_started(self, pid: int) -> None:
+        """Hand the task's terminal over to its command: close the shim's copy, and tie the session to this process."""
+        if self.task_terminal is not None:
+            os.close(self.task_terminal[0])
+            self.task_terminal = None
+            if TASK_TERMINAL in self._terminals:
+                self._terminals[TASK_TERMINAL].pid = pid
+
+    def on_child_ended(self, pid: int, status: int) -> None:
+        for session in self._sessions:
+            if session.pid == pid and session.status is None:
+                session.status = status
+
+    def on_task_ended(self) -> None:
+        """Kill the processes that clients have started. The sessions continue until their last output is sent."""
+        self.start_command = None
+        for session in self._sessions:
+            if session is not self._terminals.get(TASK_TERMINAL):
+                session.interrupt("the task has ended")
+        self._forget_ended()
+
+    def close(self) -> None:
+        for stream in self._handshake_deadlines:
+            stream.close()
+        for session in self._sessions:
+            session.refuse("the task has ended")
+            session.close()
+        self.on_task_started(pid=0)  # Closes the task's terminal if no command has taken it.
+
+    def _forget_ended(self) -> None:
+        if any(session.is_over for session in self._sessions):
+            self._sessions = [session for session in self._sessions if not session.is_over]
+            self._terminals = {name: session for name, session in self._terminals.items() if not session.is_over}
+
+    # -- Opening -------------------------------------------------------------------------------------------------------
+
+    def _answer(self, stream: StreamEnd, content: bytes) -> None:
+        """Answer a client's OPEN frame with OPENED or REFUSED, and attach its stream to the requested session.
+
+        A stream without a session stays in `_handshake_deadlines`, until the client has read the answer and closed it.
+        """
+        try:
+            request = _decode_request(content)
+            session = self._open(request)
+            port = request.port or self.port
+            is_described = session is None and port and _is_listening(port)
+        except NotStarted as problem:
+            stream.send_json(FrameKind.REFUSED, message=problem.error.message, exit_code=problem.status)
+        except (OSError, ValueError, RecursionError) as error:
+            message = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+            stream.send_json(FrameKind.REFUSED, message=message, exit_code=SETUP_FAILED_STATUS)
+        else:
+            stream.send_json(FrameKind.OPENED, port=port if is_described else 0)
+            if session is not None:
+                del self._handshake_deadlines[stream]
+                session.attach(stream)
+
+    def _open(self, request: OpenRequest) -> AttemptSession | None:
+        """Find or create the session for a request; None for "describe". Raises NotStarted, OSError, ValueError."""
+        if request.kind == "describe":
+            return None
+        if request.kind in ("terminal", "attach") and request.name in self._terminals:
+            session = self._terminals[request.name]
+        elif request.kind == "attach":
+            raise ValueError("the terminal has ended")
+        elif len(self._sessions) >= SESSIONS_MAX:
+            raise ValueError(f"the task already has {SESSIONS_MAX} connections")
+        else:
+            openers = {"terminal": self._open_terminal, "process": self._open_process, "port": self._open_port}
+            session = openers[request.kind](request)
+            self._sessions.append(session)
+        if session.is_terminal:
+            session.resize(request.rows, request.columns)
+        return session
+
+    def _open_terminal(self, request: OpenRequest) -> AttemptSession:
+        """Create a pseudo-terminal, and start the requested program on it.
+
+        The task's own terminal waits for its command.
+        """
+        if request.name == TASK_TERMINAL and not self._awaits_terminal:
+            raise ValueError("the task has no terminal")
+        shim_end, program_end = os.openpty()
+        session = AttemptSession(shim_end, {shim_end: FrameKind.DATA})
+        session.resize(request.rows, request.columns)
+        attributes = termios.tcgetattr(program_end)
+        attributes[0] |= IUTF8
+        termios.tcsetattr(program_end, termios.TCSANOW, attributes)
+        if request.name == TASK_TERMINAL:
+            self._awaits_terminal = False
+            self.task_terminal = program_end, request.term
+        else:
+            self._start(session, request, [program_end] * 3)
+        self._terminals[request.name] = session
+        return session
+
+    def _open_process(self, request: OpenRequest) -> AttemptSession:
+        stdin, stdout, stderr = (os.pipe() for _ in range(3))
+        session = AttemptSession(stdin[1], {stdout[0]: FrameKind.DATA, stderr[0]: FrameKind.STDERR})
+        self._start(session, request, [stdin[0], stdout[1], stderr[1]])
+        return session
+
+    def _open_port(self, request: OpenRequest) -> AttemptSession:
+        """Connect to a local port for the client. Raises ValueError unless the listener is the task's user or root."""
+        port = request.port or self.port
+        if not (port and _is_listening(port)):
+            raise ValueError("no program of the task's user is listening, or another user has the same port")
+        connection = socket.socket()
+        try:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            reset_at_close(connection, is_wanted=True)
+            connection.settimeout(PORT_TIMEOUT_S)
+            connection.connect((LOOPBACK, port))
+            # Another user may have listened for only a moment since the check above.
+            if not _users_at(port, connection.getsockname()[1]) <= {0, os.geteuid()}:
+                raise ValueError("another user has taken the port of the task")
+        except (OSError, ValueError):
+            connection.close()
+            raise
+        return AttemptSession(connection.fileno(), {connection.fileno(): FrameKind.DATA}, connection)
+
+    def _start(self, session: AttemptSession, request: OpenRequest, files: list[int]) -> None:
+        """Start the process of a session with these descriptors, and close them here."""
+        try:
+            if self.start_command is None:
+                raise ValueError("the task's command is not running: its files or packages may still be on their way")
+            shell = "bash" if programs.find_program("bash", os.defpath) else programs.SHELL
+            session.pid = self.start_command(
+                request.argv or [shell], {"TERM": request.term} if request.term else {}, files
+            )
+        except (NotStarted, ValueError):
+            session.close()
+            raise
+        finally:
+            close_all(set(files))
+
+
+def _is_listening(port: int) -> bool:
+    """Whether only this user or root listens. Another user may have taken the port on another address, and must not get
+    the client's data."""
+    users = _users_at(port)
+    return bool(users) and users <= {0, os.geteuid()}
+
+
+def _users_at(port: int, from_port: int | None = None) -> set[int]:
+    """The users who listen on this port, on any address, or who have a connection to it from `from_port`."""
+    local_end = b":%04X" % port
+    remote_end = None if from_port is None else b":%04X" % from_port
+    users = set()
+    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with contextlib.suppress(FileNotFoundError), open(table, "rb") as lines:  # A machine may have no IPv6.
+            for _, local, remote, state, _, _, _, user, *_ in map(bytes.split, lines):
+                if local.endswith(local_end) and (state == _LISTEN or remote[-5:] == remote_end):
+                    users.add(int(user))
+    return users

@@ -1,0 +1,201 @@
+"""Sets up what a task takes from the worker's cache: unpacked data, and the Python environment of its project.
+
+This runs in the shim, as the user of the task, before the command starts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import PurePath
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import ProjectSpec
+from taskd.errors import FilesDamaged, InvalidRequest
+from taskd.files import environment_archive
+from taskd.files.staging import FileTransfer, Staging, StoredFiles
+from taskd.util.system.programs import find_pythons
+from taskd.worker.supervisor.messages import CacheKey
+from taskd.worker.supervisor.shim import cached_directory, checked_copy, data_copy
+from taskd.worker.supervisor.shim.installer import Installer, SetupHost, UvPlaces, not_built
+from taskd.worker.supervisor.shim.python_environment import PythonEnvironment
+from taskd.worker.supervisor.shim.task_files import AttemptDirectory
+from taskd.worker.supervisor.shim_messages import Assign, SetupStep
+
+DOWNLOADS = CacheKey("downloads")  # uv's own cache. With it, a new environment downloads only the changed packages.
+# With these variables, a project does not see what somebody has installed into the home directory on the worker.
+WITHOUT_USER_PACKAGES = {
+    "PYTHONNOUSERSITE": "1",
+    "R_LIBS_USER": "NULL",
+    # R's files in the home directory often add libraries. Relative names leave only the files of the project.
+    "R_ENVIRON_USER": ".Renviron",
+    "R_PROFILE_USER": ".Rprofile",
+}
+
+
+def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> dict[CacheKey, dict[str, int]]:
+    """The cached directories that a task needs, each with the sizes of the archives to be unpacked there.
+
+    This is the value of `StartProcess.cached`. `stored` are the task's open files. Raises OSError.
+    """
+    files = StoredFiles.of(transfer, stored)
+    data = list(files.data.values())
+    wanted: dict[CacheKey, dict[str, int]] = {}
+    if transfer.project is not None and files.environment is not None:
+        data.append({transfer.project.environment: files.environment})
+        wanted = {_environment_key(transfer.data, transfer.project): {}, DOWNLOADS: {}}
+    return wanted | {_data_key(parts): _sizes_of(parts) for parts in data}
+
+
+def needed_keys(data: Mapping[str, tuple[str, ...]], project: ProjectSpec | None) -> tuple[CacheKey, ...]:
+    """The keys of `cache_keys`, for a task whose files are not open yet. `data` is `FilesSpec.data_parts`."""
+    keys = [_data_key(dict.fromkeys(parts)) for parts in data.values()]
+    if project is not None and project.environment:
+        keys += [_data_key([project.environment]), _environment_key(data, project), DOWNLOADS]
+    return tuple(keys)
+
+
+def _sizes_of(parts: Mapping[str, int]) -> dict[str, int]:
+    return {name: os.fstat(descriptor).st_size for name, descriptor in parts.items()}
+
+
+def _data_key(parts: Iterable[str]) -> CacheKey:
+    return CacheKey("data", " ".join(parts))
+
+
+def _environment_key(data: Mapping[str, tuple[str, ...]], project: ProjectSpec) -> CacheKey:
+    """The cache key of a project's environments, made of everything that decides which packages they have.
+
+    The versions of local packages are left out, because they can change with each commit.
+    """
+    wheelhouse = data.get(project.wheelhouse, ())
+    paths = [package.path for package in project.local_packages]
+    return CacheKey("environment", ascii((project.environment, wheelhouse, project.pythons, paths)))
+
+
+class TaskSetup:
+    """The setup of one attempt. Methods raise OSError, TaskdError, NotStarted, and what the host raises.
+
+    Args:
+        directory: The attempt's directory, which already has the task's files.
+        worker_variables: The variables that the worker gives to every task.
+        task_variables: The variables of this task.
+    """
+
+    def __init__(
+        self,
+        host: SetupHost,
+        assignment: Assign,
+        transfer: FileTransfer,
+        staging: Staging,
+        *,
+        directory: AttemptDirectory,
+        worker_variables: Mapping[str, str],
+        task_variables: Mapping[str, str],
+    ) -> None:
+        self._host = host
+        self._assignment = assignment
+        self._transfer = transfer
+        self._staging = staging
+        self._directory = directory
+        self._worker_path = worker_variables.get("PATH", os.defpath)
+        self._variables = {**worker_variables, **task_variables}
+        self._own_variables = task_variables.keys() - {"PATH", "VIRTUAL_ENV", "CONDA_PREFIX"}
+
+    def run(self, stored: StoredFiles, data_times_ns: Mapping[str, int]) -> dict[str, str]:
+        """Link the data and provide the environment. Returns the variables that activate the environment.
+
+        `data_times_ns` is the result of `ResumedDirectory.data_times_ns`, or empty for a task without `resume`.
+        """
+        self._link_data(stored, data_times_ns)
+        project = self._transfer.project
+        if project is None or stored.environment is None:
+            return {}
+        with self._staging.changes_as_sent() if project.local_packages else contextlib.nullcontext():
+            activation = self._provide_environment(project, stored.environment)
+        # As after `conda activate` by hand, the variables of the command come last.
+        return {name: value for name, value in activation.items() if name not in self._own_variables}
+
+    def _link_data(self, stored: StoredFiles, data_times_ns: Mapping[str, int]) -> None:
+        """Unpack each data set into the cache if necessary, and link it into the task's directory.
+
+        With `resume`, the links lead through a view, whose path is the same in each attempt.
+        """
+        plan = self._transfer.resume
+        may_have_old_links = self._assignment.start.reuses_directory or (plan is not None and plan.kind == "copy")
+        project = self._transfer.project
+        wheelhouse = project.wheelhouse if project is not None else ""
+        view = f"{self._assignment.data_view}/files"
+        links_in_view = stored.data.keys() - {wheelhouse} if self._assignment.data_view else set()
+        for link, parts in stored.data.items():
+            name = os.path.basename(link)
+            path = f"{self._ensure_unpacked(link, parts)}/{name}"
+            if not os.path.lexists(path):
+                raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
+            modified_ns = data_times_ns.get(link)
+            if link in links_in_view:
+                path = self._add_to_view(view, link, path, modified_ns)
+            self._staging.link_data(link, path, modified_ns, is_again=may_have_old_links)
+        for parent in {parent for link in links_in_view for parent in PurePath(link).parents}:
+            os.chmod(f"{view}/{parent}", 0o500)  # What a program wrote there would be lost.
+
+    def _add_to_view(self, view: str, link: str, unpacked: str, modified_ns: int | None) -> str:
+        """Hard-link unpacked data into `view`, and return its path there.
+
+        Unlike a path in the cache, this one is the same in each attempt with `resume`: see `WorkerCache.make_view`.
+        """
+        self._host.report_step(SetupStep("unpacking", f"links the files of {link}"))
+        path = f"{view}/{link}"
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        self._staging.link_tree(unpacked, path, modified_ns)
+        return path
+
+    def _ensure_unpacked(self, what: str, parts: dict[str, int]) -> str:
+        """Unpack these archives into the cache unless they are there, and return the directory with their files.
+
+        The directory stays until the attempt has ended. `what` names the data in messages.
+        """
+        cached_path = self._assignment.cached[_data_key(parts)]
+        try:
+            copy = checked_copy.open_if_recent(cached_path) or self._check_or_unpack(cached_path, what, parts)
+        except FileNotFoundError:
+            raise FilesDamaged(f"the data {what!r} was removed from the cache while it was being unpacked") from None
+        self._host.close_at_end(copy.lock)
+        return copy.path
+
+    def _check_or_unpack(self, cached_path: str, what: str, parts: dict[str, int]) -> checked_copy.Copy:
+        """Verify the cached copy of these archives, and unpack them if it is missing or changed.
+
+        Only one task does this at a time. Waiting for the lock does not count as progress.
+        """
+        step = SetupStep("unpacking", f"unpacks {what}")
+        others = {part: other for part, other in self._assignment.unpacked_parts.items() if part in parts}
+
+        def make(path: str) -> checked_copy.Description:
+            self._host.report_step(step)
+            description = data_copy.CopyMaker(cached_path, parts, self._staging).make(path, others)
+            self._host.report_step(replace(step, text=f"{step.text}: writes to the disk", activity="disk"))
+            return description
+
+        self._host.report_step(replace(step, text=f"{step.text} for another task first", activity="none"))
+        with cached_directory.locked(cached_path, self._host.pause):
+            self._host.report_step(replace(step, text="checks its files in the cache"))
+            return checked_copy.open_or_make(cached_path, make)
+
+    def _provide_environment(self, project: ProjectSpec, archive: int) -> dict[str, str]:
+        """Provide the environment, and return the variables that activate it."""
+        unpacked = self._ensure_unpacked("its list of packages", {project.environment: archive})
+        package_list = f"{unpacked}/{environment_archive.TOP}"
+        if not os.path.exists(f"{package_list}/{environment_archive.PACKAGES}"):
+            raise not_built(
+                f"the archive of its environment lacks {environment_archive.TOP}/{environment_archive.PACKAGES}"
+            )
+        cached = self._assignment.cached
+        cached_path = cached[_environment_key(self._transfer.data, project)]
+        places = UvPlaces(self._assignment.uv, cached_path, cached[DOWNLOADS], self._directory, project.list_directory)
+        variables = {**self._variables, environment_archive.TOP_VARIABLE: package_list}
+        installer = Installer(self._host, places, variables, is_offline=bool(project.wheelhouse))
+        environment = PythonEnvironment(self._host, installer, project, find_pythons(self._worker_path), package_list)
+        return environment.provide(self._variables.get("PATH", os.defpath))

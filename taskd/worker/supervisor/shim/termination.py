@@ -1,0 +1,234 @@
+"""Stops a command as `kill PID` stops its program by hand: the program saves its work while its helpers still run.
+
+A command may be a script, a pipeline or a wrapper, so the program is not known. It is taken to be each topmost process
+that catches TERM and is not a shell. See docs/decisions/0117-term-goes-to-the-program.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+import signal
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
+
+from taskd.worker.supervisor import process_tree
+from taskd.worker.supervisor.shim import apptainer
+
+POLL_S = 0.05  # Only a parent is told when a process ends.
+DRAIN_S = 1.0  # After the end of a program, `tee` or `gzip` gets this time to read the rest of its pipe.
+_SHELLS = re.compile(r"((a|ba|da|k|mk|z|c|tc|bsd-c|fi|ya|po)?sh|busybox)(-static|[-.\d]*)")
+# These catch TERM only to clean up, and die of it.
+_FILTERS = frozenset({"gzip", "pigz", "bzip2", "xz", "zstd", "sort", "pv"})
+# These would pass TERM on to all helpers of their program too. They end with it anyway. The last two are torchrun.
+_GROUP_LAUNCHERS = frozenset({"timeout", "script", "torchrun", "pt_elastic"})
+
+
+class LivingProcess(NamedTuple):
+    """A living process of a task."""
+
+    parent: int
+    group: int  # its process group
+    program: str  # the name of its executable file
+    name: str  # as `ps` shows it
+    has_handler: bool  # for TERM
+    is_runtime: bool  # of a container
+
+    @property
+    def catches_term(self) -> bool:
+        """Whether the process may save its work on TERM: it has a handler, and is not a known filter or launcher."""
+        return self.has_handler and self.name not in _FILTERS | _GROUP_LAUNCHERS
+
+    @property
+    def is_shell(self) -> bool:
+        return _SHELLS.fullmatch(self.program) is not None
+
+
+class _TermRound(NamedTuple):
+    """The process ids for one round of signals."""
+
+    programs: set[int]  # the topmost processes that catch TERM, are not shells, and have not had it yet
+    targets: set[int]  # These get TERM now.
+    awaited: set[int]  # The next round follows when these have ended.
+    held: set[int]  # These get TERM in a later round, because their end would remove a container.
+    runtime: set[int]  # These keep containers running.
+
+
+class Termination:
+    """Sends TERM once to each descendant of this process, in rounds.
+
+    Args:
+        hangs_up: Whether HUP follows when no program is waited for. An interactive shell ignores TERM.
+    """
+
+    def __init__(self, *, hangs_up: bool) -> None:
+        self.due_at = math.inf  # monotonic; when `advance` has to be called again
+        self._hangs_up = hangs_up
+        self._first_processes: set[int] = set()
+        self._signalled: set[int] = set()
+        self._awaited: set[int] = set()
+
+    def begin(self, now: float) -> None:
+        """Send the first round."""
+        processes = _living_processes()
+        self._first_processes = set(processes)
+        self._send_round(processes, now)
+
+    def advance(self, now: float) -> None:
+        """Send the next round, a moment after the processes of the last one have ended."""
+        if self._awaited:
+            self._awaited = set(filter(process_tree.is_running, self._awaited))
+            self.due_at = now + (POLL_S if self._awaited else DRAIN_S)
+        else:
+            self._send_round(_living_processes(), now)
+
+    def _send_round(self, processes: Mapping[int, LivingProcess], now: float) -> None:
+        """Send TERM to the next set of processes, and note which must end before the following round."""
+        plan = _plan_round(processes, self._without_signal(processes))
+        self._signalled |= plan.targets
+        self._awaited = plan.awaited
+        self.due_at = now + POLL_S if plan.awaited else math.inf
+        _send_term(plan, processes)
+        if self._hangs_up and not plan.programs:
+            process_tree.signal_groups(processes, signal.SIGHUP)
+
+    def _without_signal(self, processes: Mapping[int, LivingProcess]) -> set[int]:
+        """The processes that still have to get TERM. Those that a handler of TERM has started do not."""
+        spared = set(self._signalled)
+        for pid, process in processes.items():
+            if pid not in self._first_processes and process.parent in spared:
+                spared.add(pid)
+        return processes.keys() - spared
+
+
+def _living_processes() -> dict[int, LivingProcess]:
+    """All descendants of this process except zombies, by process id. Parents come first."""
+    return {
+        pid: LivingProcess(
+            parent=process_tree.parent_of(pid),
+            group=process_tree.group_of(pid),
+            program=process_tree.program_of(pid),
+            name=process_tree.name_of(pid),
+            has_handler=process_tree.catches(pid, signal.SIGTERM),
+            is_runtime=apptainer.is_runtime(pid),
+        )
+        for pid in process_tree.descendants()
+        if process_tree.is_running(pid)
+    }
+
+
+def _plan_round(processes: Mapping[int, LivingProcess], without_signal: set[int]) -> _TermRound:
+    """Choose the targets of TERM: the programs with their ancestors, or nearly all processes if no program is left."""
+    runtime = _container_runtime(processes)
+    waiting = without_signal - runtime
+    catchers = {pid for pid, process in processes.items() if process.catches_term} - runtime
+    programs = _topmost_programs(waiting, processes)
+    launchers = {pid for pid in waiting if processes[pid].name in _GROUP_LAUNCHERS}
+    if programs:
+        ancestors = _all_ancestors(programs, processes)
+        targets = (waiting - launchers) & (programs | ancestors)
+        awaited = programs
+    else:
+        # A shell runs its trap only after its current command has ended, so that command needs TERM too. Only the
+        # readers of the shell's output, such as `tee`, are spared until the trap has run.
+        targets = waiting - _readers_of(catchers, waiting - catchers)
+        awaited = catchers if targets != waiting else set()
+
+    # A container is removed when its first process ends. So that process waits while a program below it saves.
+    first_of = _first_processes_above(programs or catchers, runtime, processes)
+    held = set(first_of.values())
+    if held and not programs:
+        awaited = first_of.keys() - held  # A shell outside the container would wait for the held process.
+    held |= _parents_of_groups(held, processes) - runtime
+    targets -= held
+    targets -= launchers & _all_ancestors(runtime, processes)  # They would pass TERM on to the image's server.
+    return _TermRound(programs, targets, awaited, held, runtime)
+
+
+def _send_term(plan: _TermRound, processes: Mapping[int, LivingProcess]) -> None:
+    """Stop the held shells, send TERM to the targets, and let all other stopped processes continue."""
+    # A shell would go on to its next command. Any other parent may have to read the program's output, or answer it.
+    stopped = {pid for pid in plan.held if processes[pid].is_shell}
+    _signal_each(stopped, signal.SIGSTOP)
+    if not plan.programs and len(plan.targets) == len(processes):
+        process_tree.signal_groups(processes, signal.SIGTERM)
+    else:
+        # Parents come first, so that no script goes on to its next command.
+        _signal_each([pid for pid in processes if pid in plan.targets], signal.SIGTERM)
+    # A stopped process would not handle TERM.
+    if plan.held:
+        _signal_each(processes.keys() - stopped - plan.runtime, signal.SIGCONT)  # The runtime would pass CONT on.
+    else:
+        process_tree.signal_groups(processes, signal.SIGCONT)
+
+
+def _signal_each(pids: Collection[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
+
+
+def _container_runtime(processes: Mapping[int, LivingProcess]) -> set[int]:
+    """The processes that keep containers running. They need no TERM, because they end with the container's processes.
+
+    The runtime of a container that is still starting is not included.
+    """
+    runtimes = {pid for pid, process in processes.items() if process.is_runtime}
+    servers = {pid for pid, process in processes.items() if process.name in apptainer.IMAGE_SERVERS}
+    others = processes.keys() - runtimes - servers
+    in_use = runtimes & _all_ancestors(others, processes)
+    return in_use | {pid for pid in servers if processes[pid].parent in in_use}
+
+
+def _first_processes_above(pids: set[int], runtime: set[int], processes: Mapping[int, LivingProcess]) -> dict[int, int]:
+    """For each of these processes that is below the first process of a container: that first process."""
+    first_of = {}
+    for pid in pids:
+        for ancestor in _ancestors(pid, processes):
+            if ancestor not in runtime and processes[ancestor].parent in runtime:
+                first_of[pid] = ancestor
+    return first_of
+
+
+def _parents_of_groups(pids: set[int], processes: Mapping[int, LivingProcess]) -> set[int]:
+    """The ancestors whose end would orphan a process group above these processes, such as the group of `timeout`.
+
+    The kernel sends HUP to all members of an orphaned group if one of them is stopped.
+    """
+    parents = set()
+    for pid in _all_ancestors(pids, processes):
+        child = processes[pid]
+        if child.parent in processes and processes[child.parent].group != child.group:
+            parents.add(child.parent)
+    return parents
+
+
+def _topmost_programs(pids: Collection[int], processes: Mapping[int, LivingProcess]) -> set[int]:
+    """Those of `pids` that catch TERM, are not shells, and have no such process among their ancestors.
+
+    Of several programs in one pipeline, only the first counts. If their pipes form a cycle, all count.
+    """
+    programs = {pid for pid in pids if processes[pid].catches_term and not processes[pid].is_shell}
+    topmost = {pid for pid in programs if programs.isdisjoint(_ancestors(pid, processes))}
+    return topmost - _readers_of(topmost, set(pids)) or topmost
+
+
+def _ancestors(pid: int, processes: Mapping[int, LivingProcess]) -> Iterator[int]:
+    while (pid := processes[pid].parent) in processes:
+        yield pid
+
+
+def _all_ancestors(pids: set[int], processes: Mapping[int, LivingProcess]) -> set[int]:
+    return {ancestor for pid in pids for ancestor in _ancestors(pid, processes)}
+
+
+def _readers_of(writers: Collection[int], others: set[int]) -> set[int]:
+    """Those of `others` that read the stdout or stderr of the writers, directly or further down a pipeline."""
+    readers: set[int] = set()
+    while writers:
+        pipes = {process_tree.pipe_of(pid, descriptor) for pid in writers for descriptor in (1, 2)} - {""}
+        writers = {pid for pid in others - readers if process_tree.pipe_of(pid, 0) in pipes}
+        readers.update(writers)
+    return readers

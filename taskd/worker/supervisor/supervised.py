@@ -1,0 +1,626 @@
+"""One attempt, or one process for handlers or functions, as the supervisor sees it: from the request to start it until
+its end is known.
+
+The shim does the work. This side has what needs root (the control group), and steps in if the shim fails.
+
+A process goes through *setup* (the shim prepares files and packages), the command itself, and
+*delivery* (the shim uploads the results). A shim is *overdue* if it has not reported the end in time after a kill or a
+timeout. The terms for disk space (*room*, *short*, *crowded out*) are defined in disk_room.py.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import DIRECTORY_GONE, ErrorInfo, Outcome, Report, encode, error_info
+from taskd.files.directory_query import DirectoryId
+from taskd.files.left_files import NO_USAGE, DiskUsage
+from taskd.protocol.messages import NO_PROGRESS, AttemptProgress, CopyStatus
+from taskd.util.ipc.frames import close_all
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor import shim_messages as shim_msg
+from taskd.worker.supervisor.cache import WorkerCache
+from taskd.worker.supervisor.cgroups import Cgroups, Group
+from taskd.worker.supervisor.delivery import STALLED_S, Delivery
+from taskd.worker.supervisor.disk_room import FULL_DISK_S, DiskRoom
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
+from taskd.worker.supervisor.private_directories import PrivateDirectories, name_of
+from taskd.worker.supervisor.setup_progress import STARTING, SetupProgress
+from taskd.worker.supervisor.shim_pool import ShimHandle, ShimKey, ShimPool
+
+# A shim counts as hung, and is killed, if it has not reported the end of its command this long after the command was
+# due to be killed.
+OVERDUE_S = 5.0
+# A shim that is silent for this long is blocked, usually by a disk. It is reported and not killed, because its command
+# may have run for days.
+SILENT_S = 10.0
+BLOCKED = AttemptProgress(None, "receives no reports from the process that monitors the task", "blocked")
+WAITS_FOR_DIRECTORY = AttemptProgress(
+    None, "waits for its directory, which an earlier attempt, `taskd exec` or `taskd fetch` still uses", "starting"
+)
+WAITS_FOR_ROOM = AttemptProgress(None, "waits for room on its disk, until earlier results are uploaded", "starting")
+_DISK_ERRORS = ("DiskFull", "OutputLost")
+READER_SILENT_S = 120.0  # A shim that only reads a directory is killed after this time without progress.
+GONE = error_info(DIRECTORY_GONE, "the directory of the earlier task was removed")
+JUST_GONE = error_info(MACHINE_ERROR, "the directory in which it was to continue can no longer be used")
+OF_OTHER_USER = error_info("OtherUser", "it belongs to the system user of an earlier setting of [worker] task_user")
+CROWDED_OUT = error_info(MACHINE_ERROR, "it failed while the files of other tasks were filling the disk")
+
+
+class _CachePaths(NamedTuple):
+    """What a process gets from the worker's cache. `shim_msg.Assign` describes these paths."""
+
+    directories: dict[msg.CacheKey, str]
+    unpacked_parts: dict[str, str]
+    uv: str = ""
+    data_view: str = ""
+
+
+_NO_CACHE_PATHS = _CachePaths(directories={}, unpacked_parts={})
+
+
+class SupervisedProcess:
+    """One process of a task. `on_end` is called exactly once. The `files` are closed or passed to the shim."""
+
+    def __init__(
+        self,
+        start: msg.StartProcess,
+        files: list[int],
+        shims: ShimPool,
+        private: PrivateDirectories,
+        room: DiskRoom,
+        on_began: Callable[[msg.ProcessBegan], None],
+        on_end: Callable[[SupervisedProcess, msg.ProcessEnded], None],
+    ) -> None:
+        self.start = start
+        self.started_utc = 0.0  # 0 until the process is assigned to a shim
+        self.shim: ShimHandle | None = None
+        self._open_files = files
+        self._shims = shims
+        self._directories = private
+        self._disk_room = room
+        self._began_at = 0.0  # monotonic
+        self._free_at_start = NO_USAGE
+        self._lacks_room = False  # This and the next are from AssignmentEnded.
+        self._free_bytes_needed = 0
+        self._has_files_to_return = False
+        self._directory_name = self._find_directory()
+        self._directory_waits = 0  # how often the directory was found in use
+        self._directory_path = ""  # the path of that directory, while this process uses it
+        self._is_worth_keeping = False  # whether the command may have left something there
+        self._directory_usage: DiskUsage | None = None  # of that directory, if the shim has measured it
+        self._on_began = on_began
+        self._on_end = on_end
+        self._cgroup: Group | None = None
+        self._has_freezer = False
+        self._timeout_overdue_at = math.inf  # monotonic
+        self._kill_overdue_at = math.inf
+        self._end_requested_at = math.inf
+        self._progress: AttemptProgress | None = None  # the last that was reported
+        self._copy_status: CopyStatus | None = None  # None until a command with `resume` has started
+        self._memory_peak_bytes = 0  # the last peak that the shim has reported
+        self._last_message_at = 0.0  # when the shim last sent a message
+        self._progress_before_block = NO_PROGRESS
+        self._slot_freed_utc = 0.0  # when the command ended, if its delivery was reported. Later time is not its usage.
+        self._metrics: dict[str, float] = {}  # Each report of progress has them.
+        self._setup: SetupProgress | None = None  # None unless the shim prepares the command
+        self._delivery: Delivery | None = None
+        self._drops_files_because = ""
+        self._is_preempted = False
+        self._kill_reason: ErrorInfo | None = None  # why the supervisor has killed the process
+        self._is_ending = False  # True: the shim no longer decides the outcome.
+
+    @property
+    def lacks_directory(self) -> bool:
+        """Whether the process needs the directory of an earlier attempt, which is gone."""
+        if not self.start.reuses_directory:
+            return False
+        return self._directories.state(self._directories.find(self._directory_id(self.start.directory))) == "gone"
+
+    def _directory_id(self, fence: str) -> DirectoryId:
+        return DirectoryId(self.start.owner, self.start.origin, fence)
+
+    def _find_directory(self) -> str:
+        """The name of this process's private directory. Empty if it gets none that can be kept.
+
+        With `resume`, the directory is named after the chain of retries, so that all attempts share it.
+        """
+        if self.start.chain:
+            return name_of(self._directory_id(self.start.chain))
+        return self._directories.find(self._directory_id(self.start.directory)) if self.start.directory else ""
+
+    @property
+    def _is_resumable(self) -> bool:
+        """Whether the directory is that of a task with `resume`."""
+        return bool(self.start.chain) or self._directory_name in self._directories.holders
+
+    def waits_for_directory(self) -> bool:
+        """Whether this command cannot begin yet, because another process uses the directory of its task with `resume`.
+        If so, the wait is reported."""
+        if self._is_ending or self.lacks_directory:
+            return False
+        if not (self.start.is_command and self._is_resumable):
+            return False
+        if not self._directories.is_in_use(self._directory_name):
+            return False
+        self._directory_waits += 1
+        self._report_progress(replace(WAITS_FOR_DIRECTORY, activity=self._directory_waits))
+        return True
+
+    def waits_for_room(self) -> bool:
+        """Whether this command must wait until uploads of earlier results free disk space. If so, the wait is reported.
+
+        The report shows activity only while those uploads advance, so the worker gives the attempt back if they stall.
+        """
+        if self._is_ending or not self.start.is_command:
+            return False
+        awaited = self._disk_room.awaited_deliveries(self.start)
+        if awaited:
+            self._report_progress(replace(WAITS_FOR_ROOM, activity=sum(delivery.activity for delivery in awaited)))
+        return bool(awaited)
+
+    def renew_directory(self) -> None:
+        """Record that a command with `resume` still runs."""
+        if self._copy_status is not None and self._delivery is None:
+            self._directories.holders.renew(self._directory_name)
+
+    @property
+    def written_directories(self) -> list[str]:
+        """The paths of the directories that this process can fill."""
+        if self.shim is None or self.start.is_reader:
+            return []
+        if self._directory_path:
+            return [self.shim.directory, self._directory_path]
+        return [self.shim.directory]
+
+    def held(self) -> msg.HeldProcess:
+        """What a new worker has to know about this attempt."""
+        return msg.HeldProcess(self.start.name, self.start.note, self.started_utc)
+
+    def begin(self, key: ShimKey, cgroups: Cgroups | None, cache: WorkerCache) -> None:
+        """Prepare the private directory, the cache and the control group, and assign the process to a shim.
+
+        The process is refused if one of them is not available. Does nothing if the process has already been ended.
+        """
+        if self._is_ending:
+            return
+        if self.lacks_directory:
+            self.refuse_for_lack_of_directory()
+            return
+        if self.start.reuses_directory and not self._directories.belongs_to(self._directory_name, key.user):
+            self._refuse_directory_of_other_user()
+            return
+
+        start = self.start
+        needs_cgroup = start.limits is not None or start.chain  # With `resume`, it is frozen while a copy is made.
+        with self._abort_on_error():
+            try:
+                if self._directory_name:
+                    self._directory_path = self._directories.acquire(self._directory_name)
+                    if not start.reuses_directory:
+                        self._directories.make(self._directory_name, key.user)
+                cache_paths = self._acquire_cache_paths(key, cache) if start.cached else _NO_CACHE_PATHS
+                if cgroups is not None and needs_cgroup:
+                    self._create_cgroup(key, cgroups)
+                self.shim = self._shims.acquire(key, self)
+            except OSError as error:
+                self.refuse(error_info(MACHINE_ERROR, f"the worker cannot start it: {error}"))
+                return
+            self._assign_to(self.shim, cache_paths, cgroups)
+
+    def _refuse_directory_of_other_user(self) -> None:
+        """Refuse to start, because the directory of the earlier attempt belongs to another system user."""
+        if self.start.chain:
+            self._directories.holders.forget(self._directory_name)  # The next attempt starts from a copy.
+            self.refuse(JUST_GONE)
+        else:
+            self.refuse(OF_OTHER_USER)
+
+    def _acquire_cache_paths(self, key: ShimKey, cache: WorkerCache) -> _CachePaths:
+        """Reserve the cached directories for the data and the environment of this process. Raises OSError."""
+        start = self.start
+        directories = cache.acquire(start.name, start.cached, key)
+        needs_uv = any(wanted.kind == "environment" for wanted in directories)
+        return _CachePaths(
+            directories,
+            unpacked_parts=cache.find_parts(start.cached, key),
+            uv=cache.uv() if needs_uv else "",
+            data_view=cache.make_view(start.name, self._directory_name, key) if self._is_resumable else "",
+        )
+
+    def _create_cgroup(self, key: ShimKey, cgroups: Cgroups) -> None:
+        """Create the control group, and open the files with which the shim joins and freezes it. Raises OSError."""
+        limits = self.start.limits or msg.ProcessLimits()
+        self._cgroup = cgroups.make(self.start.name, limits, key.common.settings.cpus_are_shared)
+        self._open_files.append(self._cgroup.open_for_joining())
+        if self.start.chain and (freezer := self._cgroup.open_freezer()) is not None:
+            self._open_files.append(freezer)
+            self._has_freezer = True
+
+    def _assign_to(self, shim: ShimHandle, cache_paths: _CachePaths, cgroups: Cgroups | None) -> None:
+        """Record the start, and send the process and its open files to the shim."""
+        start = self.start
+        self.started_utc = time.time()
+        self._began_at = time.monotonic()
+        self._free_at_start = self._disk_room.measure().free
+        self._setup = SetupProgress(shim.pid, time.monotonic())
+        self._start_timeout()
+
+        memory_bytes = start.limits.memory_bytes if start.limits is not None else None
+        memory_group = ""
+        if cgroups is not None:
+            cgroup = self._cgroup or cgroups.of_shim(shim.pid)
+            memory_group = str(cgroup.path)
+            if "memory" in cgroups.controllers:
+                memory_bytes = None  # The kernel enforces the limit, so the shim need not.
+        assignment = shim_msg.Assign(
+            start,
+            has_cgroup=self._cgroup is not None,
+            memory_bytes=memory_bytes,
+            cached=cache_paths.directories,
+            unpacked_parts=cache_paths.unpacked_parts,
+            uv=cache_paths.uv,
+            private_top=self._directory_path,
+            memory_group=memory_group,
+            has_freezer=self._has_freezer,
+            is_resumable=self._is_resumable,
+            data_view=cache_paths.data_view,
+        )
+        shim.send(assignment, self._open_files)
+        self._open_files = []
+        self.start = replace(start, command=b"")  # Shims that are forked later need no copy of its secrets.
+
+    @property
+    def _overdue_s(self) -> float:
+        """How long the shim may take to report the end of a killed command, before the shim is killed too.
+
+        The time is longer if files would be lost with the shim, because a command with much memory takes many seconds
+        to die.
+        """
+        sends_files = self.start.returns_files or bool(self.start.chain)
+        return STALLED_S if sends_files and not self._drops_files_because else OVERDUE_S
+
+    @property
+    def _has_filled_disk(self) -> bool:
+        return self._kill_reason is not None and self._kill_reason.type == "DiskFull"
+
+    @property
+    def _forfeits_directory(self) -> bool:
+        """Whether the directory is given up without being measured, because its task has filled the disk. Other tasks
+        would fail while a helper measures it."""
+        may_hold_earlier_work = self.start.is_guest or self._is_resumable
+        return self._has_filled_disk and self._directory_usage is None and not may_hold_earlier_work
+
+    def _start_timeout(self) -> None:
+        """Set the time at which the shim is overdue if it has not enforced the task's time limit itself."""
+        if self.start.timeout_s:
+            until_kill_s = self.start.timeout_s + self.start.term_delay_s + self.start.grace_s
+            self._timeout_overdue_at = time.monotonic() + until_kill_s + self._overdue_s
+
+    def refuse_for_lack_of_directory(self) -> None:
+        """Refuse to start, because the directory of the earlier attempt is gone.
+
+        With `resume` this counts as a fault of the machine, so that the task gets another attempt, which starts from a
+        copy.
+        """
+        self.refuse(JUST_GONE if self.start.chain else GONE)
+
+    def refuse(self, error: ErrorInfo) -> None:
+        """End with SPAWN_FAILED, because the process cannot be started."""
+        self._abort(Outcome.SPAWN_FAILED, Report(error=error))
+
+    def announce(self) -> None:
+        """Report the start to the worker, unless the process has already ended."""
+        if self.started_utc and not self._is_ending:
+            self._on_began(msg.ProcessBegan(self.start.name, self.started_utc))
+
+    def report_again(self) -> None:
+        """Repeat what was last reported. A worker that misses the end of the setup would give the attempt up."""
+        has_reported = self._progress is not None or self._copy_status is not None or self._memory_peak_bytes
+        if has_reported and not self._is_ending:
+            self._on_began(
+                msg.ProcessBegan(
+                    self.start.name, self.started_utc, self._progress, self._copy_status, self._memory_peak_bytes
+                )
+            )
+
+    def _report_progress(self, progress: AttemptProgress) -> None:
+        self._progress = replace(progress, metrics=self._metrics)
+        self._on_began(msg.ProcessBegan(self.start.name, self.started_utc, self._progress))
+
+    @property
+    def _is_blocked(self) -> bool:
+        return self._progress is not None and self._progress.phase == BLOCKED.phase
+
+    # -- Signals and limits --------------------------------------------------------------------------------------------
+
+    def terminate(self) -> None:
+        """Send TERM to the process and its descendants."""
+        self._signal(msg.TerminateProcess(self.start.name))
+
+    def preempt(self) -> None:
+        """Send TERM because the supervisor stops. The attempt runs again unless its command has already ended."""
+        self._is_preempted = self._is_preempted or self._delivery is None
+        self.terminate()
+
+    def kill(self, error: ErrorInfo | None = None, *, drops_files_because: str = "") -> None:
+        """Kill the process and its descendants.
+
+        Args:
+            error: The reason to report if the worker did not ask for this.
+            drops_files_because: Why the files of a command are not waited for. Empty: they are delivered.
+        """
+        self._kill_reason = self._kill_reason or error
+        self._drops_files_because = self._drops_files_because or drops_files_because
+        overdue_s = self._overdue_s if self._setup is None else OVERDUE_S
+        self._kill_overdue_at = min(self._kill_overdue_at, time.monotonic() + overdue_s)
+        self._signal(msg.KillProcess(self.start.name))
+        if self._cgroup is not None:
+            self._cgroup.kill()
+
+    def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
+        """Pass this request on to the shim."""
+        if self.shim is not None and not self._is_ending:
+            self.shim.send(message)
+
+    def check_deadlines(self, now: float) -> None:
+        """Kill the shim if it is overdue at this monotonic time, and report the progress of the current phase."""
+        if self._is_ending:
+            return
+        if self._delivery is not None:
+            self._check_delivery(self._delivery, now)
+        elif now >= min(self._timeout_overdue_at, self._kill_overdue_at):
+            outcome = Outcome.TIMEOUT if now >= self._timeout_overdue_at else Outcome.SIGNAL
+            problem = "it did not end in time, and its results are lost"
+            self._abort(outcome, Report(signal=9, error=error_info("Overdue", problem)))
+        elif self._setup is not None:
+            if self._setup.is_due(now):
+                self._report_progress(self._setup.report(now))
+        elif self.shim is not None and self.start.is_reader and now >= self._last_message_at + READER_SILENT_S:
+            self._abort(Outcome.TIMEOUT, Report(error=error_info("Overdue", "the directory cannot be read in time")))
+        elif self.shim is not None and not self._is_blocked and now >= self._last_message_at + SILENT_S:
+            self._progress_before_block = self._progress or NO_PROGRESS
+            self._report_progress(BLOCKED)
+
+    def _check_delivery(self, delivery: Delivery, now: float) -> None:
+        """When a report is due: report the delivery's progress, or abort it if it has stalled or its files are dropped.
+
+        A command that succeeded but loses its files normally runs again. It fails instead if it filled the disk itself.
+        """
+        progress = delivery.take_report(now)
+        if progress is None:
+            return
+        if reason := self._drops_files_because or delivery.why_stalled(self._end_requested_at, now):
+            ended = delivery.ended
+            if (self.start.returns_files and ended.report.files is None) or delivery.is_copying:
+                ended = delivery.given_up(reason, is_kept=not self._forfeits_directory)
+            is_own_fault = self._has_filled_disk and ended.outcome is Outcome.PREEMPTED
+            self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_utc)
+        else:
+            self._slot_freed_utc = self._slot_freed_utc or delivery.ended.ended_utc
+            self._report_progress(progress)
+
+    def _signal(self, message: msg.TerminateProcess | msg.KillProcess) -> None:
+        """Ask the shim to send TERM or KILL. A process that has no shim yet ends at once, as preempted."""
+        self._end_requested_at = min(self._end_requested_at, time.monotonic())
+        if self.shim is None:
+            self._abort(Outcome.PREEMPTED, Report())  # It still waits for its user, its directory or room.
+        elif not self._is_ending:
+            self.shim.send(message)
+
+    # -- What the shim reports -----------------------------------------------------------------------------------------
+
+    def on_shim_message(self, message: shim_msg.FromShim) -> None:
+        """Record what the shim reports, and pass progress on to the worker.
+
+        Any message shows that it is not blocked.
+        """
+        self._last_message_at = time.monotonic()
+        with self._abort_on_error():
+            if self._is_blocked:
+                self._report_progress(self._progress_before_block)
+            if isinstance(message, shim_msg.ProgressRead):
+                self._report_progress(AttemptProgress(message.fraction, message.text))
+            elif isinstance(message, shim_msg.MetricsRead):
+                self._metrics = message.metrics
+                self._report_progress(self._progress or NO_PROGRESS)
+            elif isinstance(message, shim_msg.CopiesChanged):
+                if self._copy_status is None:  # The command has started, and the leader will hear of it.
+                    self._directories.holders.hold(self._directory_name, name_of(self._directory_id(self.start.name)))
+                self._copy_status = message.status
+                self.report_again()
+            elif isinstance(message, shim_msg.MemoryChanged):
+                self._memory_peak_bytes = message.size_bytes
+                self.report_again()
+            elif isinstance(message, shim_msg.DeliveryBegan):
+                assert self.shim is not None
+                self._delivery = Delivery(message.ended, self.shim.pid, time.monotonic(), self.start.owner)
+                self._disk_room.deliveries[self.start.name] = self._delivery
+            elif isinstance(message, shim_msg.DeliveryAdvanced):
+                assert self._delivery is not None
+                self._delivery.advance(message.progress, time.monotonic())
+                self._has_files_to_return |= message.progress.files > 0
+                self.check_deadlines(time.monotonic())
+            elif isinstance(message, shim_msg.AssignmentEnded):
+                self.shim = None  # The shim is free for the next assignment.
+                self._directory_usage = message.kept
+                self._is_worth_keeping = message.kept is not None
+                self._lacks_room = message.lacks_room
+                self._free_bytes_needed = message.free_bytes_needed
+                self._finish(message.outcome, message.report, self._slot_freed_utc or message.ended_utc)
+            elif self._setup is not None:
+                self._on_setup_message(self._setup, message)
+
+    def _on_setup_message(self, setup: SetupProgress, message: shim_msg.FromShim) -> None:
+        """Follow the steps of the setup until the command starts. The time limit is suspended during these steps."""
+        if isinstance(message, shim_msg.SetupStep):
+            self._timeout_overdue_at = math.inf
+            setup.begin(message, self._last_message_at)
+            if not self.start.is_command:  # The worker has the time limit of a call, and must suspend it now.
+                self._report_progress(setup.report(self._last_message_at))
+        elif isinstance(message, shim_msg.SetupAdvanced):
+            setup.unpacked_bytes = message.size_bytes
+        elif isinstance(message, shim_msg.SetupEnded):
+            self._start_timeout()
+            setup.begin(STARTING, self._last_message_at)
+        elif isinstance(message, shim_msg.CommandStarting):
+            self._setup = None
+            if message.is_in_private_directory:
+                self._is_worth_keeping = True
+                self._directories.on_command_started(self._directory_name)
+            if self._progress is not None:
+                self._report_progress(NO_PROGRESS)
+
+    def on_shim_lost(self, how: str) -> None:
+        """End the attempt as lost, because its shim has died. It gets no new shim, because its command may have run."""
+        self._abort(Outcome.LOST, Report(error=error_info("ShimLost", f"the process that monitored it {how}")))
+
+    # -- The end -------------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _abort_on_error(self) -> Iterator[None]:
+        """End the attempt if the body raises, so that a bug in taskd cannot leave the attempt open for ever."""
+        try:
+            yield
+        except Exception as error:
+            traceback.print_exc()
+            problem = error_info(
+                "SupervisorFailed", f"taskd failed while running this task: {error!r}", traceback.format_exc()
+            )
+            self._abort(Outcome.EXCEPTION, Report(error=problem))
+
+    def _abort(self, outcome: Outcome, report: Report, ended_utc: float = 0.0) -> None:
+        """End the attempt without the help of a shim. `ended_utc` is when its command has ended, if that is known."""
+        if self._is_ending:
+            return
+        self._is_ending = True
+
+        def on_killed(are_gone: bool) -> None:
+            if not are_gone:
+                self._kill_reason = error_info("Unkillable", "its processes were killed but have not exited")
+            self._finish(outcome, report, ended_utc or time.time())
+
+        if self._cgroup is not None:
+            self._cgroup.kill()
+        if self.shim is None:
+            on_killed(are_gone=True)
+        else:
+            self._shims.destroy(self.shim, on_killed)
+
+    def _finish(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
+        """Release the open files, the control group and the private directory, and then report the end."""
+        files = self._open_files
+        self._open_files = []
+        close_all(files)
+        group = self._cgroup
+        self._cgroup = None
+        if group is not None:
+            report = replace(report, cpu_s=group.cpu_s() or report.cpu_s)
+            group.kill()  # Kill the processes that the shim could not end.
+            group.remove()
+        if outcome is not Outcome.OK and self._kill_reason is not None:
+            report = replace(report, error=self._kill_reason)
+        is_kept = bool(self._directory_path) and self._keep_or_give_up_directory(outcome, report, ended_utc)
+        self._disk_room.end_delivery(self.start.name, is_kept=is_kept)
+        self._make_room_and_report_end(outcome, report, ended_utc)
+
+    def _make_room_and_report_end(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
+        """Report the end to the worker. If the attempt lacked room or leaves the disk short, ask for room first.
+
+        The answer shows whether the attempt was crowded out. If so, it is reported as lost instead of failed. The
+        worker does not evict the inputs of this attempt meanwhile, so the next attempt finds them.
+        """
+        room = self._disk_room
+        since = max(self._began_at, time.monotonic() - FULL_DISK_S)
+        own = self._directory_usage or NO_USAGE
+        leaves_much = self._directory_usage is not None and room.is_worth_asking(own)
+        if not (leaves_much or self._free_bytes_needed or self._has_run_out_of_room(outcome, report, since)):
+            self._report_end(outcome, report, ended_utc)
+            return
+        disk = room.measure()
+        need = DiskUsage(self._free_bytes_needed)
+
+        def on_room_made() -> None:
+            """Arrange room for the next attempt. Report the end once any further request for room is answered."""
+            is_crowded_out = False
+            if room.is_about_to_be_free(need):
+                room.hold_back(self.start.owner, need)
+            elif self._has_run_out_of_room(outcome, report, since):
+                is_crowded_out = room.make_room_for_retry(
+                    self.start.owner, self._free_at_start, disk, since=since, own=own
+                )
+            if is_crowded_out and outcome is not Outcome.SPAWN_FAILED:
+                room.when_answered(
+                    partial(self._report_end, Outcome.LOST, replace(report, error=CROWDED_OUT), ended_utc)
+                )
+            else:
+                room.when_answered(partial(self._report_end, outcome, report, ended_utc))
+
+        self._is_ending = True
+        room.ask(need)
+        room.when_answered(on_room_made)
+
+    def _has_run_out_of_room(self, outcome: Outcome, report: Report, since: float) -> bool:
+        """Whether the attempt failed for lack of disk space, without knowing how much it needed.
+
+        The supervisor's own measurement has to confirm this, because the task's error may be about another disk, or
+        invented. The answer is exact only once the removals that are under way have ended.
+        """
+        if self._lacks_room:  # An installer removes its files when it fails, so the disk was full only for a moment.
+            return not self._free_bytes_needed and self._disk_room.was_short(self._began_at)
+        has_disk_error = report.error is not None and report.error.type in _DISK_ERRORS
+        has_failed = self.start.is_command and (outcome is Outcome.EXIT_NONZERO or has_disk_error)
+        return has_failed and (self._has_filled_disk or self._disk_room.was_full(since))
+
+    def _report_end(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
+        """Add what only the supervisor knows to the outcome and the report, and pass them to `on_end`."""
+        if report.left is not None and self._directories.state(self._directory_name) == "gone":
+            report = replace(report, left=replace(report.left, is_lost=True))
+        if self._copy_status is not None:
+            report = replace(report, copies=self._copy_status)
+        started_utc = 0.0 if outcome is Outcome.SPAWN_FAILED else self.started_utc
+        if outcome is not Outcome.OK and self._is_preempted:
+            outcome = Outcome.PREEMPTED
+        ended = msg.ProcessEnded(self.start.name, int(outcome), started_utc, ended_utc, encode(report))
+        self._is_ending = True
+        self._on_end(self, ended)
+
+    def _keep_or_give_up_directory(self, outcome: Outcome, report: Report, ended_utc: float) -> bool:
+        """Keep or remove the private directory. Returns whether it is kept."""
+        self._directory_path = ""
+        is_kept = self._is_worth_keeping and not self._forfeits_directory
+        if is_kept:
+            ran_s = max(0.0, ended_utc - self.started_utc)
+            self._directories.keep(
+                self._directory_name,
+                self._directory_usage,
+                ran_s,
+                is_unsaved=self._leaves_unsaved_work(outcome, report),
+            )
+        elif self.start.owns_directory(has_resumed=self._copy_status is not None):
+            self._directories.give_up(self._directory_name)
+        self._directories.release(self._directory_name)
+        return is_kept
+
+    def _leaves_unsaved_work(self, outcome: Outcome, report: Report) -> bool:
+        """Whether the directory holds work that exists nowhere else, and so must not be evicted.
+
+        Such work is a result that was not delivered, the state of a task with `resume` that has no final copy, or a
+        change that `taskd exec` has made to such a state.
+        """
+        has_results = self._has_files_to_return or (self.start.returns_files and report.exit_code == 0)
+        if has_results and outcome is not Outcome.OK and report.files is None:
+            return True
+        if self._copy_status is not None:
+            newest = self._copy_status.newest
+            return outcome is not Outcome.OK and (newest is None or not newest.is_final)
+        is_repair = self.start.is_guest and self._is_resumable and not report.has_changed_no_file
+        return is_repair or self._directories.is_unsaved(self._directory_name)

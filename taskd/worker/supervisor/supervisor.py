@@ -1,0 +1,373 @@
+"""The supervisor: starts the processes of one worker's tasks through shims, and outlives that worker.
+
+Its list of attempts is the authoritative record of what runs on this machine. An ended attempt stays in the list until
+a worker has recorded it in its journal. The worker and its leader decide what follows from an end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import NO_SUCH_USER, error_info
+from taskd.files.copies.chunks import SPOOL
+from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
+from taskd.files.left_files import DiskUsage
+from taskd.util.formats.problem import Problem
+from taskd.util.ipc.frames import close_all
+from taskd.util.ipc.loop import Loop
+from taskd.util.system.user_pool import Lease
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor.cache import WorkerCache
+from taskd.worker.supervisor.cgroups import Cgroups
+from taskd.worker.supervisor.children import ChildProcesses
+from taskd.worker.supervisor.disk_guard import DiskGuard
+from taskd.worker.supervisor.disk_room import DiskRoom, measure_disk
+from taskd.worker.supervisor.gpus.check import GpuChecks
+from taskd.worker.supervisor.largest_home import LargestHome
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR, SupervisorCheck
+from taskd.worker.supervisor.owner_users import OwnerUsers
+from taskd.worker.supervisor.private_directories import PrivateDirectories
+from taskd.worker.supervisor.shim_messages import ProcessEnvironment
+from taskd.worker.supervisor.shim_pool import ShimKey, ShimPool
+from taskd.worker.supervisor.start_ticket import take_ticket
+from taskd.worker.supervisor.supervised import SupervisedProcess
+from taskd.worker.supervisor.user_lookup import UserLookup
+from taskd.worker.supervisor.users import TaskIdentity
+from taskd.worker.supervisor.workdirs import Workdirs
+
+NICE_MAX = 19
+ANNOUNCE_S = 0.01  # A process that ends sooner is only reported as ended.
+MONITOR_S = 0.25
+TRIM_S = 10.0
+LISTING_POLL_S = 0.01
+STOP_GRACE_S = 10.0  # Time between TERM and KILL when the supervisor itself is stopped.
+
+
+class _Ended(Struct, frozen=True):
+    held: msg.HeldProcess
+    end: msg.ProcessEnded
+
+
+class Supervisor:
+    """The processes of one worker. Raises OSError.
+
+    Args:
+        send: Sends a message to the worker, if one is connected.
+        directory: Where the private directories of tasks are made.
+        cache_directory: Where data and environments are kept, on the same file system.
+        task_user: The user of handlers, and of all tasks if the worker names it or there is no pool.
+        owner_users: The pool.
+        submitters: The group whose members' tasks may run as themselves.
+        processes_max: The most processes for each user that a worker can configure.
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        send: Callable[[msg.FromSupervisor], None],
+        directory: str,
+        task_user: TaskIdentity,
+        owner_users: OwnerUsers | None,
+        cgroups: Cgroups | None,
+        *,
+        cache_directory: str,
+        submitters: str,
+        processes_max: int,
+    ) -> None:
+        children = ChildProcesses(loop)
+        self._loop = loop
+        self._send = send
+        self._task_user = task_user
+        self._owner_users = owner_users
+        self._is_user_named = False  # whether the worker's settings name the task user
+        self._cgroups = cgroups
+        self._processes_max = processes_max
+        self._users = UserLookup(children, submitters)
+        workdirs = Workdirs(children, directory)
+        self._shims = ShimPool(loop, children, workdirs, cgroups)
+        self._cache = WorkerCache(cache_directory, workdirs)
+        self._private_directories = PrivateDirectories(children, workdirs, directory)
+        self._workdirs = workdirs
+        self._cache_directory = cache_directory
+        self._disk_room = DiskRoom(loop, directory, cache_directory, send)
+        self._machine_check = SupervisorCheck(children, workdirs, directory, task_user)
+        self._largest_home = LargestHome(children, owner_users.leases) if owner_users is not None else None
+        self._gpus = GpuChecks(children, task_user, processes_max, send)
+        self._disk_guard = DiskGuard(directory)
+        self._process_environment = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
+        self._processes: dict[str, SupervisedProcess] = {}
+        self._ended_processes: dict[str, _Ended] = {}
+        self._is_stopping = False
+        if cgroups is not None:
+            cgroups.clear()
+        self._monitor()
+        loop.call_later(TRIM_S, self._do_housekeeping)
+
+    @property
+    def has_processes(self) -> bool:
+        """Whether anything runs."""
+        return bool(self._processes)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing runs, and the worker has recorded every end."""
+        return not self._processes and not self._ended_processes
+
+    @property
+    def held(self) -> tuple[msg.HeldProcess, ...]:
+        """The attempts that a new worker has to know."""
+        running = (process.held() for process in self._processes.values() if process.start.is_command)
+        return (*running, *(ended.held for ended in self._ended_processes.values()))
+
+    # -- Workers come and go -------------------------------------------------------------------------------------------
+
+    def on_connect(self, message: msg.Connect) -> None:
+        """Send a new worker the ends that no worker has recorded, and the progress of the other processes."""
+        self._process_environment = replace(
+            self._process_environment, variables={**message.environment, "TASKD_WORKER": message.worker}
+        )
+        self._is_user_named = bool(message.user)
+        for ended in self._ended_processes.values():
+            self._send(msg.News(ended=(ended.end,)))
+        for process in self._processes.values():
+            process.report_again()
+        self._disk_room.on_new_worker()
+
+    def on_disconnect(self) -> None:
+        """Kill the processes of handlers and functions, because no worker would read their results."""
+        for process in list(self._processes.values()):
+            if not process.start.is_command:
+                process.kill()
+
+    def forget_all(self) -> None:
+        """Kill all attempts, and forget their ends. They belong to another worker."""
+        self._ended_processes.clear()
+        self._kill_all("its worker was replaced")
+
+    def stop(self) -> None:
+        """End all attempts in order: TERM, and KILL after a while. They are reported as preempted."""
+        self._is_stopping = True
+        for process in list(self._processes.values()):
+            process.preempt()
+        reason = "the task supervisor on its machine was stopped"
+        self._loop.call_later(STOP_GRACE_S, lambda: self._kill_all(reason))
+
+    def close(self) -> None:
+        """Let the idle shims exit, and remove their directories."""
+        self._shims.retire_idle(0.0)
+        self._private_directories.tidy()
+        self._private_directories.save()
+
+    def _kill_all(self, reason: str) -> None:
+        for process in list(self._processes.values()):
+            process.kill(drops_files_because=reason)
+
+    # -- Requests of the worker ----------------------------------------------------------------------------------------
+
+    def on_configure(self, message: msg.Configure) -> None:
+        """Apply settings to processes that start from now on. A worker can only make our limits stricter."""
+        processes_max = max(1, min(message.processes_max, self._processes_max))  # -1 would mean no limit
+        settings = replace(message, processes_max=processes_max, nice=max(0, min(message.nice, NICE_MAX)))
+        self._process_environment = replace(self._process_environment, settings=settings)
+        self._gpus.configure(message.gpus)
+
+    def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
+        """Start a process, unless the worker has withdrawn the request, or a process with this name is already
+        known."""
+        is_withdrawn = not take_ticket(files.pop())
+        if is_withdrawn or message.name in self._processes or message.name in self._ended_processes:
+            close_all(files)
+            return
+        process = SupervisedProcess(
+            message, files, self._shims, self._private_directories, self._disk_room, self._on_began, self._on_end
+        )
+        self._processes[message.name] = process
+        self._disk_room.when_answered(lambda: self._start(process))
+
+    def _start(self, process: SupervisedProcess) -> None:
+        """Choose the system user for a process, and start it once its directory and enough disk space are free."""
+        message = process.start
+
+        def begin(user: TaskIdentity | str | OSError) -> None:
+            """Start the process as `user`, now or after a wait.
+
+            A text or an error is the reason why there is no user.
+            """
+            if isinstance(user, OSError):
+                process.refuse(error_info(MACHINE_ERROR, f"its user cannot be looked up: {user.strerror}"))
+                return
+            if isinstance(user, str):
+                problem = f"tasks of {message.user!r} cannot run as this user here: {user}" if message.user else user
+                process.refuse(error_info(NO_SUCH_USER, problem))
+                return
+            if process.waits_for_directory() or process.waits_for_room():
+                self._loop.call_later(MONITOR_S, lambda: begin(user))
+                return
+            key = ShimKey(self._gpus.with_groups(user), message.owner, message.origin, self._process_environment)
+            process.begin(key, self._cgroups, self._cache)
+            self._loop.call_later(ANNOUNCE_S, process.announce)
+
+        if self._is_stopping:
+            process.preempt()
+        elif process.lacks_directory:  # Checked first, so that no user of the pool is lent in vain.
+            process.refuse_for_lack_of_directory()
+        elif message.user:
+            self._users.find(message.user, begin)
+        elif message.origin and self._owner_users is not None and not self._is_user_named:  # Handlers have no origin.
+            begin(self._owner_users.user_for(Lease(message.owner, message.origin)))
+        else:
+            begin(self._task_user)
+
+    def on_terminate(self, message: msg.TerminateProcess) -> None:
+        """Send TERM to a process and its descendants."""
+        if (process := self._processes.get(message.name)) is not None:
+            process.terminate()
+
+    def on_kill(self, message: msg.KillProcess) -> None:
+        """Kill a process and its descendants."""
+        if (process := self._processes.get(message.name)) is not None:
+            process.kill(drops_files_because=message.drops_files_because)
+
+    def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
+        """Pass a request on to the shim of its process."""
+        if (process := self._processes.get(message.name)) is not None:
+            process.pass_to_shim(message)
+
+    def on_query_gpus(self, message: msg.QueryGpus) -> None:
+        """Check the GPUs with the environment of tasks, because the task user must not see the supervisor's
+        variables."""
+        self._gpus.query(self._process_environment.variables, message.time_max_s)
+
+    def check_machine(self, margin: int, on_done: Callable[[list[Problem]], None]) -> None:
+        """Find out what keeps processes from starting, and whose home fills the disk."""
+        of_homes = self._largest_home.problems() if self._largest_home is not None else []
+
+        def check() -> None:
+            self._machine_check.run(
+                margin, self._process_environment.settings.processes_max, lambda problems: on_done(problems + of_homes)
+            )
+
+        self._disk_room.check()
+        self._disk_room.when_answered(check)
+
+    def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
+        """The names of those archives of a data set that are already unpacked in the cache. Empty after an error."""
+        try:
+            return self._cache.unpacked(parts)
+        except OSError:
+            return []
+
+    def check_directories(self, query: StateQuery) -> list[DirectoryState]:
+        """Return the state of each queried directory.
+
+        With `query.removes`, also remove those that are kept and unused. With `query.protects`, protect them instead.
+        """
+        states: list[DirectoryState] = []
+        for name in map(self._private_directories.find, query.directories):
+            states.append(self._private_directories.state(name))
+            if query.removes and states[-1] == "kept":
+                self._private_directories.remove(name)
+            elif query.protects and states[-1] != "gone":
+                self._private_directories.protect(name)
+        return states
+
+    def last_uses(self, query: UseQuery) -> list[LastUse | None]:
+        """When each queried directory of a task with `resume` was last used; None for a directory that is gone."""
+        return [
+            self._private_directories.last_use(self._private_directories.find(directory))
+            for directory in query.directories
+        ]
+
+    def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.RoomMade) -> None:
+        """Take part in an eviction, which the worker decides."""
+        if isinstance(message, msg.RoomMade):
+            self._disk_room.on_answer(message)
+        elif isinstance(message, msg.RemoveStored):
+            self._disk_room.on_eviction(message)
+            self._private_directories.evict(item for item in message.items if item.kind == "directory")
+            with contextlib.suppress(OSError):  # The worker goes on with other items.
+                self._cache.evict(item for item in message.items if item.kind == "cache entry")
+        else:
+            self._private_directories.tidy()
+            self._list_stored(message, self._changing_directories(), time.monotonic() + msg.LISTING_S_MAX)
+
+    def _changing_directories(self) -> set[str]:
+        """The directories that are being removed or measured."""
+        return self._workdirs.being_removed | self._private_directories.unmeasured
+
+    def _list_stored(self, request: msg.ListStored, awaited: set[str], until: float) -> None:
+        """Send the worker the list of kept and cached directories, from which it chooses what to evict.
+
+        The answer waits until the `awaited` directories are removed or measured, so that its sizes are right. If that
+        has not happened by `until`, no answer is sent.
+        """
+        if not awaited.isdisjoint(self._changing_directories()):
+            if time.monotonic() < until:
+                self._loop.call_later(LISTING_POLL_S, lambda: self._list_stored(request, awaited, until))
+            return
+        passing = self._disk_room.pending_upload_usage.plus(DiskUsage(self._spooled_bytes()))
+        contents = [msg.DiskContent(self._disk_room.measure(), self._private_directories.items(request.needs), passing)]
+        with contextlib.suppress(OSError):  # The cache may not exist yet.
+            contents.append(msg.DiskContent(measure_disk(self._cache_directory), self._cache.items(request.needs)))
+        self._send(msg.StoredListed(request.call, contents))
+
+    def on_forget(self, message: msg.Forget) -> None:
+        """Forget attempts whose ends are in the worker's journal."""
+        for name in message.names:
+            self._ended_processes.pop(name, None)
+
+    # -- Processes -----------------------------------------------------------------------------------------------------
+
+    def _on_began(self, began: msg.ProcessBegan) -> None:
+        self._send(msg.News(began=(began,)))
+
+    def _on_end(self, process: SupervisedProcess, end: msg.ProcessEnded) -> None:
+        """Report the end of a process. The end of a command is also kept, until a worker has recorded it."""
+        del self._processes[end.name]
+        self._cache.release(end.name)
+        if process.start.is_command:
+            self._ended_processes[end.name] = _Ended(process.held(), end)
+        self._send(msg.News(ended=(end,)))
+
+    def _monitor(self) -> None:
+        """Several times a second: look for overdue shims, idle shims, a short disk, and a task that fills it."""
+        self._loop.call_later(MONITOR_S, self._monitor)
+        now = time.monotonic()
+        for process in list(self._processes.values()):
+            process.check_deadlines(now)
+        self._shims.retire_idle()
+        self._private_directories.tidy()
+        self._disk_room.check(has_too_many=self._private_directories.are_too_many)
+        if self._disk_room.has_open_request:
+            return
+        directories = {name: paths for name, it in self._processes.items() if (paths := it.written_directories)}
+        for name, error in self._disk_guard.find(directories):
+            # Its directory has to go now, or other tasks would fail while its files are delivered.
+            self._processes[name].kill(error, drops_files_because="the task has filled the disk of its worker")
+
+    def _spooled_bytes(self) -> int:
+        """The disk space of the spool files, in which shims buffer the copies of tasks with `resume`."""
+        total_bytes = 0
+        for process in self._processes.values():
+            if process.start.chain and process.shim is not None:
+                with contextlib.suppress(OSError):
+                    total_bytes += os.lstat(f"{process.shim.directory}/{SPOOL}").st_blocks * 512
+        return total_bytes
+
+    def _do_housekeeping(self) -> None:
+        """Every TRIM_S: update the records of the private directories, and remove unused groups and directories."""
+        self._loop.call_later(TRIM_S, self._do_housekeeping)
+        for process in self._processes.values():
+            process.renew_directory()
+        if self._cgroups is not None:
+            self._cgroups.remove_unused()
+        self._workdirs.retry_removals()
+        self._private_directories.save()
+        with contextlib.suppress(OSError):  # The next round tries again.
+            self._cache.trim(self._process_environment.settings.data_bytes_max)

@@ -1,0 +1,93 @@
+"""Looks up the users who submitted tasks.
+
+A helper process does the lookup, because a directory server that does not answer would block the supervisor.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from taskd.worker.supervisor.children import ChildProcesses
+from taskd.worker.supervisor.users import TaskIdentity, check_submitter
+
+ANSWER_S_MAX = 5.0
+REMEMBERED_S = 60.0
+# How long a refusal is cached. Short, because an administrator may be adding the user to the group right now.
+REFUSAL_REMEMBERED_S = 5.0
+
+OnFound = Callable[[TaskIdentity | str | OSError], None]
+
+_decoder: msgspec.msgpack.Decoder[TaskIdentity | str] = msgspec.msgpack.Decoder(TaskIdentity | str)
+
+
+class UserLookup:
+    """The members of `group`, whose tasks may run as themselves."""
+
+    def __init__(self, children: ChildProcesses, group: str) -> None:
+        self._children = children
+        self._group = group
+        self._cache: dict[str, tuple[TaskIdentity | str, float]] = {}  # answers, and when they expire
+        self._waiting_callbacks: dict[str, list[OnFound]] = {}
+
+    def find(self, name: str, on_found: OnFound) -> None:
+        """Call `on_found` with the user, or with the reason why tasks cannot run as this user. If the answer is cached,
+        the call happens at once."""
+        now = time.monotonic()
+        self._cache = {each: known for each, known in self._cache.items() if known[1] > now}
+        if name in self._cache:
+            on_found(self._cache[name][0])
+        elif name in self._waiting_callbacks:
+            self._waiting_callbacks[name].append(on_found)
+        else:
+            self._waiting_callbacks[name] = [on_found]
+            self._start_lookup(name)
+
+    def _start_lookup(self, name: str) -> None:
+        """Look the user up in a helper process, which writes its answer to a pipe."""
+        try:
+            read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+        except OSError as error:
+            self._fail(name, error)
+            return
+
+        def on_end() -> None:
+            with open(read_fd, "rb") as pipe:
+                answer = pipe.read()
+            missing = f"this machine did not find the user within {ANSWER_S_MAX:g} s"
+            self._on_answer(name, _decoder.decode(answer) if answer else missing)
+
+        try:
+            self._children.run_helper(
+                lambda: _write_answer(write_fd, name, self._group), ANSWER_S_MAX, on_end, (write_fd,)
+            )
+        except OSError as error:
+            os.close(read_fd)
+            self._fail(name, error)
+        finally:
+            os.close(write_fd)
+
+    def _fail(self, name: str, error: OSError) -> None:
+        """Report that the lookup could not be started. The error is not about the user, so it is not cached."""
+        for on_found in self._waiting_callbacks.pop(name):
+            on_found(error)
+
+    def _on_answer(self, name: str, answer: TaskIdentity | str) -> None:
+        """Cache the user or the reason for refusing it, and pass it to all callers that wait for this name."""
+        remembered_s = REMEMBERED_S if isinstance(answer, TaskIdentity) else REFUSAL_REMEMBERED_S
+        self._cache[name] = answer, time.monotonic() + remembered_s
+        for on_found in self._waiting_callbacks.pop(name):
+            on_found(answer)
+
+
+def _write_answer(pipe: int, name: str, group: str) -> None:
+    """Look up the user and write the answer to the pipe. Runs in the helper process."""
+    answer: TaskIdentity | str
+    try:
+        answer = check_submitter(name, group)
+    except (ValueError, KeyError, OSError) as error:
+        answer = str(error)
+    os.write(pipe, msgspec.msgpack.encode(answer))

@@ -1,0 +1,80 @@
+"""Which calls share a task, and what becomes of those that are cancelled."""
+
+from __future__ import annotations
+
+import pickle
+
+from msgspec.structs import replace
+
+from taskd.client.futures import batches
+from taskd.client.futures.batch_size import BatchSizer
+from taskd.client.futures.batches import CallBatch, Future, PickledCall
+from taskd.client.futures.blobs import Blob
+from taskd.client.futures.main_program import NO_VARIABLES, VariableSnapshot
+from taskd.client.futures.outcomes import Outcomes
+from taskd.client.futures.serialization import Pickled
+
+CALL = PickledCall("abs", Pickled(b"function"), Pickled(b"arguments"), NO_VARIABLES, 9)
+
+
+def add(batch: CallBatch, count: int, size_max: int = 8) -> list[Future]:
+    """The futures of so many calls; fewer if the batch takes no more."""
+    made = [Future() for _ in range(count)]
+    return [future for future in made if batch.add(CALL, size_max, future)]
+
+
+def test_calls_are_added_until_the_batch_is_full_or_sent():
+    batch = CallBatch(BatchSizer(2), print)
+    assert len(add(batch, 100)) == 8
+    assert len(batch.close()) == 8
+    assert add(batch, 1, size_max=100) == []
+
+
+def test_calls_of_a_batch_have_one_function_and_the_same_global_variables():
+    batch = CallBatch(BatchSizer(2), print)
+    add(batch, 1)
+    assert not batch.add(replace(CALL, function=Pickled(b"other")), 8)
+    assert not batch.add(replace(CALL, variables=VariableSnapshot()), 8)
+
+
+def test_a_batch_has_a_bounded_number_of_bytes_and_files():
+    batch = CallBatch(BatchSizer(2), print)
+    large = replace(CALL, new_bytes=2 * batches.BYTES_MAX)
+    assert [batch.add(large, 8), batch.add(CALL, 8)] == [True, False]
+
+    batch = CallBatch(BatchSizer(2), print)
+    calls = [replace(CALL, arguments=Pickled(Blob(str(number), b""))) for number in range(20)]
+    assert sum(batch.add(call, 100) for call in calls) == batches.BLOBS_MAX
+    assert batch.add(calls[0], 100), "it needs no other file"
+
+
+def test_a_cancelled_call_is_not_sent():
+    ended = []
+    batch = CallBatch(BatchSizer(1), ended.append)
+    first, second = add(batch, 2)
+    assert first.cancel()
+    assert first.cancel()
+    assert len(batch.close()) == 1
+    batch.finish(Outcomes("", 0.1, [(pickle.dumps(7), [])]))
+    assert (second.result(), ended) == (7, [])
+
+
+def test_a_call_of_its_own_ends_with_its_task():
+    ended = []
+    batch = CallBatch(BatchSizer(1), ended.append)
+    [future] = add(batch, 1)
+    batch.close()
+    assert future.cancel()
+    assert ended == [batch]
+
+
+def test_a_shared_task_ends_when_all_its_calls_are_cancelled():
+    ended = []
+    batch = CallBatch(BatchSizer(1), ended.append)
+    first, second = add(batch, 2)
+    batch.close()
+    assert first.cancel()
+    assert first.cancel()
+    assert ended == []
+    assert second.cancel()
+    assert ended == [batch]

@@ -1,0 +1,144 @@
+"""Whatever the daemon answers, each batch ends, and it runs twice only where that is allowed."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from taskd.client import Client
+from taskd.client.answers import Result
+from taskd.client.errors import NoDaemon, TaskdError
+from taskd.client.futures import manager_thread
+from taskd.client.futures.batch_size import BatchSizer
+from taskd.client.futures.batches import CallBatch, Future, PickledCall
+from taskd.client.futures.blobs import Blob
+from taskd.client.futures.main_program import NO_VARIABLES
+from taskd.client.futures.manager_thread import SUBMISSIONS_MAX, ManagerThread
+from taskd.client.futures.outcomes import Outcomes
+from taskd.client.futures.serialization import Pickled
+from tests.support.cluster import eventually
+from tests.support.fake_daemon import FakeDaemon
+
+WAIT_S = 30.0
+
+
+class ScriptedCodec:
+    """A TaskCodec for the fake daemon. The name of a call is the type of its task, and its value is the task's id."""
+
+    def encode(self, calls: list[PickledCall], task_id: str) -> tuple[bytes, list[Blob]]:
+        return json.dumps({"id": task_id, "type": calls[0].name, "params": {"value": {}}}).encode(), []
+
+    def decode(self, result: Result) -> Outcomes:
+        return Outcomes(result.id, 1.0, [(pickle.dumps(result.id), [])])
+
+    def release_unused_files(self) -> None:
+        pass
+
+    def release_all_files(self) -> None:
+        pass
+
+
+@pytest.fixture
+def daemon(tmp_path: Path) -> Iterator[FakeDaemon]:
+    with FakeDaemon(tmp_path / "taskd.sock") as daemon:
+        yield daemon
+
+
+@contextmanager
+def manager_for(daemon: FakeDaemon, *, may_run_twice: bool = False) -> Iterator[ManagerThread]:
+    client = Client(socket=daemon.path, retry_timeout=0)
+    manager = ManagerThread(client, ScriptedCodec(), "executor", may_run_twice=may_run_twice)
+    try:
+        yield manager
+    finally:
+        manager.close(wait=True, is_interrupted=True)
+
+
+def submit(manager: ManagerThread, task_type: str) -> Future:
+    batch = CallBatch(BatchSizer(1), manager.cancel)
+    future = Future()
+    batch.add(PickledCall(task_type, Pickled(b"function"), Pickled(b"arguments"), NO_VARIABLES, 0), 1, future)
+    manager.send(batch)
+    return future
+
+
+def start_held_call(manager: ManagerThread, daemon: FakeDaemon) -> Future:
+    """Submit a call that runs until `daemon.release`, in a request of its own."""
+    future = submit(manager, "hold")
+    daemon.wait_for(lambda: future.task_id in daemon.tasks)
+    return future
+
+
+def test_each_call_gets_its_own_result_after_streams_were_merged(daemon, monkeypatch):
+    monkeypatch.setattr(manager_thread, "STREAMS_MAX", 2)
+    with manager_for(daemon) as manager:
+        calls = [start_held_call(manager, daemon) for _ in range(6)]
+        assert any("/wait" in request for request in daemon.requests)
+        daemon.release({})
+        assert [call.result(WAIT_S) for call in calls] == list(daemon.tasks)
+
+
+def test_a_call_waits_for_room_in_a_full_queue(daemon, monkeypatch):
+    monkeypatch.setattr(manager_thread, "FULL_DELAY_S", 0.01)
+    daemon.refuse("/v1/tasks", 429, "overloaded", times=SUBMISSIONS_MAX + 1)
+    with manager_for(daemon) as manager:
+        assert [submit(manager, "echo").result(WAIT_S)] == list(daemon.tasks)
+
+
+def test_calls_that_are_cancelled_while_the_queue_is_full_do_not_run_later(daemon, monkeypatch):
+    monkeypatch.setattr(manager_thread, "FULL_DELAY_S", 0.01)
+    daemon.refuse("/v1/tasks", 429, "overloaded", times=10_000)
+    with manager_for(daemon) as manager:
+        alone = submit(manager, "echo")
+        eventually(lambda: alone.task_id)
+        with manager.lock:  # These two calls share a request.
+            unwanted = submit(manager, "echo")
+            wanted = submit(manager, "echo")
+        eventually(lambda: wanted.task_id)
+        with manager.lock:
+            assert alone.cancel()
+            assert unwanted.cancel()
+        daemon.wait_for(lambda: "POST /v1/tasks/cancel" in daemon.requests)
+        daemon.answer_normally("/v1/tasks")
+        assert [wanted.result(WAIT_S)] == list(daemon.tasks)
+
+
+def test_a_shutdown_cancels_the_calls_that_a_full_queue_has_refused(daemon, monkeypatch):
+    monkeypatch.setattr(manager_thread, "FULL_DELAY_S", 0.01)
+    daemon.refuse("/v1/tasks", 429, "overloaded", times=10_000)
+    with manager_for(daemon) as manager:
+        refused = submit(manager, "echo")
+        eventually(lambda: refused.task_id)
+        manager.cancel_queued()
+        daemon.wait_for(lambda: "POST /v1/tasks/cancel" in daemon.requests)
+        daemon.answer_normally("/v1/tasks")
+        assert refused.cancelled()
+    assert not daemon.tasks
+
+
+def test_calls_fail_when_the_daemon_is_gone_and_new_calls_run_when_it_is_back(daemon):
+    with manager_for(daemon) as manager:
+        calls = [start_held_call(manager, daemon) for _ in range(2)]
+        daemon.stop()
+        assert all(isinstance(call.exception(WAIT_S), NoDaemon) for call in calls)
+        daemon.start()
+        assert submit(manager, "echo").result(WAIT_S) in daemon.tasks
+
+
+@pytest.mark.parametrize(("may_run_twice", "runs"), [(False, 1), (True, SUBMISSIONS_MAX)])
+def test_a_call_whose_results_are_always_lost_fails_in_the_end(daemon, monkeypatch, may_run_twice, runs):
+    lost = TaskdError("the file with the results is lost")
+
+    def decode(codec: ScriptedCodec, result: Result) -> Outcomes:
+        raise lost
+
+    monkeypatch.setattr(ScriptedCodec, "decode", decode)
+    monkeypatch.setattr(manager_thread, "RESUBMIT_PAUSE_S", 0.0)
+    with manager_for(daemon, may_run_twice=may_run_twice) as manager:
+        assert submit(manager, "echo").exception(WAIT_S) is lost
+    assert len(daemon.tasks) == runs

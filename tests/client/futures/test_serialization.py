@@ -1,0 +1,26 @@
+"""What a call needs on a worker to be loaded."""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from io import BytesIO
+from types import ModuleType
+
+import pytest
+
+from taskd.client.futures.serialization import CallPickler
+
+
+def test_a_filter_for_a_warning_of_ipython_is_loaded_without_ipython(monkeypatch: pytest.MonkeyPatch) -> None:
+    category = type("Provisional", (FutureWarning,), {"__module__": "IPython"})
+    kernel = ModuleType("IPython")
+    vars(kernel)["Provisional"] = category
+    monkeypatch.setitem(sys.modules, "IPython", kernel)
+    file = BytesIO()
+    CallPickler(file, lambda buffer: True).dump([category, FutureWarning])
+    monkeypatch.setitem(sys.modules, "IPython", None)
+    stand_in, usual = pickle.loads(file.getvalue())
+    assert usual is FutureWarning
+    assert issubclass(stand_in, Warning)
+    assert not issubclass(FutureWarning, stand_in), "the filter must not hide other warnings"

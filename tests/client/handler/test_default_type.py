@@ -1,0 +1,104 @@
+"""However a program is started, it gives a handler the type that a worker offers after importing the module."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+MODULE = """
+import functools, multiprocessing, sys
+from taskd import task
+
+@task
+def total(): ...
+
+@task(retries=1)
+@functools.cache
+def wrapped(): ...
+
+class Orders:
+    @staticmethod
+    @task
+    def method(): ...
+
+def make():
+    @task
+    def nested(): ...
+    return nested
+
+nested = make()
+
+@task("given")
+def named(): ...
+
+HANDLERS = [total, wrapped, Orders.method, nested, named]
+
+def show():
+    print(*(handler.task_type for handler in HANDLERS))
+
+if __name__ == "__main__":
+    if sys.argv[1:] == ["spawn"]:
+        multiprocessing.get_context("spawn").Process(target=show).start()
+    else:
+        show()
+"""
+WORKER = "import sys; from taskd.client.handler.declaration import load; print(*load(sys.argv[1:])[0])"
+WITH_HANDLERS = ("app.py", "shop/tasks.py", "shop/__main__.py", "shop/mail/__init__.py", "loose/tasks.py")
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    root = tmp_path_factory.mktemp("my-project")  # This name cannot be imported, so its __init__.py does not count.
+    others = {"__init__.py": "", "shop/__init__.py": "", "views.py": "from shop.tasks import *\nshow()"}
+    for name, text in (dict.fromkeys(WITH_HANDLERS, MODULE) | others).items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    (root / "link").symlink_to("shop/tasks.py")
+    return root
+
+
+def printed(directory: Path, *arguments: str) -> list[str]:
+    return subprocess.check_output([sys.executable, *arguments], cwd=directory, text=True).split()
+
+
+def types_in(module: str) -> list[str]:
+    return [*(f"{module}.{name}" for name in ("total", "wrapped", "method", "nested")), "given"]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("directory", "arguments", "module"),
+    [
+        (".", "shop/tasks.py", "shop.tasks"),
+        (".", "shop/tasks.py spawn", "shop.tasks"),
+        ("shop", "tasks.py", "shop.tasks"),
+        (".", "-m shop.tasks", "shop.tasks"),
+        (".", "-m shop.tasks spawn", "shop.tasks"),
+        (".", "link", "shop.tasks"),
+        (".", "views.py", "shop.tasks"),
+        (".", "app.py", "app"),
+        (".", "app.py spawn", "app"),
+        ("shop", "../app.py", "app"),
+        (".", "-m cProfile -o /dev/null app.py", "app"),
+        (".", "-m shop", "shop.__main__"),
+        (".", "shop", "shop.__main__"),
+        (".", "shop/mail/__init__.py", "shop.mail"),
+        (".", "-m loose.tasks", "loose.tasks"),
+    ],
+)
+def test_a_program_and_a_worker_agree(project: Path, directory: str, arguments: str, module: str) -> None:
+    assert printed(project / directory, *arguments.split()) == types_in(module)
+    assert printed(project, "-c", WORKER, module) == types_in(module)
+
+
+def test_code_without_a_file_can_declare_handlers(project: Path) -> None:
+    assert printed(project, "-c", MODULE) == types_in("__main__")
+
+
+def test_one_worker_offers_functions_of_the_same_name_from_two_modules(tmp_path: Path) -> None:
+    for name in ("shop", "payroll"):
+        (tmp_path / f"{name}.py").write_text("from taskd import task\n@task\ndef total(): ...")
+    assert printed(tmp_path, "-c", WORKER, "shop", "payroll") == ["shop.total", "payroll.total"]

@@ -1,0 +1,151 @@
+"""The dashboard in a real browser: Debian's chromium, driven by Playwright. `make test-web` runs these tests."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.cluster import Daemon, free_port
+from tests.support.replicas import Replicas, replicas
+
+AXE = Path(__file__).resolve().parents[2] / "packaging/web/node_modules/axe-core/axe.min.js"
+# A page is drawn with the frame after each change. Late frames make a test that does not wait for one fail each
+# time, and not only on a busy machine.
+LATE_FRAMES = """{
+  const onFrame = requestAnimationFrame;
+  window.requestAnimationFrame = (draw) => setTimeout(() => onFrame(draw), 100);
+}"""
+OPEN_AND_DRAW = """async (place) => {
+  if (location.hash === `#${place}`) return;
+  location.hash = place;
+  await new Promise((done) => addEventListener("hashchange", done, { once: true }));
+  await new Promise(requestAnimationFrame);
+}"""
+START_MS = 15_000  # The first page of a browser, on a busy machine.
+
+
+class Visitor:
+    """A page, and everything that went wrong on it."""
+
+    has_late_frames = False  # True in tests, and False for benchmarks and pictures
+
+    def __init__(self, page: Any, address: str) -> None:
+        self.page = page
+        self.address = address.partition("#")[0]
+        self.wrong: list[str] = []
+        page.on("console", self._on_console)
+        page.on("pageerror", lambda error: self.wrong.append(f"exception: {error}"))
+        page.on("response", lambda it: self.wrong.append(f"{it.status} {it.url}") if it.status > 399 else None)
+        page.on("request", self._on_request)
+        page.set_default_timeout(START_MS)
+        if self.has_late_frames:
+            page.add_init_script(LATE_FRAMES)
+        page.goto(address)
+        page.get_by_role("status").filter(has_text=re.compile("all well|stuck|degraded")).wait_for()
+
+    def _on_console(self, message: Any) -> None:
+        if message.type in {"error", "warning"}:
+            self.wrong.append(f"console: {message.text}")
+
+    def _on_request(self, request: Any) -> None:
+        if not request.url.startswith((self.address, "data:", "blob:")):
+            self.wrong.append(f"another host: {request.url}")
+
+    def go(self, place: str) -> None:
+        """Open a page: what follows # in its address. Returns when it has replaced the previous page."""
+        self.page.evaluate(OPEN_AND_DRAW, place)
+
+    def faults(self) -> list[str]:
+        """What axe-core finds, and whether the page is wider than its window."""
+        self.page.evaluate(AXE.read_text())
+        found = self.page.evaluate("axe.run().then(({ violations }) => violations)")
+        faults = [f"{it['id']}: {node['html'][:120]} {node['failureSummary']}" for it in found for node in it["nodes"]]
+        wide = self.page.evaluate("document.documentElement.scrollWidth - innerWidth")
+        return faults if wide <= 0 else [*faults, f"{wide} pixels too wide"]
+
+
+@pytest.fixture(scope="package")
+def browser() -> Iterator[Any]:
+    """Chromium without a window."""
+    program = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
+    if program is None:
+        pytest.skip("there is no chromium: apt install chromium")
+    playwright = pytest.importorskip("playwright.sync_api", reason="playwright is missing: pip install -e '.[web]'")
+    if not AXE.exists():
+        pytest.skip("axe-core is missing: make test-web installs it")
+    Visitor.has_late_frames = True
+    with playwright.sync_playwright() as started:
+        opened = started.chromium.launch(executable_path=program)  # Playwright itself adds --no-sandbox.
+        yield opened
+        opened.close()
+
+
+@pytest.fixture(scope="package")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
+    """Two schedulers and two workers."""
+    with replicas(tmp_path_factory.mktemp("lab"), 2, 2) as made:
+        yield made
+
+
+@contextmanager
+def dashboard(daemon: Daemon) -> Iterator[str]:
+    """`taskd dashboard` for a daemon; yields the address that it prints."""
+    command = [sys.executable, "-m", "taskd", "dashboard", "--no-open", "--socket", str(daemon.socket)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as process:
+        assert process.stdout is not None
+        try:
+            yield process.stdout.readline().strip()
+        finally:
+            process.terminate()
+
+
+@contextmanager
+def made_up(*options: str) -> Iterator[str]:
+    """A made-up cluster; yields the address of its pages."""
+    port = free_port()
+    command = [sys.executable, "-u", "-m", "tests.dashboard.made_up", "--port", str(port), *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        try:
+            process.stdout.readline()  # It serves now.
+            yield f"http://127.0.0.1:{port}/"
+        finally:
+            process.terminate()
+
+
+@pytest.fixture(scope="package")
+def session(browser: Any, lab: Replicas) -> Iterator[tuple[str, Any]]:
+    """The address of a dashboard, and what a browser keeps after it has signed in."""
+    with dashboard(lab.workers[0]) as address:
+        context = browser.new_context()
+        Visitor(context.new_page(), address)
+        kept = context.storage_state()
+        context.close()
+        yield address.partition("#")[0], kept
+
+
+@pytest.fixture
+def visit(browser: Any, session: tuple[str, Any]) -> Iterator[Callable[..., Visitor]]:
+    """Opens the dashboard, with options of a browser context; nothing may go wrong until the end of the test."""
+    address, kept = session
+    visitors: list[Visitor] = []
+
+    def opened(place: str = "/", width: int = 1280, **options: Any) -> Visitor:
+        size = {"width": width, "height": 800}
+        context = browser.new_context(viewport=size, storage_state=kept, **options)
+        visitors.append(Visitor(context.new_page(), f"{address}#{place}"))
+        return visitors[-1]
+
+    yield opened
+    for visitor in visitors:
+        visitor.page.context.close()
+    assert not [wrong for visitor in visitors for wrong in visitor.wrong]

@@ -1,0 +1,152 @@
+"""Takes pictures of the dashboard: those of the manual, or with --all each page in each state, to look at.
+
+Three machines are real daemons that run real sweeps. A hundred machines are made up.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from playwright.sync_api import sync_playwright
+
+from tests.dashboard.conftest import Visitor, dashboard, made_up
+from tests.dashboard.made_up_sweeps import SWEEPS
+from tests.support.cluster import Cluster, eventually, free_port
+
+DOCS = Path(__file__).parents[2] / "docs"
+SETTLE_MS = 2500  # The parts of a page arrive one by one.
+TRAIN = """
+import json, math, os, random, sys, time
+rate, layers, seconds = float(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
+if rate > 0.5 and layers > 2:
+    sys.exit("ValueError: the loss is nan")
+loss = 0.1 + (math.log10(rate) + 2) ** 2 / 9 + 0.3 / layers + random.random() / 30
+points = " ".join(f"{10 * step},{140 - 120 * math.exp(-step / 6):.0f}" for step in range(30))
+line = f'<polyline points="{points}" fill="none" stroke="navy"/>'
+open("loss.svg", "w").write(f'<svg xmlns="http://www.w3.org/2000/svg" width="300" height="150">{line}</svg>')
+open("model.bin", "wb").write(os.urandom(300_000))
+time.sleep(seconds)
+print(json.dumps({"loss": round(loss, 4)}))
+"""
+
+
+@contextmanager
+def three_machines(directory: Path) -> Iterator[Cluster]:
+    """lab1 has a scheduler and a worker, in two daemons, as an installed service has."""
+    address = f"127.0.0.1:{free_port()}"
+    env = {"TASKD_NETWORK_MDNS": "false", "TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_TASK_USER": "self"}
+    with closing(Cluster(directory)) as lab:
+        lab.add("scheduler", "scheduler", "--name", "lab1", "--listen", address, env=env).start()
+        for name in ("lab1", "lab2", "lab3"):
+            lab.add(name, "worker", "--join", address, env=env).start()
+        lab.wait_for_workers(3)
+        yield lab
+
+
+def start_work(lab: Cluster) -> tuple[str, str]:
+    """One sweep that has ended with failures, and one that runs. Returns their ids."""
+    (lab.directory / "train.py").write_text(TRAIN)
+
+    def submit(name: str, rates: str, seconds: str) -> str:
+        grid = ["--name", name, "--each", f"lr={rates}", "--each", "layers=2,4,8", "--send", "train.py"]
+        words = [*grid, "--fetch", "model.bin", "--fetch", "loss.svg", "--", "python3", "train.py", "{lr}", "{layers}"]
+        command = [sys.executable, "-m", "taskd", "submit", "--socket", str(lab.head.socket), *words, seconds]
+        return subprocess.check_output(command, cwd=lab.directory, text=True).strip()
+
+    ended = submit("learning-rate", "1,0.1,0.03,0.01,0.003,0.001", "0.5")
+    lab.head.wait([ended, *lab.head.submit({"name": "prepare-data", "argv": ["true"]})])
+    running = submit("fine-grid", ",".join(f"{step / 5000:g}" for step in range(20, 100)), "8")
+    eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{running}")["count"]["succeeded"] >= 30, 120)
+    return ended, running
+
+
+@contextmanager
+def running_trainings(lab: Cluster) -> Iterator[str]:
+    """Yields the id of a sweep whose tasks have printed some dozens of epochs."""
+    shutil.copy(Path(__file__).with_name("small_training.py"), lab.directory / "train.py")
+    grid = ["--name", "spirals", "--each", "lr=0.2,0.03,0.005", "--each", "seed=1-2", "--send", "train.py"]
+    command = [sys.executable, "-m", "taskd", "submit", "--socket", str(lab.head.socket), *grid]
+    sweep = subprocess.check_output(
+        [*command, "--", "python3", "train.py", "{lr}", "{seed}"], cwd=lab.directory, text=True
+    ).strip()
+    eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{sweep}.6")["metrics"].get("epoch", 0) > 50, 120)
+    yield sweep
+    lab.head.ok("POST", f"/v1/tasks/{sweep}/cancel")
+
+
+def take(visitor: Visitor, place: str, path: Path, width: int, height: int) -> None:
+    visitor.page.set_viewport_size({"width": width, "height": height})
+    visitor.go(place)
+    visitor.page.wait_for_timeout(SETTLE_MS)
+    visitor.page.screenshot(path=path)
+
+
+def take_all(visitor: Visitor, directory: Path, **places: str) -> None:
+    """Each page, light and dark, wide and narrow."""
+    directory.mkdir(parents=True, exist_ok=True)
+    for name, place in {"overview": "/", "tasks": "/tasks", "machines": "/nodes", **places}.items():
+        visitor.go(place)
+        visitor.page.wait_for_timeout(SETTLE_MS)
+        for width, scheme in product((1440, 390), ("light", "dark")):
+            visitor.page.set_viewport_size({"width": width, "height": 900})
+            visitor.page.emulate_media(color_scheme=scheme)
+            visitor.page.wait_for_timeout(200)
+            visitor.page.screenshot(path=directory / f"{name}-{width}-{scheme}.png")
+
+
+def take_for_manual(lab: Cluster, visitor: Visitor) -> None:
+    with running_trainings(lab) as sweep:
+        take(visitor, f"/task/{sweep}?sort=val_loss", DOCS / "dashboard-curves.png", 1200, 745)
+    ended, _ = start_work(lab)
+    take(visitor, "/", DOCS / "dashboard-overview.png", 1200, 780)
+    take(visitor, f"/task/{ended}?sort=loss", DOCS / "dashboard-sweep.png", 1200, 800)
+
+
+def take_each_state(lab: Cluster, visitor: Visitor, browser: Any, directory: Path) -> None:
+    others = {name: f"/{name}" for name in ("queues", "schedules", "usage")}
+    take_all(visitor, directory / "3-idle", **others)
+    with running_trainings(lab) as sweep:
+        take_all(visitor, directory / "3-training", sweep=f"/task/{sweep}", task=f"/task/{sweep}.3")
+    ended, _ = start_work(lab)
+    pages = {"sweep": f"/task/{ended}", "task": f"/task/{ended}.10", "details": f"/task/{ended}.10?tab=details"}
+    take_all(visitor, directory / "3-busy", **pages, **others)
+    lab.daemons[-1].kill()
+    (stuck,) = lab.head.submit({"argv": ["true"], "gpus": 1})
+    eventually(lambda: lab.head.ok("GET", "/v1/cluster")["problems"], 120)
+    take_all(visitor, directory / "3-broken", stuck=f"/task/{stuck}")
+    for state, options in {"idle": ["--idle"], "busy": [], "broken": ["--unwell"]}.items():
+        with made_up("--nodes", "100", *options) as address:
+            sweep = f"/task/{SWEEPS['300'].id}"
+            take_all(Visitor(browser.new_page(), address), directory / f"100-{state}", sweep=sweep)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--all", type=Path, metavar="DIRECTORY", help="write each page in each state there")
+    directory = parser.parse_args().all
+    with (
+        tempfile.TemporaryDirectory() as home,
+        three_machines(Path(home)) as lab,
+        dashboard(lab.head) as address,
+        sync_playwright() as playwright,
+    ):
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        visitor = Visitor(browser.new_page(), address)
+        if directory is None:
+            take_for_manual(lab, visitor)
+        else:
+            take_each_state(lab, visitor, browser, directory)
+        print(*visitor.wrong, sep="\n")
+
+
+if __name__ == "__main__":
+    main()

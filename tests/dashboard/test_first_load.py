@@ -1,0 +1,20 @@
+"""What a browser loads before it shows the first page."""
+
+from __future__ import annotations
+
+import gzip
+import re
+
+from taskd.dashboard.gateway import UI
+
+
+def test_the_first_load_is_small_and_uses_no_other_host() -> None:
+    files = [path for path in UI.rglob("*") if path.suffix in {".html", ".css", ".js"}]
+    assert len(files) > 8
+    # The page of an array and the lists of files are loaded on demand.
+    first = [path for path in files if path.parent.name != "sweep" and path.name != "files.js"]
+    assert not any(re.search(r'from "\./(sweep/|files\.js)', path.read_text()) for path in first)
+    assert sum(len(gzip.compress(path.read_bytes())) for path in first) < 50_000
+    for path in files:
+        hosts = set(re.findall(r"""https?://([\w.-]+)""", path.read_text()))
+        assert hosts <= {"www.w3.org", "lit.dev", "reactjs.org"}, path  # Names of a format, and links in messages.

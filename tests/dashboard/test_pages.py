@@ -1,0 +1,218 @@
+"""What people see and do on the pages of the dashboard, with real daemons."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from tests.dashboard.conftest import Visitor, made_up
+from tests.support.cluster import eventually
+from tests.support.replicas import Replicas
+
+pytestmark = pytest.mark.browser
+WITHOUT_PROBLEMS = re.compile("all well|stuck")  # Earlier tests leave a stuck task in the lab.
+Visit = Callable[..., Visitor]
+HOSTILE = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture(scope="module")
+def tasks(lab: Replicas) -> dict[str, str]:
+    """Tasks in several states, by name."""
+    script = f"printf '\\033[31mred\\033[0m {HOSTILE}\\n'; echo 'to stderr' >&2"
+    made = {
+        "good": {"shell": script, "name": f"good {HOSTILE}"},
+        "bad": {"shell": "echo 'out of memory' >&2; exit 3", "name": "bad"},
+        "never": {"argv": ["true"], "cpus": 10_000, "name": "never"},
+        "array": {"shell": "test $TASKD_INDEX != 3", "name": "array", "array": {"numbers": "1-40"}},
+        "slow": {"shell": "echo begun; exec sleep 600", "name": "slow"},
+    }
+    ids = dict(zip(made, lab.head.submit(*made.values()), strict=True))
+    lab.head.wait([ids["good"], ids["bad"], ids["array"]])
+    eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{ids['slow']}")["state"] == "running")
+    return ids
+
+
+@pytest.mark.parametrize("width", [1280, 390])
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_every_page_is_sound(visit: Visit, tasks: dict[str, str], scheme: str, width: int) -> None:
+    visitor = visit(width=width, color_scheme=scheme)
+    pages = {
+        "/": "Your work",
+        "/tasks": "never",
+        "/nodes": "worker1",
+        f"/task/{tasks['good']}": "to stderr",
+        f"/task/{tasks['never']}": "stuck:",
+        f"/task/{tasks['bad']}?tab=attempts": "exit 3",
+        f"/task/{tasks['good']}?tab=details": "shell",
+        f"/task/{tasks['array']}": "Each cell is a task",
+    }
+    for place, text in pages.items():
+        visitor.go(place)
+        visitor.page.get_by_text(text).first.wait_for()
+        assert not visitor.faults(), place
+
+
+def test_new_tasks_and_output_appear_within_a_second(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
+    visitor = visit("/tasks")
+    page = visitor.page
+    page.get_by_text("slow").wait_for()
+    [task] = lab.workers[1].submit(
+        {"shell": "echo first; read line < /dev/null; sleep 1; echo second; sleep 600", "name": "fresh"}
+    )
+    begun = time.monotonic()
+    page.get_by_role("link", name="fresh", exact=True).wait_for()
+    print(f"a task was on the page after {time.monotonic() - begun:.2f} s")
+    page.get_by_role("link", name="fresh", exact=True).click()
+    page.get_by_text("second").wait_for()
+    page.get_by_role("button", name="cancel").click()
+    page.get_by_role("button", name="cancel 1 task").click()
+    page.get_by_text("cancelled").first.wait_for()
+    assert lab.head.wait([task])[task]["state"] == "cancelled"
+
+
+def test_a_list_stays_as_it_is_while_somebody_reads_it(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
+    page = visit("/tasks").page
+    page.get_by_role("link", name="slow", exact=True).hover()
+    lab.head.submit({"argv": ["true"], "name": "later"}, {"argv": ["true"], "name": "later"})
+    button = page.get_by_role("button", name="2 new")
+    button.wait_for()
+    assert page.get_by_role("link", name="later", exact=True).count() == 0
+    button.click()
+    page.get_by_role("link", name="later", exact=True).nth(1).wait_for()
+
+
+def test_rows_that_leave_a_list_leave_nothing_in_the_page(visit: Visit, lab: Replicas) -> None:
+    stays, *leave = lab.head.submit(*({"argv": ["true"], "delay": 3600, "name": "leaving"} for _ in range(20)))
+    page = visit("/tasks?name=leaving&state=scheduled").page
+    page.get_by_role("link", name="leaving", exact=True).nth(19).wait_for()
+    lab.head.ok("POST", "/v1/tasks/cancel", {"ids": leave})
+    page.get_by_role("link", name="leaving", exact=True).nth(1).wait_for(state="detached")
+    assert page.evaluate("document.querySelector('tbody').childNodes.length") < 10
+    lab.head.ok("POST", "/v1/tasks/cancel", {"ids": [stays]})
+
+
+def test_names_and_output_are_text(visit: Visit, tasks: dict[str, str]) -> None:
+    page = visit(f"/task/{tasks['good']}").page
+    page.get_by_role("heading", name=f"good {HOSTILE}").wait_for()
+    page.get_by_text(f"red {HOSTILE}").wait_for()
+    assert page.locator("img").count() == 0
+    assert page.locator("pre .ansi-red").inner_text() == "red"
+
+
+def test_a_call_without_output_says_where_a_shared_process_prints(visit: Visit, lab: Replicas) -> None:
+    (task,) = lab.head.wait(lab.head.submit({"type": "noop"}))
+    page = visit(f"/task/{task}").page
+    page.get_by_text("It wrote nothing.").wait_for()
+    page.route("**/v1/handlers", lambda route: route.fulfill(json={"handlers": [{"type": "noop", "concurrency": 9}]}))
+    page.reload()
+    page.get_by_text("is in the log of their worker").wait_for()
+
+
+def test_a_group_of_failures_is_retried_at_once(visit: Visit, lab: Replicas) -> None:
+    ids = lab.head.submit(*({"shell": "echo no license >&2; exit 7", "name": f"solve {n}"} for n in range(3)))
+    lab.head.wait(ids)
+    page = visit().page
+    group = page.locator(".failure").filter(has_text="no license")
+    group.get_by_role("button", name="list").click()
+    group.get_by_role("link", name=ids[1][-8:]).wait_for()
+    group.get_by_role("button", name="retry 3").click()
+    page.get_by_role("dialog").get_by_role("button", name="retry 3 tasks").click()
+    page.get_by_text("3 tasks submitted again").wait_for()
+    assert all(lab.head.ok("GET", f"/v1/tasks/{task}")["retried_as"] for task in ids)
+
+
+def test_selected_tasks_are_retried_with_the_keyboard(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
+    page = visit().page
+    page.keyboard.press("/")
+    page.keyboard.type("failed name=bad\n")
+    page.locator("footer code", has_text="taskd list").wait_for()  # Until then, a link may be on the overview.
+    page.get_by_role("link", name="bad", exact=True).wait_for()
+    assert page.url.endswith("#/tasks?state=failed&name=bad")
+    assert page.locator("footer code").inner_text() == "taskd list --state failed --name bad"
+    page.keyboard.press("j")
+    page.keyboard.press("x")
+    page.get_by_role("button", name="retry 1").click()
+    page.get_by_role("dialog").wait_for()  # It is drawn with the next frame.
+    page.keyboard.press("Escape")
+    page.get_by_role("dialog").wait_for(state="detached")
+    assert lab.head.ok("GET", f"/v1/tasks/{tasks['bad']}")["retried_as"] is None
+
+
+def test_the_reason_why_tasks_wait_leads_to_one_of_them(visit: Visit, tasks: dict[str, str]) -> None:
+    page = visit().page
+    page.get_by_role("link", name="no connected worker could ever run it").click()
+    page.get_by_role("heading", name="never").wait_for()
+
+
+def test_a_cell_opens_its_entry(visit: Visit, tasks: dict[str, str]) -> None:
+    page = visit(f"/task/{tasks['array']}").page
+    page.get_by_role("link", name="39 succeeded").wait_for()
+    page.get_by_text(".3 failed: exit code 1").wait_for()
+    cross = page.locator(".map .f").bounding_box()
+    page.mouse.click(cross["x"] + cross["width"] / 2, cross["y"] + cross["height"] / 2)
+    page.get_by_role("heading", name="array #3").wait_for()
+
+
+def test_a_node_is_drained_and_resumed(visit: Visit, lab: Replicas) -> None:
+    page = visit("/nodes").page
+    node = page.get_by_role("group").filter(has_text="worker2")
+    node.locator("summary").click()
+    node.get_by_role("button", name="drain").click()
+    page.get_by_label("Reason").fill("new disk")
+    page.keyboard.press("Enter")
+    node.get_by_text("new disk").wait_for()
+    node.get_by_role("button", name="resume").click()
+    page.get_by_role("button", name="resume worker2").click()
+    eventually(lambda: lab.head.ok("GET", "/v1/nodes/worker2")["state"] == "up")
+
+
+def test_a_problem_is_on_every_page_until_its_cause_is_gone(visit: Visit, lab: Replicas) -> None:
+    visitor = visit("/tasks")
+    problems = visitor.page.get_by_role("alert", name="Problems")
+    lab.workers[1].kill()
+    problems.get_by_text("worker2: not connected").wait_for(timeout=30_000)
+    assert visitor.faults() == []
+    lab.workers[1].start()
+    visitor.page.get_by_role("status").filter(has_text=WITHOUT_PROBLEMS).wait_for()
+    assert problems.count() == 0
+
+
+def test_the_leader_is_marked_while_all_is_well(visit: Visit) -> None:
+    page = visit("/nodes").page
+    page.get_by_role("status").filter(has_text=WITHOUT_PROBLEMS).get_by_text("scheduler1 leads").wait_for()
+    assert "scheduler1" in page.locator("summary").filter(has_text="leader").inner_text()
+
+
+def test_the_page_is_live_again_after_the_leader_was_killed(visit: Visit, lab: Replicas) -> None:
+    visitor = visit()
+    lab.schedulers[0].kill()
+    begun = time.monotonic()
+    visitor.page.get_by_text("scheduler2 leads").wait_for()
+    visitor.page.get_by_role("status").filter(has_text="degraded").wait_for()
+    print(f"live again after {time.monotonic() - begun:.1f} s")
+    visitor.wrong.clear()  # Requests while nobody leads may fail.
+    lab.schedulers[0].start()
+    lab.wait_until_whole()
+
+
+@pytest.mark.parametrize("width", [2560, 390])
+def test_many_nodes_and_tasks_of_others_fit_on_the_pages(browser: Any, width: int) -> None:
+    with made_up("--nodes", "200", "--tasks", "1000", "--unwell", "--guest", "ana") as address:
+        context = browser.new_context(viewport={"width": width, "height": 900})
+        visitor = Visitor(context.new_page(), address)
+        page = visitor.page
+        page.get_by_text("new tasks are on one disk only").wait_for()
+        page.wait_for_function("document.title.startsWith('⚠ degraded')")
+        assert not visitor.faults()
+        for place, text in {"/tasks": "someone else's task", "/nodes": "ann has GPU 1, 2 · bob has GPU 3"}.items():
+            visitor.go(place)
+            page.get_by_text(text).first.wait_for()
+            assert not visitor.faults()
+            assert page.get_by_role("checkbox").count() == 0
+            assert page.get_by_role("button", name=re.compile("retry|cancel|drain")).count() == 0
+        context.close()
+        assert not visitor.wrong

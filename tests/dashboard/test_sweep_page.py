@@ -1,0 +1,208 @@
+"""The page of an array: its table, plot, failures and CSV file."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd.client.answers import decode_result
+from taskd.client.result_table import failure_lines
+from tests.dashboard.conftest import Visitor, made_up
+from tests.dashboard.made_up_sweeps import SWEEPS
+from tests.support.replicas import Replicas
+
+pytestmark = pytest.mark.browser
+Visit = Callable[..., Visitor]
+HOSTILE = "<img src=x onerror=alert(1)>"
+PRINTED = [
+    '{"loss": 0.25, "lr": 0.1, "10": 1.0, "2": 1e-7, "long": 12345678901234567890, "ok": true}',
+    '{"loss": NaN, "lr": 0.5, "state": "mine", "reason": null, "list": [1.0, {"b": "é\\"", "1": null}]}',
+    '{"loss": -Infinity, "__proto__": {"a": 1}, "constructor": -0.0, "": 1e22, "lr": "0.1"}',
+    json.dumps({"loss": "1e-3", HOSTILE: HOSTILE, "=key": "=cmd|' /C calc'!A0", "text": 'a,"b"\nc'}),
+    '{"loss": "diverged", "text": "-5"}',
+    '{"loss": 0.25}',
+    "not JSON",
+]
+
+
+@pytest.fixture(scope="module")
+def odd_results(lab: Replicas) -> str:
+    """An array whose results need each rule of the table. Its entries with lr=1 fail."""
+    items = [[rate, str(place), line] for rate in ("0.1", "1") for place, line in enumerate(PRINTED)]
+    script = 'test "$lr" = 1 && { echo overflow >&2; exit 3; }; printf %s "$line"'
+    [array] = lab.head.submit({"shell": script, "array": {"names": ["lr", "seconds", "line"], "items": items}})
+    lab.head.wait([array])
+    return array
+
+
+@pytest.fixture(scope="module")
+def made_up_address() -> Iterator[str]:
+    with made_up() as address:
+        yield address
+
+
+@pytest.fixture
+def open_sweep(browser: Any, made_up_address: str) -> Iterator[Visit]:
+    """Opens a made-up array, and waits for all its rows."""
+    context = browser.new_context(viewport={"width": 1280, "height": 800})
+    visitor = Visitor(context.new_page(), made_up_address)
+
+    def opened(name: str) -> Visitor:
+        visitor.go(f"/task/{SWEEPS[name].id}")
+        visitor.page.get_by_role("heading", name=SWEEPS[name].name).wait_for()
+        visitor.page.locator(".rows[aria-busy=false]").wait_for(timeout=60_000)
+        return visitor
+
+    yield opened
+    context.close()
+    assert not visitor.wrong
+
+
+def cells_of(text: str) -> list[list[str]]:
+    return list(csv.reader(io.StringIO(text, newline="")))
+
+
+def test_the_table_and_its_file_agree_with_the_command(visit: Visit, lab: Replicas, odd_results: str) -> None:
+    page = visit(f"/task/{odd_results}").page
+    page.get_by_text("all 7 with lr=1 failed: overflow (exit code 3)").wait_for()
+    for order in ("ascending", "descending"):
+        page.get_by_role("button", name="loss", exact=True).press("Enter")
+        page.locator(f"th[aria-sort={order}]").get_by_text("loss").wait_for()
+        words = page.locator("footer code").inner_text().split()
+        command = [sys.executable, "-m", *words, "--csv", "--socket", str(lab.head.socket)]
+        printed = cells_of(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
+        with page.expect_download() as download:
+            page.get_by_role("button", name="download CSV").click()
+        assert any(cell.startswith("'=") for row in printed for cell in row)
+        assert cells_of(Path(download.value.path()).read_text()) == printed
+        assert page.locator("td.name").all_inner_texts() == [row[0] for row in printed[1:]]
+
+
+@pytest.mark.parametrize(("scheme", "width"), [("light", 390), ("dark", 1280)])
+def test_keys_and_values_of_results_are_text(visit: Visit, odd_results: str, scheme: str, width: int) -> None:
+    visitor = visit(f"/task/{odd_results}", width=width, color_scheme=scheme)
+    page = visitor.page
+    page.get_by_role("columnheader", name=HOSTILE).wait_for()
+    page.get_by_role("cell", name=HOSTILE, exact=True).wait_for()
+    for column in page.get_by_label("y axis", exact=True).locator("option").all_inner_texts():
+        page.get_by_label("y axis", exact=True).select_option(label=column)
+        page.get_by_role("img", name=f"{column} over").wait_for()
+    assert page.locator("img").count() == 0
+    assert not visitor.faults()
+    page.get_by_role("link", name="8", exact=True).click()
+    page.get_by_role("list", name="Parameters").get_by_text("lr 1").wait_for()
+    assert not visitor.faults()
+
+
+def test_equal_columns_are_shown_once(visit: Visit, lab: Replicas) -> None:
+    [array] = lab.head.submit({"shell": "echo score=$n acc=1", "array": {"names": ["n"], "items": [["1"], ["2"]]}})
+    page = visit(f"/task/{array}").page
+    page.get_by_text("In all rows: acc=1").wait_for()
+    assert [page.get_by_role("columnheader", name=name).count() for name in ("score", "acc")] == [1, 0]
+
+
+def test_only_unfinished_entries_are_read_again(visit: Visit, lab: Replicas, tmp_path: Path) -> None:
+    script = f"""
+        test $n = 1 -a ! -e {tmp_path}/mended && exit 1
+        while test $n = 3 -a ! -e {tmp_path}/go; do sleep 0.1; done
+        echo '{{"loss": '$n'.125}}'"""
+    [array] = lab.head.submit({"shell": script, "array": {"names": ["n"], "items": [["1"], ["2"], ["3"]]}})
+    page = visit(f"/task/{array}").page
+    page.get_by_text("2 of 3 ended").wait_for()
+    page.locator(".rows[aria-busy=false]").get_by_role("cell", name="2.125").wait_for()
+    page.get_by_role("cell", name="failed").wait_for()
+    asked: list[str] = []
+    page.on("request", lambda request: asked.append(request.url.partition("/results?")[2]))
+    (tmp_path / "go").touch()
+    page.get_by_role("cell", name="3.125").wait_for()
+    assert set(asked) - {""} == {"numbers=3-3"}
+
+    (tmp_path / "mended").touch()
+    page.get_by_role("button", name="retry 1 failed").click()
+    page.get_by_role("button", name="retry 1 task").click()
+    page.get_by_role("cell", name="1.125").wait_for()
+    page.get_by_role("link", name="3 succeeded").wait_for()
+    page.get_by_role("button", name="retry 1 failed").wait_for(state="detached")
+
+
+def test_entries_that_never_started_are_cancelled_with_their_array(visit: Visit, lab: Replicas) -> None:
+    [array] = lab.head.submit({"argv": ["sleep", "600"], "array": {"numbers": "1-300", "at_once": 1}})
+    page = visit(f"/task/{array}").page
+    page.get_by_text("No task has succeeded yet").wait_for()
+    page.get_by_role("button", name="cancel the rest").click()
+    page.get_by_role("button", name="cancel 300 tasks").click()
+    page.get_by_role("link", name="300 cancelled").wait_for()
+    page.locator(".map .w").wait_for(state="detached")
+    assert page.get_by_role("button", name="cancel the rest").count() == 0
+
+
+def test_the_page_of_a_task_shows_its_project_and_data(open_sweep: Visit) -> None:
+    page = open_sweep("12").page
+    page.get_by_text("reads images").wait_for()
+    page.get_by_role("link", name="details").click()
+    page.get_by_text("starts in its root, 31 packages, Python 3.12").wait_for()
+    page.get_by_text("each attempt continues with all files of the one before it").wait_for()
+
+
+def test_the_plot_starts_with_fitting_axes_and_keeps_choices(open_sweep: Visit) -> None:
+    page = open_sweep("300").page
+    page.get_by_role("img", name="loss over lr, 207 points").wait_for()
+    assert page.get_by_label("log x axis").is_checked()
+    assert not page.get_by_label("log y axis").is_checked()
+    assert page.get_by_label("colour").input_value() == "batch"
+    page.get_by_label("y axis", exact=True).select_option("accuracy")
+    page.reload()
+    page.get_by_role("img", name="accuracy over lr").wait_for()
+
+    open_sweep("texts")
+    assert not page.get_by_label("log x axis").is_checked()
+    page.get_by_label("x axis", exact=True).select_option("codec")
+    page.get_by_role("img", name="ratio over codec").wait_for()
+    assert page.locator(".plot .x").all_text_contents() == ["gzip", "brotli", "zstd", "xz"]
+
+    visitor = open_sweep("plain")
+    page.get_by_role("img", name="time over task").wait_for()
+    assert not visitor.faults()
+
+
+def test_a_point_is_described_and_opens_its_entry(open_sweep: Visit) -> None:
+    page = open_sweep("12").page
+    line = page.locator(".plot .line.series3").bounding_box()  # It starts at its lowest point.
+    page.mouse.move(line["x"], line["y"] + line["height"])
+    page.get_by_text("lr=0.001 seed=4: loss 0.175636").wait_for()
+    page.mouse.click(line["x"], line["y"] + line["height"])
+    page.get_by_role("heading", name="#12").wait_for()
+
+
+def test_failures_are_named_as_by_the_command(open_sweep: Visit) -> None:
+    for name in ("12", "300", "plain"):
+        results = [decode_result(json.dumps({"id": "", **entry}).encode()) for entry in SWEEPS[name].entries]
+        page = open_sweep(name).page
+        assert page.locator(".reasons li").all_inner_texts() == failure_lines(results, 3)
+
+
+def test_the_time_left_is_that_of_the_daemon(open_sweep: Visit) -> None:
+    open_sweep("300").page.get_by_text("about 17 min left").wait_for()
+
+
+def test_a_large_array_puts_only_a_few_rows_into_the_page(open_sweep: Visit) -> None:
+    page = open_sweep("100000").page
+    table = page.get_by_role("region", name="Table of results")
+    last = int(table.locator("a").last.inner_text())
+    table.locator("a").last.focus()
+    table.get_by_role("link", name=str(last + 1), exact=True).wait_for()
+    page.keyboard.press("j")
+    assert page.locator(":focus").inner_text() == str(last + 1)
+    table.press("End")
+    table.get_by_role("link", name="100000").wait_for()
+    assert page.locator("tbody tr").count() < 100
+    assert page.locator("table").get_attribute("aria-rowcount") == "100001"
+    assert page.evaluate("document.querySelector('.plot').outerHTML.length") < 500_000

@@ -1,0 +1,255 @@
+"""Discovery: which addresses count, and two instances of mDNS that find each other without leaving the loopback."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+import ifaddr
+import pytest
+
+from taskd import discovery as discovery_module
+from taskd.cli.commands.doctor_machine import LISTEN_S
+from taskd.discovery import Discovery, hears_schedulers, lan_addresses, may_dial, networks
+from taskd.protocol.messages import NodeInfo
+from tests.transport.peers import WAIT_S
+
+HEAD = NodeInfo(1, "head", ("scheduler",), b"h" * 16, 11, "1.0")
+HAND = NodeInfo(2, "hand", ("worker",), b"w" * 16, 22, "1.0")
+
+
+def adapter(name: str, *ips: str | tuple[str, int, int]) -> ifaddr.Adapter:
+    return ifaddr.Adapter(name, name, [ifaddr.IP(ip, 24, name) for ip in ips])
+
+
+LOOPBACK = adapter("lo", "127.0.0.1", ("::1", 0, 0))
+ETHERNET = adapter("eth0", "192.168.1.5", ("fe80::5", 0, 2), ("2001:db8::5", 0, 0))
+WIRELESS = adapter("wlp3s0", "192.168.1.9")
+DOCKER = adapter("docker0", "172.17.0.1")
+VIRTUAL = [
+    DOCKER,
+    adapter("veth12ab", "10.9.0.1"),
+    adapter("br-0f3c", "172.18.0.1"),
+    adapter("virbr0", "192.168.122.1"),
+]
+
+
+@pytest.mark.parametrize(
+    ("wanted", "adapters", "addresses"),
+    [
+        ((), [LOOPBACK, ETHERNET, WIRELESS], ["192.168.1.5", "192.168.1.9", "2001:db8::5"]),
+        ((), [LOOPBACK, ETHERNET, *VIRTUAL], ["192.168.1.5", "2001:db8::5"]),
+        ((), [LOOPBACK, *VIRTUAL], ["127.0.0.1", "::1"]),
+        ((), [LOOPBACK], ["127.0.0.1", "::1"]),
+        ((), [], []),
+        (("docker0",), [LOOPBACK, ETHERNET, DOCKER], ["172.17.0.1"]),
+        (("192.168.1.9", "lo"), [LOOPBACK, ETHERNET, WIRELESS], ["127.0.0.1", "192.168.1.9", "::1"]),
+        (("eth7",), [LOOPBACK, ETHERNET], []),
+    ],
+    ids=["real ones", "no bridges", "bridges only", "alone", "nothing", "by name", "by address", "not there"],
+)
+def test_which_addresses_are_used(wanted: Sequence[str], adapters: list[ifaddr.Adapter], addresses: list[str]) -> None:
+    assert lan_addresses(wanted, adapters) == addresses
+
+
+@pytest.mark.parametrize(
+    ("address", "is_dialled"),
+    [
+        ("192.168.7.1", True),
+        ("100.64.0.9", True),
+        ("fe80::1%2", True),
+        ("fd00::1", True),
+        ("131.159.0.77", True),
+        ("131.159.1.77", False),
+        ("8.8.8.8", False),
+        ("2a00:1450:4001::1", False),
+        ("127.0.0.1", False),
+        ("::1", False),
+        ("0.0.0.0", False),
+        ("224.0.0.251", False),
+    ],
+)
+def test_public_addresses_are_dialled_in_our_own_network_only(address: str, is_dialled: bool) -> None:
+    """Many a university has public addresses on its LANs. Anybody can announce any address, so that without this a LAN
+    of daemons would knock wherever somebody likes."""
+    campus = adapter("eth0", "131.159.0.5")
+    assert may_dial(address, networks(["131.159.0.5"], [LOOPBACK, campus])) == is_dialled
+    assert may_dial("127.0.0.1", networks(["127.0.0.1"], [LOOPBACK, campus])), "where we are alone"
+
+
+class Listener:
+    """Stands in for the mesh: it hears of hints."""
+
+    def __init__(self, port: int = 7710, hosts: tuple[str, ...] = ("127.0.0.1",)) -> None:
+        self.cluster = "default"
+        self.strangers: asyncio.Queue[str] = asyncio.Queue()
+        self.port = port
+        self.hosts = hosts
+        self.address_book: asyncio.Queue[tuple[int, list[str]]] = asyncio.Queue()
+        self.removed: asyncio.Queue[int] = asyncio.Queue()
+
+    def add_stranger(self, address: str, cluster: str = "") -> None:
+        if cluster:
+            self.strangers.put_nowait(cluster)
+
+    def add_hint(self, node_id: int, addresses: Sequence[str], name: str) -> None:
+        self.address_book.put_nowait((node_id, list(addresses)))
+
+    def remove_hint(self, node_id: int, name: str) -> None:
+        self.removed.put_nowait(node_id)
+
+
+class Log:
+    """What was logged."""
+
+    def __init__(self) -> None:
+        self.lines: asyncio.Queue[tuple[str, str, dict[str, Any]]] = asyncio.Queue()
+
+    def __call__(self, level: str, text: str, **fields: Any) -> None:
+        self.lines.put_nowait((level, text, fields))
+
+
+@asynccontextmanager
+async def discovering(node: NodeInfo, mesh: Listener, fingerprint: str, log: Log) -> AsyncIterator[asyncio.Task[None]]:
+    task = asyncio.create_task(Discovery(node, lambda: (fingerprint,), mesh, ("127.0.0.1",), log, lambda: False).run())
+    try:
+        yield task
+    finally:
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+
+async def test_a_worker_discovers_a_scheduler_and_its_departure() -> None:
+    fingerprint = "0123456789abcdef"
+    heard, unheard, log = Listener(), Listener(), Log()
+    async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
+        async with discovering(HEAD, Listener(7711), fingerprint, log):
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+            # One of another cluster hears the same record, and passes it over.
+            async with (
+                discovering(HAND, unheard, "f" * 16, log),
+                discovering(HAND, again := Listener(), fingerprint, log),
+            ):
+                assert await again.address_book.get() == (1, ["127.0.0.1:7711"])
+                other = "another cluster runs on this machine"
+                assert await log.lines.get() == ("info", other, {"address": "127.0.0.1"})
+        assert await heard.removed.get() == 1
+    assert unheard.address_book.empty()
+    while not log.lines.empty():  # Each of the four may also hear a cluster that does not belong to this test.
+        assert log.lines.get_nowait()[:2] == ("info", other)
+
+
+async def test_a_second_program_on_the_machine_discovers_the_daemon() -> None:
+    async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(7711), "0123456789abcdef", Log()):
+        assert await asyncio.to_thread(hears_schedulers, ["127.0.0.1"], LISTEN_S)
+
+
+async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The mDNS library asks for 14 s after its start only: a link that comes up later would change nothing. Each round
+    tells anew what is known."""
+    monkeypatch.setattr(discovery_module, "GUARD_S", 0.01)
+    monkeypatch.setattr(discovery_module, "HEARD_PER_S_MAX", 1e9)
+    monkeypatch.setattr(discovery_module, "ASK_ALONE_S", 0.2)  # A round sends its first query after up to 0.12 s.
+    fingerprint = "00000000000000bb"
+    heard, log = Listener(), Log()
+    async with (
+        asyncio.timeout(WAIT_S),
+        discovering(HEAD, Listener(7711), fingerprint, log),
+        discovering(HAND, heard, fingerprint, log),
+    ):
+        for _ in range(5):
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+
+
+async def test_a_restart_on_another_port_is_discovered() -> None:
+    fingerprint = "00000000000000aa"
+    heard, log = Listener(), Log()
+    async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
+        async with discovering(HEAD, Listener(7711), fingerprint, log):
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+        assert await heard.removed.get() == 1
+        async with discovering(HEAD, Listener(7712), fingerprint, log):
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7712"])
+
+
+async def test_no_failure_is_fatal_and_each_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(discovery_module, "RESCAN_S", 0.001)
+    tries = 0
+
+    class Broken:
+        def __init__(self, **_: Any) -> None:
+            nonlocal tries
+            tries += 1
+            if tries < 5:
+                raise OSError(19, "No such device")
+            monkeypatch.undo()
+            raise OSError(98, "Address already in use")
+
+    monkeypatch.setattr(discovery_module, "AsyncZeroconf", Broken)
+    log = Log()
+    async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(), "f" * 16, log):
+        first, second, third = [await log.lines.get() for _ in range(3)]
+    assert [text for _, text, _ in (first, second)] == [
+        "mDNS does not work; only schedulers named in [network] join are found"
+    ] * 2
+    assert "No such device" in first[2]["reason"]
+    assert "Address already in use" in second[2]["reason"]
+    assert third[1] == "mDNS works again"
+
+
+async def test_a_lack_of_file_descriptors_is_not_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
+    def get_adapters() -> None:
+        raise OSError(24, "Too many open files")
+
+    monkeypatch.setattr(ifaddr, "get_adapters", get_adapters)
+    log = Log()
+    async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(), "f" * 16, log):
+        assert "Too many open files" in (await log.lines.get())[2]["reason"]
+
+
+async def test_a_machine_without_network_waits_for_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(discovery_module, "lan_addresses", lambda *_: [])
+    log = Log()
+    async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(), "f" * 16, log):
+        level, _, fields = await log.lines.get()
+    assert level == "warning"
+    assert fields["reason"] == "no network interface has an address"
+
+
+async def test_a_cluster_with_our_key_and_another_name_is_not_dialled() -> None:
+    fingerprint = "00000000000000cc"
+    heard, other, log = Listener(), Listener(7711), Log()
+    other.cluster = "test"
+    async with (
+        asyncio.timeout(WAIT_S),
+        discovering(HEAD, other, fingerprint, log),
+        discovering(HAND, heard, fingerprint, log),
+    ):
+        assert await heard.strangers.get() == "test"
+    assert heard.address_book.empty()
+
+
+@pytest.mark.parametrize(("logged_max", "expected"), [(16, 3), (2, 2)])
+async def test_ignored_addresses_are_logged_once_and_up_to_a_limit(
+    monkeypatch: pytest.MonkeyPatch, logged_max: int, expected: int
+) -> None:
+    monkeypatch.setattr(discovery_module, "GUARD_S", 0.01)
+    monkeypatch.setattr(discovery_module, "HEARD_PER_S_MAX", 1e9)
+    monkeypatch.setattr(discovery_module, "ASK_ALONE_S", 0.0)
+    monkeypatch.setattr(discovery_module, "IGNORED_LOGGED_MAX", logged_max)
+    fingerprint = "00000000000000dd"
+    campus = Listener(7711, ("127.0.0.1", "131.159.1.1", "131.159.1.2", "131.159.1.3"))
+    heard, log = Listener(), Log()
+    async with (
+        asyncio.timeout(WAIT_S),
+        discovering(HEAD, campus, fingerprint, log),
+        discovering(HAND, heard, fingerprint, log),
+    ):
+        for _ in range(5):
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+    lines = [log.lines.get_nowait() for _ in range(log.lines.qsize())]
+    ignored = [fields["address"] for _, text, fields in lines if "is ignored" in text]
+    assert len(ignored) == len(set(ignored)) == expected

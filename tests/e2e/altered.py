@@ -1,0 +1,40 @@
+"""`python -m tests.e2e.altered`: taskd with another version, with a clock that a test sets, or with a bug.
+
+ALTERED_VERSION and ALTERED_PROTOCOL are the versions. ALTERED_CLOCK names a file with the seconds to add to UTC.
+With ALTERED_RUN_QUEUE, the worker accepts tasks and never starts them. ALTERED_IDLE_S is the time after which
+an idle reservation is a problem, and ALTERED_STOPPED_S that for a worker that was stopped. ALTERED_PREEMPTION_S is how
+long a task waits before others give way, and how long these have run.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import time
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from taskd import version
+from taskd.daemon import startup
+from taskd.daemon.status import cluster_problems
+from taskd.protocol import messages
+from taskd.scheduler.leader import stalls
+from taskd.worker.state.run_queue import RunQueue
+
+if __name__ == "__main__":
+    version.VERSION = os.environ.get("ALTERED_VERSION", version.VERSION)
+    messages.PROTOCOL_VERSION = int(os.environ.get("ALTERED_PROTOCOL", messages.PROTOCOL_VERSION))
+    stalls.IDLE_RESERVATION_S = float(os.environ.get("ALTERED_IDLE_S", stalls.IDLE_RESERVATION_S))
+    cluster_problems.STOPPED_S = float(os.environ.get("ALTERED_STOPPED_S", cluster_problems.STOPPED_S))
+    if clock := os.environ.get("ALTERED_CLOCK"):
+        real_time = time.time
+        time.time = lambda: real_time() + float(Path(clock).read_text())
+    if seconds := float(os.environ.get("ALTERED_PREEMPTION_S", "0")):
+        usual = startup.scheduler_settings
+        startup.scheduler_settings = lambda config: replace(
+            usual(config), preemption_wait_s=seconds, preemption_exempt_s=seconds
+        )
+    if "ALTERED_RUN_QUEUE" in os.environ:
+        RunQueue.take_fitting = lambda self, running: []  # type: ignore[method-assign]
+    runpy.run_module("taskd", run_name="__main__")

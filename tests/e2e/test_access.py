@@ -1,0 +1,70 @@
+"""The README's quick start: the second machine has the worker key only, and no task of it reaches the scheduler key."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from taskd.transport.keyring import load_keys
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.stage import open_directory
+from tests.support.strangers import NO_MDNS, stranger
+
+
+@pytest.fixture
+def machines() -> Iterator[tuple[Daemon, Daemon]]:
+    """The first machine, and the second one, to which `taskd key show --role worker` went."""
+    with open_directory() as directory:
+        cluster = Cluster(directory)
+        try:
+            address = f"127.0.0.1:{free_port()}"
+            first = cluster.add("first", "scheduler,worker", "--listen", address, env=NO_MDNS).start()
+            keys = load_keys(cluster.key)
+            assert keys is not None
+            cluster.key = directory / "worker.key"
+            keys.of_workers().save(cluster.key)
+            second = cluster.add("second", "worker", "--join", address, env=NO_MDNS).start()
+            cluster.wait_for_workers(2)
+            yield first, second
+        finally:
+            cluster.close()
+
+
+def workers_of(daemon: Daemon, ids: list[str]) -> set[str]:
+    assert {result["state"] for result in daemon.wait(ids).values()} == {"succeeded"}
+    return {daemon.ok("GET", f"/v1/tasks/{task}")["worker_name"] for task in ids}
+
+
+def refusals(daemon: Daemon, task: str) -> dict[str, str]:
+    """What each worker says that could never run the task."""
+    fits: list[dict[str, Any]] = daemon.ok("GET", f"/v1/tasks/{task}/explain")["nodes"]
+    return {fit["name"]: fit["why"] for fit in fits if fit["ever"] is False}
+
+
+def test_a_worker_key_does_not_lead_to_the_scheduler_key(machines: tuple[Daemon, Daemon]) -> None:
+    first, second = machines
+    task = {"argv": ["hostname"]}
+    assert workers_of(second, second.submit(*[task] * 20)) == {"second"}
+    assert "second" not in refusals(second, second.submit({**task, "delay": 60})[0])
+
+    second.ok("POST", "/v1/nodes/second/drain", {})
+    assert workers_of(first, first.submit(task)) == {"first"}
+    (waits,) = second.submit(task)
+    assert "task_user" in refusals(second, waits)["first"]
+    second.ok("POST", "/v1/nodes/second/resume", {})
+    assert workers_of(second, [waits]) == {"second"}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
+def test_a_root_worker_without_a_task_user_refuses_other_users(machines: tuple[Daemon, Daemon]) -> None:
+    first, _ = machines
+    with stranger():
+        (waits,) = first.submit({"argv": ["id", "-u"]})
+    assert "runs as root" in eventually(lambda: refusals(first, waits))["first"]
+    why = first.ok("GET", f"/v1/tasks/{waits}/explain")
+    assert why["reason"] == "NoMatchingNode"
+    assert "task_user" in why["text"]
+    assert workers_of(first, first.submit({"argv": ["id", "-u"]})) <= {"first", "second"}

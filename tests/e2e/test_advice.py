@@ -1,0 +1,538 @@
+"""Messages that name a command or an option: each test does what the message says, and the trouble is gone."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from taskd.integrations.slurm.installation import write_commands
+from tests.support.advice import Bash, Case, bash_at, follow
+from tests.support.cluster import Cluster, cluster
+
+SCRIPT = "echo 'echo ran' >job.sh; "
+TWO_MODELS = "taskd submit --each n=1,2 --fetch m --wait --shell 'echo $n >m'"
+IGNORED = "mkdir -p data; echo 7 >data/x; echo data >.taskdignore; "
+CASES = {
+    "a quoted command line": Case(
+        "taskd run 'echo a | wc -l'", "shell line, write: (.*)", "test $(taskd run ADVICE) = 1"
+    ),
+    "no command": Case("taskd run", r"Example: (.*?)\. Other", "ADVICE"),
+    "a script that is not sent": Case(
+        SCRIPT + "mkdir d; taskd run --data d -- sh job.sh",
+        r"add (--send \S+)",
+        "taskd run --data d ADVICE -- sh job.sh | grep ran",
+    ),
+    "a file that is no program": Case(
+        "printf '#!/bin/sh\\necho ran' >job.sh; taskd run --send job.sh job.sh",
+        "To run it: (.*); write ./job.sh",
+        "ADVICE; taskd run --send job.sh ./job.sh | grep ran",
+    ),
+    "an ignored directory": Case(
+        IGNORED + "taskd run --send . -- cat data/x",
+        r"add (--\w+ data\S*)",
+        "taskd run --send . ADVICE -- cat data/x | grep 7",
+    ),
+    "an ignored script": Case(
+        "mkdir bin; echo 'echo ran' >bin/job.sh; echo bin >.taskdignore; taskd run --send . sh bin/job.sh",
+        r"add (--send \S+)",
+        "taskd run --send . ADVICE sh bin/job.sh | grep ran",
+    ),
+    "a file that is not fetched": Case(
+        "touch .taskdignore; git init -q; taskd run --project --shell 'echo 1 >model'",
+        r"still on \S+: (.*)",
+        "ADVICE && test -e model",
+    ),
+    "an option of Slurm": Case("taskd run --mem 100M true", r"write (--\w+)", "taskd run ADVICE 100M true"),
+    "a size without a unit": Case("taskd run --memory 100 true", r"write (100M\w*)", "taskd run --memory ADVICE true"),
+    "a machine by its name": Case(
+        "taskd run --on worker1 true", r"(--constraint node=)NAME", "taskd run ADVICEworker1 true"
+    ),
+    "input for submit": Case(
+        SCRIPT + "taskd submit --wait -- bash <job.sh",
+        "add (--input -)",
+        "taskd submit ADVICE --wait -- bash <job.sh | grep ran",
+    ),
+    "an array in the form of Slurm": Case(
+        "taskd submit --array 1-4%2 -- echo {}", "write (--array .*)", "taskd submit ADVICE --wait -- echo {}"
+    ),
+    "one number": Case(
+        "taskd submit --array 3 --wait -- echo {}",
+        "tasks: (--array .*)",
+        "taskd submit ADVICE --wait -- echo {} 2>&1 | grep '3 succeeded'",
+    ),
+    "a parameter that is not used": Case(
+        "taskd submit --each n=1,2 -- true", "write (.*)", "taskd submit --each n=1,2 --wait -- test ADVICE -gt 0"
+    ),
+    "a condition of another system": Case(
+        "taskd run true; taskd submit --after ok:last true", r"write (--after last),", "taskd submit ADVICE --wait true"
+    ),
+    "a file of tasks as a command": Case(
+        "printf '[task.a]\\nargv = [\"true\"]' >t.toml; taskd submit t.toml", "Write: (.*)", "ADVICE --wait"
+    ),
+    "a directory for results without waiting": Case(
+        "taskd submit --fetch m --to out --shell 'echo 1 >m'",
+        "later: taskd fetch ID (.*)",
+        "taskd wait $(taskd submit --fetch m --shell 'echo 1 >m') && taskd fetch last ADVICE && test -e out/m",
+    ),
+    "one name for all tasks": Case(TWO_MODELS, r"same name: \S+ (\S+)", "test $(cat ADVICE) = 2"),
+    "a directory in the way": Case(
+        "taskd wait $(taskd submit --fetch m --shell 'echo 1 >m'); mkdir m; taskd fetch last",
+        "in the way: (.*)",
+        "test -f ADVICE",
+    ),
+    "a file of a failed task": Case(
+        "echo mine >m; taskd run --fetch m --shell 'echo theirs >m; false'",
+        "among your files: (.*)",
+        "ADVICE; grep theirs m",
+    ),
+    "files of a task that has not ended": Case(
+        "taskd fetch $(taskd submit --delay 3s --fetch m --shell 'echo 1 >m')",
+        "not ended: (.*)",
+        "ADVICE && taskd fetch last && test -e m",
+    ),
+    "failed tasks of a sweep": Case(
+        "echo 'exit $1' >job.sh; taskd submit --each n=0,1 --send job.sh --wait -- sh job.sh {n}",
+        "tasks again: (.*)",
+        "echo true >job.sh; ADVICE 2>&1 | grep '2 of 2  2 succeeded'",
+    ),
+    "tasks of a sweep that have timed out": Case(
+        "taskd submit --array 1-2 --timeout 0.1s --wait -- sleep 0.5{}", "tasks again: (.*)", "ADVICE"
+    ),
+    "the table of a sweep": Case(TWO_MODELS, "table of results: (.*)", "test $(ADVICE | grep -c succeeded) = 2"),
+    "a retry of what has succeeded": Case(
+        "taskd submit --array 1-2 --wait -- true {}; taskd retry last", "as in: (.*)", "ADVICE --wait"
+    ),
+    "a retry of what has not ended": Case(
+        "taskd retry $(taskd submit --delay 3s true)", "wait for completion: (.*)", "ADVICE && taskd retry last --wait"
+    ),
+    "a retry at the end of a chain": Case(
+        "echo false >job.sh; taskd submit --send job.sh sh job.sh; taskd submit --after last true; "
+        "taskd submit --after last --wait true; taskd retry last",
+        "To run them again: (.*)",
+        "echo true >job.sh; ADVICE --wait",
+    ),
+    "a result that is a link into data": Case(
+        "mkdir d; echo 7 >d/a; taskd run --data d --fetch s -- ln -s d/a s",
+        "link into --data.*(make a copy)",
+        "taskd run --data d --fetch s -- cp d/a s && grep 7 s",
+    ),
+    "a header with two values": Case(
+        "taskd submit --http http://127.0.0.1:1 --http-header A=1 --http-header A=2",
+        "(A) has two different values",
+        "taskd submit --dry-run --http http://127.0.0.1:1 --http-header ADVICE=1,2",
+    ),
+    "a standard input that cannot be read": Case("taskd run true 0>file", "add (< .*)", "taskd run true 0>file ADVICE"),
+    "a retry without its files": Case(
+        SCRIPT + "taskd run --send job.sh sh job.sh; rm job.sh; taskd retry last",
+        "add (--same-files)",
+        "taskd retry last ADVICE --wait | grep ran",
+    ),
+    "a paused machine in the doctor": Case(
+        'taskd pause --socket "$WORKER"; taskd doctor',
+        "type there: (.*)",
+        'ADVICE --socket "$WORKER" && ! taskd doctor | grep paused',
+    ),
+    "a drained machine": Case(
+        "taskd node drain worker1", "use it again: (.*)", "ADVICE && taskd run --constraint node=worker1 true"
+    ),
+    "one task of an array that waits": Case(
+        "taskd submit --delay 1h --array 1-3 -- echo {}; taskd cancel last.2",
+        "others again: (.*)",
+        "ADVICE && taskd show last.2 | grep cancelled",
+    ),
+    "the tasks of an array that are not queued yet": Case(
+        "taskd submit --at-once 1 --array 1-3 -- sleep 60{}; taskd cancel --in last --state queued",
+        "whole sweep: (.*)",
+        "ADVICE && ! taskd wait last",
+    ),
+    "a retry of a task that waits for a failed one": Case(
+        "taskd run test -e go; taskd wait $(taskd submit --after last true); touch go; taskd retry last",
+        "them again: (.*)",
+        "ADVICE --wait",
+    ),
+    "an absolute path that is sent": Case(
+        'echo 7 >in; taskd run --send "$PWD/in" cat "$PWD/in"',
+        r"arrives as (\S+):",
+        'taskd run --send "$PWD/in" cat ADVICE | grep 7',
+    ),
+    "sent files beside another directory": Case(
+        "echo 7 >in; taskd run --cwd / --send in cat in",
+        r"but in (\S+)",
+        "taskd run --cwd / --send in --shell 'cat ADVICE/in' | grep 7",
+    ),
+    "files of output that is followed": Case(
+        "taskd run echo 7; taskd logs last -f --to out", "Wait first: (.*)", "ADVICE && taskd logs last --to out"
+    ),
+    "a guessed command": Case("taskd machines", "machines: (taskd .*)", "ADVICE | grep worker1"),
+    "an id to follow": Case("taskd submit echo 7", "follow it: (.*)", "test $(ADVICE) = 7"),
+    "a sweep to wait for": Case("taskd submit --array 1-2 true {}", "wait for all: (.*)", "ADVICE"),
+    "returned files": Case(
+        "taskd wait $(taskd submit --fetch m touch m)", "returned files: (.*)", "ADVICE && test -e m"
+    ),
+    "the output of a failed entry": Case(
+        "taskd submit --array 5-6 --wait --shell 'echo x{}; test {} = 5'", "see the output: (.*)", "ADVICE | grep x6"
+    ),
+    "a failed step": Case(
+        'printf \'[task.a]\\nshell = "test -e %s/go"\\n[task.b]\\nshell = "true"\' $PWD >t.toml; '
+        "taskd submit --from-toml t.toml --wait",
+        "did not succeed: (.*)",
+        "touch go; ADVICE --wait && taskd show a | grep succeeded",
+    ),
+    "a task that waits in show": Case(
+        "taskd show $(taskd submit --delay 1h true)", "why it waits: (.*)", "ADVICE | grep BeginTime"
+    ),
+    "left files in show": Case(
+        "taskd run --send . --shell 'echo 1 >m'; taskd show last",
+        "to download files: (.*) PATTERN",
+        "ADVICE m && test -e m",
+    ),
+    "a task that no machine can run": Case(
+        "taskd submit --gpus 9 true", "see `(.*)`", "ADVICE | grep 'could ever' && taskd cancel last"
+    ),
+    "an entry in explain": Case(
+        "taskd submit --name v1.x --gpus 9 --array 1-2 true {}; taskd explain v1.x",
+        r"(taskd explain \S+)N shows",
+        "ADVICE2 && taskd cancel last",
+    ),
+    "a timeout in the status": Case(
+        "taskd run --name slowpoke --timeout 0.1s sleep 9; taskd status", "failures: (.*?);", "ADVICE | grep slowpoke"
+    ),
+    "a long list": Case(
+        "taskd submit --name older true; taskd submit true; taskd list -n 1",
+        r"--count N or (\S+)",
+        "taskd list -n 1 ADVICE | grep older",
+    ),
+    "a long list as JSON": Case(
+        "taskd submit --name elder true; taskd submit true; taskd list -n 1 --json",
+        "add (--all)",
+        "taskd list -n 1 --json ADVICE | grep elder",
+    ),
+    "no task is named": Case("taskd run echo 7; taskd logs", "your newest: (.*)", "test $(ADVICE) = 7"),
+    "a misspelt command": Case("taskd lst", "did you mean `(.*)`", "ADVICE"),
+    "a command of another system": Case("taskd crontab", "did you mean `(.*)`", "ADVICE list"),
+    "an unknown command": Case("taskd xyzzy", "`(.*)` lists all", "ADVICE | grep backup"),
+    "a guessed reload": Case("taskd service reload", "again: (.*)", "ADVICE"),
+    "a sweep in run": Case(
+        "echo true >sim; chmod +x sim; taskd run --grid x",
+        "combinations: +taskd submit (.*)",
+        "taskd submit --send sim --wait ADVICE",
+    ),
+    "the time of Slurm": Case(
+        "taskd submit --time 30 true", "a unit: +(.*)", "taskd run ADVICE true && taskd show last | grep 30m"
+    ),
+    "a machine to avoid": Case("taskd run --exclude x true", "a machine: +(.*)", "taskd run ADVICE true"),
+    "a dependency of Slurm": Case(
+        "taskd run false; taskd run --dependency x true", "or (--after any:)ID", "taskd run ADVICElast true"
+    ),
+    "a script with a space in its name": Case(
+        "echo 'echo ran' >'a b.sh'; taskd run --send . 'a b.sh'",
+        "To run it: (.*)",
+        'write() { taskd run --send . "$@"; }; ADVICE | grep ran',
+    ),
+    "a program in the directory": Case(
+        "echo 'echo ran' >job; chmod +x job; taskd run --send job job",
+        r"write (\./\S+)",
+        "taskd run --send job ADVICE | grep ran",
+    ),
+    "a program that is not executable": Case(
+        "echo 'echo ran' >job; taskd run $PWD/job", r"(chmod \+x)", "ADVICE job; taskd run $PWD/job | grep ran"
+    ),
+    "a parameter in the code of a shell": Case(
+        "taskd submit --each 'n=a b,c' --shell 'echo {n}'",
+        r"write (\S+)\. For",
+        "taskd submit --each 'n=a b,c' --wait --shell 'echo ADVICE' && taskd logs last.1 | grep -x 'a b'",
+    ),
+    "a line in the code of a shell": Case(
+        "echo 'a b' >l; taskd submit --each-line l --shell 'echo {}'",
+        r"write (\S+)\. For",
+        "taskd submit --each-line l --wait --shell 'echo ADVICE' && taskd logs last.1 | grep -x 'a b'",
+    ),
+    "braces in the code of a shell": Case(
+        "echo a >l; taskd submit --each-line l --shell 'echo {}'",
+        "literal braces, write (.*)",
+        "taskd submit --each-line l --wait --shell 'echo ADVICE' && taskd logs last.1 | grep -x {}",
+    ),
+    "a line that is not used": Case(
+        "echo 7 >l; taskd submit --each-line l echo",
+        r"its line, write (\S+),",
+        "taskd submit --each-line l --wait test ADVICE = 7",
+    ),
+    "lines that end with NUL": Case(
+        "printf '7\\0' >l; taskd submit --each-line l echo {}",
+        "add (-0)",
+        "taskd submit --each-line l ADVICE --wait test {} = 7",
+    ),
+    "numbers beside parameters": Case(
+        "taskd submit --each n=1 --array 1-5 echo {n}",
+        "add (--each .*)",
+        "taskd submit --each n=1 ADVICE --wait echo {n} {seed}",
+    ),
+    "a parameter twice": Case(
+        "taskd submit --each n=1 --each n=2 echo {n}", "as in (.*)", "taskd submit --each ADVICE --wait echo {n}"
+    ),
+    "values without a name": Case(
+        "taskd submit --each 1,2 echo", r"such as (\S+)", "taskd submit --each ADVICE --wait echo {lr}"
+    ),
+    "texts that look like ranges": Case(
+        "taskd submit --each n=1-3,2-4 --dry-run echo {n}",
+        "are text, write (.*)",
+        "taskd submit --each ADVICE --dry-run echo {n} | grep 'echo 2-4'",
+    ),
+    "a directory for no files": Case(
+        "taskd run --to out touch a.csv", "as in (.*)", "taskd run --to out ADVICE touch a.csv && test -e out/a.csv"
+    ),
+    "files in subdirectories": Case(
+        "taskd submit --array 1-2 --send . --wait --shell 'mkdir d; echo >d/m{}'; taskd fetch last 'm*'",
+        "subdirectories too: (.*)",
+        "taskd fetch last ADVICE && test -e d/m2",
+    ),
+    "files of a task that is not named": Case(
+        "taskd run --fetch m touch m; taskd run --after-files true",
+        "with (--after) ID",
+        "taskd run --after-files ADVICE last find inputs/ | grep /m",
+    ),
+    "files of a task that returns none": Case(
+        "taskd run touch m; taskd run --after last --after-files true",
+        "with (--fetch) PATTERN",
+        "taskd run ADVICE m touch m && taskd run --after last --after-files true",
+    ),
+    "a sweep to enter": Case(
+        "taskd submit --array 5-6 --send . --wait --shell 'echo {} >m'; taskd exec last true",
+        r"as in (\S+)NUMBER",
+        "taskd exec ADVICE5 cat m | grep 5",
+    ),
+    "a retry of exec": Case(
+        "taskd run --shell 'echo 7 | tee m'; taskd exec last true; "
+        "taskd retry $(taskd list -n 1 --json | cut -d'\"' -f4)",
+        "task again: (.*)",
+        "ADVICE --wait | grep 7",
+    ),
+    "a variable that is not set": Case(
+        "taskd run -e NOT_SET true", "write (.*)", "taskd run -e ADVICE printenv NOT_SET"
+    ),
+    "a duration in words": Case("taskd run --timeout long true", r"such as (\w+)", "taskd run --timeout ADVICE true"),
+    "a size in words": Case("taskd run --memory much true", r"such as \w+, (\w+)", "taskd run --memory ADVICE true"),
+    "an instant in words": Case("taskd submit --at soon true", ", (tomorrow .*)", "taskd submit --at 'ADVICE' true"),
+    "a rate in words": Case(
+        "taskd queue set rated --rate fast", r"write (\S+),", "taskd queue set rated --rate ADVICE"
+    ),
+    "a past time in words": Case("taskd usage --since ever", r"such as (\w+)", "taskd usage --since ADVICE"),
+    "too little memory": Case(
+        "taskd run --memory 20M python3 -c 'import time; x = b\"x\" * 10**8; time.sleep(60)'",
+        "raise (--memory)",
+        "taskd run ADVICE 300M python3 -c 'x = b\"x\" * 10**8'",
+    ),
+    "a process in the background": Case(
+        "taskd run --shell 'sleep 60 &'",
+        "script with `(.*)`",
+        "taskd run --shell '(sleep 3; echo 7) & ADVICE' | grep 7",
+    ),
+    "a paused queue": Case("taskd queue pause 'a b'", "again: (.*)", "ADVICE && taskd run --queue 'a b' true"),
+    "a task in a paused queue": Case(
+        "taskd queue pause 'c d'; taskd explain $(taskd submit --queue 'c d' true)",
+        r"resumes it: (.*) \(",
+        "ADVICE && taskd wait last",
+    ),
+    "no setting of a queue": Case("taskd queue set 'e f'", "Example: (.*)", "ADVICE"),
+    "a pause": Case(
+        'taskd pause --socket "$WORKER"', "`(.*)` ends the pause", 'ADVICE --socket "$WORKER" && taskd run true'
+    ),
+    "all workers drained": Case(
+        "taskd node drain worker1 &>/dev/null; until taskd status | grep 'node resume'; do :; done",
+        r"(taskd node resume \S+)",
+        "ADVICE && taskd run true",
+    ),
+    "a schedule without a time": Case(
+        "taskd schedule add s true", "Example: (.*)", "ADVICE && taskd schedule remove nightly"
+    ),
+    "a file of tasks as a schedule": Case(
+        "printf '[task.a]\\nargv = [\"true\"]' >t.toml; taskd schedule add steps --every 7h t.toml",
+        "Write: (.*)",
+        "ADVICE | grep 'every 7h'",
+    ),
+    "a word of cron": Case(
+        "taskd schedule add word --cron @yearly true",
+        "write (.*) instead",
+        "taskd schedule add word --cron ADVICE true",
+    ),
+    "a city as a zone": Case(
+        "taskd schedule add city --cron '0 3 1 6 *' --zone berlin true",
+        r"you mean (.*)\?",
+        "taskd schedule add city --cron '0 3 1 6 *' --zone ADVICE true",
+    ),
+    "a schedule that stays paused": Case(
+        "taskd schedule add p --every 9d true; taskd schedule pause p; taskd schedule add p --every 8d true",
+        "still paused: (.*)",
+        "ADVICE | grep 'next run'",
+    ),
+    "an unknown schedule": Case("taskd schedule show unknown", "list them: (.*)", "ADVICE"),
+    "a misspelt key in a file of tasks": Case(
+        "printf '[task.a]\\nshel = \"true\"' >t.toml; taskd submit --from-toml t.toml",
+        r"you mean \W?(\w+)",
+        "sed -i s/shel/ADVICE/ t.toml; taskd submit --from-toml t.toml --wait",
+    ),
+    "a guessed field for the command": Case(
+        'echo \'{"command": "true"}\' | taskd submit --from-json -',
+        r"words in `(\w+)`",
+        'echo \'{"ADVICE": ["true"]}\' | taskd submit --from-json - --wait',
+    ),
+    "a secret that is not given": Case(
+        "taskd submit --http http://127.0.0.1:1 --http-header 'A=${T}'",
+        r"add (--secret \S+)",
+        "taskd submit --dry-run --http http://127.0.0.1:1 --http-header 'A=${T}' ADVICE",
+    ),
+    "a backup that exists": Case(
+        "touch b.tar; taskd backup b.tar", "use (--force)", "taskd backup b.tar ADVICE && test -s b.tar"
+    ),
+    "a key that others can read": Case(
+        "taskd key create --key-file 'a b'; chmod 644 'a b'; taskd key show --key-file 'a b'",
+        "private with (.*)",
+        "ADVICE && taskd key show --key-file 'a b'",
+    ),
+    "a misspelt setting": Case(
+        "printf '[worker]\\nslot = 1' >c; taskd config check --config c",
+        r"you mean \W?(\w+)",
+        "sed -i s/slot/ADVICE/ c; taskd config check --config c",
+    ),
+    "a setting in another section": Case(
+        "printf '[node]\\nslots = 1' >c; taskd config check --config c",
+        r"belongs in (\S+)",
+        "printf 'ADVICE\\nslots = 1' >c; taskd config check --config c",
+    ),
+    "the commands of Slurm": Case(
+        "taskd slurm install 'a b'", "To use them: (.*)", "ADVICE; sbatch --wait --wrap true"
+    ),
+    "sbatch as a command of taskd": Case("taskd sbatch", "itself: (.*)", "HOME=$PWD; ADVICE && taskd-slurm/sinfo"),
+    "a job on two machines": Case("sbatch --nodes=2 --wrap true", r"write (\S+),", "sbatch ADVICE --wait --wrap true"),
+    "a misspelt option of sbatch": Case(
+        "sbatch --job-nmae=x --wrap true", r"write (\S+),", "sbatch ADVICE=x --wait --wrap true"
+    ),
+    "a job that is too large": Case("sbatch --gpus=9 --wrap true", "machines have: (.*)", "ADVICE | grep worker1"),
+    "a list of machines": Case(
+        "sbatch --nodelist=worker1,other --wrap true",
+        "add (--nodes=1)",
+        "sbatch --nodelist=worker1,other ADVICE --wait --wrap true",
+    ),
+    "a script of PBS": Case(
+        "printf '#!/bin/sh\\n#PBS -N x\\ntrue' >job; sbatch job", r"add (--\S+)", "sbatch ADVICE --wait job"
+    ),
+    "a step with too many tasks": Case(
+        "sbatch --wait -o out --wrap 'srun -n 3 true'; cat out",
+        "add (--overcommit)",
+        "sbatch --wait --wrap 'srun -n 3 ADVICE true'",
+    ),
+    "a job as an argument of sacct": Case(
+        "sacct $(sbatch --parsable --wait --wrap true)", "write (.*)", "sacct ADVICE | grep COMPLETED"
+    ),
+    "a requeue after the end": Case(
+        "sbatch --parsable --wait --wrap 'echo >>runs' >id; scontrol requeue $(cat id)",
+        "has ended: (.*) NUMBER",
+        "ADVICE $(cat id) --wait && test $(wc -l <runs) = 2",
+    ),
+    "no job to cancel": Case(
+        "sbatch --begin=now+1hour --wrap true; scancel", "or (scancel .*)", "ADVICE && taskd show last | grep cancelled"
+    ),
+    "a file of a failed task for another directory": Case(
+        "taskd run --fetch m --to 'a b' --shell 'echo 1 >m; false'",
+        "among your files: (.*)",
+        "ADVICE; test -e 'a b/m'",
+    ),
+}
+AS_ANOTHER_USER = {
+    "a command that writes into its data": Case(
+        "mkdir ref; touch ref/a; taskd run --data ref --fetch ref/index touch ref/index",
+        r"read-only: .*? use (--\w+) instead",
+        "taskd run ADVICE ref --fetch ref/index touch ref/index && test -e ref/index",
+    ),
+    "a schedule that reads a private file": Case(
+        "umask 77; echo 7 >in; taskd schedule add s --every 9d cat $PWD/in; taskd schedule run s; taskd wait last",
+        r"ran as a user other than root: .*? use (--\w+)",
+        "taskd schedule add s --every 9d ADVICE in cat in && taskd schedule run s && taskd wait last",
+    ),
+}
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster(tmp_path_factory.mktemp("advice"), env={"TASKD_WORKER_TASK_USER": "self"}) as made:
+        write_commands(str(made.directory / "slurm"))
+        yield made
+
+
+@pytest.fixture(scope="module")
+def lab_of_nobody() -> Iterator[Cluster]:
+    if os.geteuid() != 0:
+        pytest.skip("only root can run tasks as another user")
+    with TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        with cluster(Path(directory), env={"TASKD_WORKER_TASK_USER": "nobody"}) as made:
+            yield made
+
+
+@pytest.fixture
+def bash(lab: Cluster, tmp_path: Path) -> Bash:
+    return bash_at(lab, tmp_path)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_advice_works(bash: Bash, name: str) -> None:
+    follow(CASES[name], bash)
+
+
+@pytest.mark.parametrize("name", AS_ANOTHER_USER)
+def test_the_advice_works_if_tasks_run_as_another_user(lab_of_nobody: Cluster, tmp_path: Path, name: str) -> None:
+    follow(AS_ANOTHER_USER[name], bash_at(lab_of_nobody, tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("taskd run --fetch out/m false", "mkdir"),
+        ("taskd run --shell 'echo Permission denied >&2; false'", "another user"),
+        ("taskd submit --array 0 --dry-run echo {}", "1-0"),
+    ],
+)
+def test_no_hint_is_given_without_its_cause(bash: Bash, line: str, words: str) -> None:
+    assert words not in bash(line)[1]
+
+
+def test_a_port_with_a_number_is_called_that_of_the_machine(bash: Bash) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as not_of_the_task:
+        port = not_of_the_task.getsockname()[1]
+        forward = f"taskd exec $(taskd submit sleep 60) --port {port} 2>&1"
+        _, said = bash(f"{forward} | {{ grep -m 1 http; taskd cancel last; }}")
+    assert f"port {port} of the machine worker1" in said
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("taskd cancel --name a --name b", "--name takes one value"),
+        ("taskd submit --array 1-2 --array 5-6 -- echo {}", "--array takes one value"),
+        ("taskd run -e A=1 -e B=2 -- echo --name a --name b", "--name a --name b"),
+        ("taskd submit --array 1-2 -e 'X={}' -- echo {}", "not replaced in --env"),
+        ("taskd run -e TASKD_ATTEMPT=9 true", "the worker sets this variable"),
+        ("taskd run --backoff 5s true", "without --retries"),
+        ("taskd run --at '2020-01-01 10:00' true", "has passed"),
+        ("taskd run --name last true", "only by its id"),
+        ("taskd run --name 'taskd doctor' true; taskd list --name 'taskd doctor'", "succeeded"),
+        ("taskd run --shell 'echo o; echo e >&2' &>/dev/null; taskd logs last --stdout --stderr 2>/dev/null", "o\n"),
+        ("taskd schedule add s --every 1d --zone Asia/Tokyo true", "only for --cron"),
+        ("taskd schedule add s --cron '*/90 * * * *' true", "--every"),
+        ("taskd schedule add s --cron '0 */36 * * *' true", "--every"),
+    ],
+)
+def test_input_is_not_ignored(bash: Bash, line: str, words: str) -> None:
+    assert words in bash(line)[1]
+
+
+def test_a_step_for_the_case_of_a_failure_does_not_fail_a_good_pipeline(bash: Bash, tmp_path: Path) -> None:
+    steps = '[task.a]\nshell = "test -e go"\n[task.alarm]\nargv = ["true"]\nafter = ["failed:a"]\n'
+    (tmp_path / "steps.toml").write_text(steps.replace("go", f"{tmp_path}/go"))
+    line = "taskd submit --from-toml steps.toml --wait"
+    assert (bash(line)[0], bash(f"touch go; {line}")[0]) == (1, 0)

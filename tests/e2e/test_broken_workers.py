@@ -1,0 +1,313 @@
+"""Workers that cannot run tasks: each takes none, gives back what has not started, and returns by itself."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import resource
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd import Executor
+from taskd.client import Client
+from taskd.worker.journal.journal import Journal
+from taskd.worker.supervisor.process_tree import descendants
+from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually, supervisor_pid
+from tests.support.problems import assert_all_well, assert_shown
+from tests.support.stage import USER, open_directory
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it mounts and sets limits")
+
+BROKEN = "worker1"
+SLOTS = {"TASKD_WORKER_SLOTS": "2"}
+ENTRY = "echo begin && sleep 0.2"
+WAIT_S = 60.0
+
+Json = dict[str, Any]
+
+
+@pytest.fixture
+def lab() -> Iterator[Cluster]:
+    """A cluster that is not started yet. The state of its first worker is on a small disk of its own."""
+    with open_directory() as directory:
+        disk = directory / BROKEN
+        disk.mkdir()
+        if subprocess.run(
+            ["mount", "-t", "tmpfs", "-o", "size=8m,nr_inodes=500", "tmpfs", disk], check=False
+        ).returncode:
+            pytest.skip("no file system can be mounted here")
+        cluster = Cluster(directory)
+        try:
+            yield cluster
+        finally:
+            cluster.close()
+            subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+def broken_worker(lab: Cluster) -> Daemon:
+    return lab.daemons[1]
+
+
+def closed(lab: Cluster) -> dict[str, str]:
+    """The workers that are closed, each with its reason."""
+    return {node["name"]: node["closed"] for node in lab.head.ok("GET", "/v1/nodes")["nodes"] if node["closed"]}
+
+
+def wait_until_out_of_order(lab: Cluster, words: str) -> None:
+    def problems() -> list[Json]:
+        return [it for it in lab.head.ok("GET", "/v1/cluster")["problems"] if words in it["text"]]
+
+    problem = eventually(problems, WAIT_S)[0]
+    assert list(eventually(lambda: closed(lab))) == [BROKEN]
+    assert closed(lab)[BROKEN].startswith("out of order: ")
+    assert problem["node"] == BROKEN
+    assert_shown(lab.head, problem["kind"], words)
+
+
+def wait_until_it_returns(lab: Cluster) -> None:
+    eventually(lambda: not closed(lab), WAIT_S)
+    assert_all_well(lab.head)
+    (task,) = lab.head.submit({"shell": ENTRY, "constraints": [f"node={BROKEN}"]})
+    assert lab.head.wait([task])[task]["state"] == "succeeded"
+
+
+def run_entries(lab: Cluster, count: int, shell: str = ENTRY) -> None:
+    """Run an array, and check that no entry has failed. The entries have no retries, and must not be lost either."""
+    with Client(lab.head.socket) as client:
+        array = client.with_options(on_lost="fail").array(["sh", "-c", shell], numbers=f"1-{count}")
+        assert array.wait(WAIT_S)
+        assert [entry for entry in array.results() if not entry.is_success] == []
+
+
+def fill(disk: Path) -> None:
+    with contextlib.suppress(OSError), (disk / "big").open("wb", buffering=0) as file:
+        while True:
+            file.write(bytes(4096))
+
+
+@contextlib.contextmanager
+def limited(pid: int, limit: int, value: int) -> Iterator[None]:
+    """Lower a soft limit of a running process."""
+    soft, hard = resource.prlimit(pid, limit)
+    resource.prlimit(pid, limit, (value, hard))
+    try:
+        yield
+    finally:
+        resource.prlimit(pid, limit, (soft, hard))
+
+
+@contextlib.contextmanager
+def frozen(pid: int) -> Iterator[None]:
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+# -- The disk ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_known", [True, False], ids=["long before", "just before"])
+def test_a_full_disk_fails_no_entry(lab: Cluster, is_known: bool) -> None:
+    lab.start(5, env=SLOTS)
+    disk = broken_worker(lab).home
+    fill(disk)
+    if is_known:
+        wait_until_out_of_order(lab, "is full")
+    run_entries(lab, 100)
+    wait_until_out_of_order(lab, "is full")
+    (disk / "big").unlink()
+    wait_until_it_returns(lab)
+
+
+def test_a_disk_without_inodes(lab: Cluster) -> None:
+    lab.start(2, env=SLOTS)
+    files = broken_worker(lab).home / "many"
+    files.mkdir()
+    with contextlib.suppress(OSError):
+        for number in range(1000):
+            (files / str(number)).touch()
+    run_entries(lab, 16)
+    wait_until_out_of_order(lab, "has too many files")
+    for file in files.iterdir():
+        file.unlink()
+    wait_until_it_returns(lab)
+
+
+def test_working_directories_on_a_read_only_disk(lab: Cluster) -> None:
+    tasks = lab.directory / BROKEN / "worker" / "tasks"
+    tasks.parent.mkdir(0o700)
+    tasks.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", tasks], check=True)
+    lab.start(2, env=SLOTS)
+    subprocess.run(["mount", "-o", "remount,ro", tasks], check=True)
+    run_entries(lab, 16)
+    wait_until_out_of_order(lab, f"the disk of {tasks} is read-only")
+    subprocess.run(["mount", "-o", "remount,rw", tasks], check=True)
+    wait_until_it_returns(lab)
+
+
+def test_commands_that_run_when_the_disk_fills_name_the_disk(lab: Cluster) -> None:
+    lab.start(1, env=SLOTS)
+    is_full = lab.directory / "is_full"
+    wait = f"while [ ! -e {is_full} ]; do sleep 0.05; done"
+    tasks = lab.head.submit({"shell": f"{wait}; echo lost"}, {"shell": f"{wait}; echo lost 2>&- >file"})
+    eventually(lambda: all(lab.head.ok("GET", f"/v1/tasks/{task}")["state"] == "running" for task in tasks))
+    fill(broken_worker(lab).home)
+    is_full.touch()
+    results = lab.head.wait(tasks)
+    assert "No space left" in results[tasks[0]]["error"]["message"]
+    assert "is full" in results[tasks[1]]["error"]["message"]
+
+
+# -- The supervisor ----------------------------------------------------------------------------------------------------
+
+
+def test_entries_leave_a_frozen_supervisor_and_run_once(lab: Cluster) -> None:
+    lab.start(2, env=SLOTS)
+    runs = lab.directory / "runs"
+    with frozen(supervisor_pid(broken_worker(lab).home)):
+        run_entries(lab, 16, f"echo $TASKD_INDEX >> {runs}; sleep 0.2")
+        wait_until_out_of_order(lab, "the task supervisor does not answer")
+    wait_until_it_returns(lab)
+    assert len(runs.read_text().split()) == 16
+
+
+def test_an_idle_worker_notices_a_frozen_supervisor(lab: Cluster) -> None:
+    lab.start(1, env=SLOTS)
+    with frozen(supervisor_pid(broken_worker(lab).home)):
+        wait_until_out_of_order(lab, "does not answer")
+    wait_until_it_returns(lab)
+
+
+def test_a_supervisor_that_cannot_be_started(lab: Cluster) -> None:
+    lab.start(2, env=SLOTS)
+    home = broken_worker(lab).home
+    pid = supervisor_pid(home)
+    obstacle = home / "worker" / "tasks.sock"
+    obstacle.unlink()
+    obstacle.mkdir()
+    os.kill(pid, signal.SIGKILL)
+    run_entries(lab, 16)
+    wait_until_out_of_order(lab, "cannot be reached or started")
+    obstacle.rmdir()
+    wait_until_it_returns(lab)
+
+
+# -- Descriptors and processes -----------------------------------------------------------------------------------------
+
+
+def pid_of(lab: Cluster, who: str) -> int:
+    worker = broken_worker(lab)
+    assert worker.process is not None
+    return worker.process.pid if who == "worker" else supervisor_pid(worker.home)
+
+
+@pytest.mark.parametrize("who", ["worker", "supervisor"])
+def test_too_few_file_descriptors(lab: Cluster, who: str) -> None:
+    lab.start(2, env=SLOTS)
+    with limited(pid_of(lab, who), resource.RLIMIT_NOFILE, 3):
+        run_entries(lab, 16)
+        wait_until_out_of_order(lab, who)
+    wait_until_it_returns(lab)
+
+
+def test_too_few_processes_by_the_limit_of_a_user(lab: Cluster) -> None:
+    """The limit does not apply to root, so tasks run as another user. Their limit comes from the supervisor's hard
+    limit, which root cannot raise again in a container. A new supervisor has the old limit."""
+    lab.start(2, env={**SLOTS, "TASKD_WORKER_TASK_USER": USER})
+    supervisor = pid_of(lab, "supervisor")
+    resource.prlimit(supervisor, resource.RLIMIT_NPROC, (1, 1))
+    run_entries(lab, 16)
+    wait_until_out_of_order(lab, "cannot start processes")
+    os.kill(supervisor, signal.SIGTERM)
+    wait_until_it_returns(lab)
+
+
+@contextlib.contextmanager
+def without_new_processes(pid: int) -> Iterator[None]:
+    """Keep a process in a control group whose pids.max is reached."""
+    top = Path("/sys/fs/cgroup/pids")
+    group = top / f"taskd-test-{pid}"
+    try:
+        group.mkdir()
+    except OSError:
+        pytest.skip("needs the controller `pids` of control groups version 1")
+    try:
+        (group / "cgroup.procs").write_text(str(pid))
+        (group / "pids.max").write_text("1")
+        yield
+    finally:
+        for member in (group / "cgroup.procs").read_text().split():
+            (top / "cgroup.procs").write_text(member)
+        eventually(lambda: not (group / "tasks").read_text())  # A thread that is just ending is not moved.
+        group.rmdir()
+
+
+@pytest.mark.parametrize("who", ["worker", "supervisor"])
+def test_too_few_processes_by_a_control_group(lab: Cluster, who: str) -> None:
+    lab.start(2, env=SLOTS)
+    with without_new_processes(pid_of(lab, who)):
+        run_entries(lab, 16)
+        wait_until_out_of_order(lab, "cannot start processes")
+    wait_until_it_returns(lab)
+
+
+def test_a_journal_is_synced_while_no_thread_can_be_started(tmp_path: Path) -> None:
+    """A worker syncs its journal only if a result waits for the leader, so the first time can come late."""
+    with contextlib.closing(Journal.open(tmp_path / "journal")) as journal, without_new_processes(os.getpid()):
+        asyncio.run(journal.sync())
+
+
+# -- Other kinds of tasks ----------------------------------------------------------------------------------------------
+
+
+def test_functions_leave_a_frozen_supervisor(lab: Cluster) -> None:
+    lab.start(2, env=SLOTS)
+    with frozen(pid_of(lab, "supervisor")), Executor(socket=lab.head.socket) as executor:
+        futures = [executor.submit(time.sleep, 0.2) for _ in range(8)]
+        assert [future.result(WAIT_S) for future in futures] == [None] * 8
+
+
+def test_handlers_return_with_their_worker(lab: Cluster) -> None:
+    lab.start(1, env=HANDLERS)
+    supervisor = pid_of(lab, "supervisor")
+    with without_new_processes(supervisor):
+        for shim in descendants(supervisor):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(shim, signal.SIGKILL)
+        wait_until_out_of_order(lab, "cannot start processes")
+        tasks = lab.head.submit(*[{"type": "noop"}] * 4)
+    assert {result["state"] for result in lab.head.wait(tasks).values()} == {"succeeded"}
+
+
+def test_handlers_are_loaded_when_a_worker_that_started_out_of_order_returns(lab: Cluster) -> None:
+    tasks = lab.directory / BROKEN / "worker" / "tasks"
+    lab.start(1, env=HANDLERS)
+    worker = broken_worker(lab)
+    worker.stop()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "nr_inodes=1", "tmpfs", tasks], check=True)
+    worker.start(wait=False)
+    wait_until_out_of_order(lab, "is full")
+    subprocess.run(["mount", "-o", "remount,nr_inodes=500", tasks], check=True)
+    (task,) = lab.head.submit({"type": "noop"})
+    assert lab.head.wait([task])[task]["state"] == "succeeded"
+
+
+def test_output_is_kept_if_the_worker_runs_out_of_descriptors_meanwhile(lab: Cluster) -> None:
+    lab.start(1, env=SLOTS)
+    may_end = lab.directory / "may_end"
+    (task,) = lab.head.submit({"shell": f"while [ ! -e {may_end} ]; do sleep 0.05; done; echo kept"})
+    eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
+    with limited(pid_of(lab, "worker"), resource.RLIMIT_NOFILE, 3):
+        may_end.touch()
+        assert lab.head.wait([task])[task]["state"] == "succeeded"
+    assert lab.head.ok("GET", f"/v1/tasks/{task}/output?stream=stdout") == "kept\n"

@@ -1,0 +1,345 @@
+"""On real daemons, each attempt with `resume` finds the directory of the one before it, or users hear why not."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd.cli.main import run as taskd
+from taskd.client import ApiError, Client
+from taskd.client.arrays import entry_id
+from taskd.worker.supervisor import process_tree
+from tests.support.cluster import Cluster, Daemon, eventually, supervisor_pid
+from tests.support.copies import new_control_group
+from tests.support.stage import descendants, needs_root, open_directory
+
+SAVE = "save() { { echo $1; head -c 1000000 /dev/urandom; } > ckpt; }; test -e ckpt && exec head -n 1 ckpt; "
+
+
+@pytest.fixture(autouse=True)
+def here(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In the daemons of this test, a minute passes in a second."""
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    monkeypatch.setenv("TASKD_SOCKET", str(tmp_path / "head/taskd.sock"))
+    fresh.env = {**fresh.env, "ALTERED_COPY_S": "1"}
+
+
+def crash(worker: Daemon) -> None:
+    supervisor = supervisor_pid(worker.home)
+    worker.kill()
+    for pid in (supervisor, *descendants(supervisor)):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+def worker_of(cluster: Cluster, task: Any) -> Daemon:
+    name = eventually(lambda: task.info().worker_name)
+    return next(daemon for daemon in cluster.daemons if daemon.home.name == name)
+
+
+def wait_for_copy(task: Any, line: bytes) -> None:
+    """Wait for a copy from after this line of output."""
+    eventually(lambda: task.info().started and line in task.output())
+    printed_s = time.time()
+    eventually(lambda: (task.info().copied or 0) > printed_s, 60)
+
+
+def end_of(task: Any) -> Any:
+    task.wait()
+    return next(iter(task.results()))
+
+
+def fifo(cluster: Cluster) -> Path:
+    os.mkfifo(cluster.directory / "go")
+    return cluster.directory / "go"
+
+
+def test_the_files_the_curve_and_the_output_outlive_their_machine(
+    fresh: Cluster, capfd: pytest.CaptureFixture[str]
+) -> None:
+    fresh.start(2)
+    script = """
+    if test -e .state/path; then echo epoch=4 loss=0.1; echo late > "$(cat .state/path)/result"; exit; fi
+    mkdir .state; pwd > .state/path; for n in 1 2 3; do echo epoch=$n loss=$n; done; sleep 600
+    """
+    with Client(fetch=["result"], resume=True) as client:
+        task = client.submit_command(script)
+        wait_for_copy(task, b"epoch=3")
+        assert (taskd(["list"]), taskd(["show", "last"])) == (0, 0)
+        assert re.search(r"(?s)checkpoint \d+s old.*checkpoint +copied ", capfd.readouterr().out)
+        crash(worker_of(fresh, task))
+        assert taskd(["wait", "last"]) == 0
+        assert re.search(r"attempt 2 continues from the copy of .* the old path leads there", capfd.readouterr().err)
+        assert (task.fetch(), len(task.curves()[0].curves["loss"].x)) == (["./result"], 4)
+        assert (taskd(["logs", "last", "--attempt", "1"]), capfd.readouterr().out.count("epoch")) == (0, 3)
+
+
+def test_a_state_that_fails_at_once_gives_way_to_the_last_copy(fresh: Cluster) -> None:
+    go = fifo(fresh.start())
+    script = f"test -e ckpt && exec grep whole ckpt; echo whole | tee ckpt; cat {go}; echo torn > ckpt; exit 1"
+    with Client(resume=True, retries=2, backoff=0) as client:
+        task = client.submit_command(script)
+        wait_for_copy(task, b"whole")
+        go.write_text("")
+        result = end_of(task)
+    assert result.is_success
+    assert "continues in the directory" in result.origins[1]
+    assert "because the last attempt failed soon" in result.origins[2]
+
+
+def test_a_task_waits_for_the_worker_that_alone_has_its_state(fresh: Cluster) -> None:
+    fresh.env |= {"TASKD_NODE_FILES_MAX": "1MiB"}
+    head = fresh.start(2).head
+    with Client(resume=True) as client:
+        task = client.submit_command(f"{SAVE} save large; exit 1")
+        assert "only its worker has the newest state" in end_of(task).warnings[0]
+        name = worker_of(fresh, task).home.name
+        assert taskd(["node", "drain", name]) == 0
+        again = task.retry()
+        assert head.ok("GET", f"/v1/tasks/{again.id}/explain")["reason"] == "StateElsewhere"
+        eventually(lambda: "waits for this drained worker" in str(head.ok("GET", "/v1/cluster")["problems"]))
+        assert (taskd(["clean", task.id]), taskd(["node", "resume", name])) == (0, 0)
+        assert (end_of(again).is_success, again.output()) == (True, b"large\n")
+
+
+def test_one_command_holds_a_directory_and_a_repair_by_hand_counts(fresh: Cluster) -> None:
+    go = fifo(fresh.start(2))
+    Path("unrelated").touch()
+    with Client(resume=True, send=["."], fetch=["lock"]) as client:
+        task = client.submit_command("test -e state && ! test -e lock && echo repaired; touch state lock; exit 1")
+        task.wait()
+        assert task.fetch() == ["./lock"]
+        repair = [sys.executable, "-m", "taskd", "exec", task.id, "--", "sh", "-c", f"echo; cat {go}; rm lock"]
+        with subprocess.Popen(repair, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as entered:
+            try:
+                assert entered.stdout is not None
+                entered.stdout.readline()
+                again = task.retry()
+                eventually(lambda: "waits for its directory" in str(again.info().progress))
+            finally:
+                go.write_text("")
+        again.wait()
+        assert again.output() == b"repaired\n"
+        assert fresh.head.ask("GET", f"/v1/tasks/{task.id}/directory")[0] != 200
+        assert taskd(["clean", task.id]) == 0
+        assert fresh.head.ok("GET", f"/v1/tasks/{again.id}/directory")["count"] == 1
+
+
+def repaired_task(client: Client, command: str = "rm lock") -> Any:
+    """A task that has failed, and was entered with this command. Its retry says whether the lock is still there."""
+    task = client.submit_command("test -e state && { ls; echo listed; exec sleep 600; }; touch state lock; exit 1")
+    task.wait()
+    entering = [sys.executable, "-m", "taskd", "exec", task.id, "--", "sh", "-c", command]
+    subprocess.run(entering, stdin=subprocess.DEVNULL, check=True, timeout=60)
+    return task
+
+
+def output_of_retry(task: Any) -> list[str]:
+    eventually(lambda: task.info().started and b"listed" in task.output(), 60)
+    return list(task.output().decode().split()[:-1])
+
+
+def test_a_repair_is_copied_at_once_and_no_option_leaves_it_behind(fresh: Cluster) -> None:
+    fresh.env |= {"ALTERED_COPY_S": "3600"}
+    fresh.start(2)
+    with Client(resume=True) as client:
+        task = repaired_task(client)
+        worker = worker_of(fresh, task)
+        with pytest.raises(ApiError, match=f"only on {worker.home.name}"):
+            task.retry(constraints=[f"node!={worker.home.name}"])
+        again = task.retry()
+        eventually(lambda: again.info().copied > task.info().copied, 60)
+        crash(worker)
+        eventually(lambda: again.info().worker_name not in (None, worker.home.name), 60)
+        assert output_of_retry(again) == ["state"]
+
+
+def test_a_repair_counts_for_an_entry_whose_last_retry_ended_before_its_turn(fresh: Cluster) -> None:
+    fresh.start(1)
+    with Client(resume=True, queue="long") as client:
+        sweep = client.array(["sh", "-c", "touch state lock; exit 1"], numbers="1-3", at_once=1)
+        sweep.wait()
+        last = entry_id(sweep.id, 3)
+        assert taskd(["queue", "pause", "long"]) == 0
+        cancelled = sweep.retry()
+        cancelled.cancel()
+        cancelled.wait()
+        assert taskd(["queue", "resume", "long"]) == 0
+        entering = [sys.executable, "-m", "taskd", "exec", last, "--", "rm", "lock"]
+        subprocess.run(entering, stdin=subprocess.DEVNULL, check=True, timeout=60)
+        with pytest.raises(ApiError, match="the changes of `taskd exec` are only on"):
+            sweep.retry(constraints=["node=elsewhere"])
+
+
+def test_a_look_at_the_directory_is_not_a_repair(fresh: Cluster) -> None:
+    fresh.start(2)
+    with Client(resume=True) as client:
+        task = repaired_task(client, "cat lock; mkdir __pycache__")
+        again = task.retry(constraints=[f"node!={task.info().worker_name}"])
+        assert output_of_retry(again) == ["lock", "state"]
+        again.cancel()
+        assert "without" not in end_of(again).origins[0]
+
+
+def test_an_attempt_says_that_a_repair_has_gone_with_its_machine(fresh: Cluster) -> None:
+    fresh.start(2)
+    with Client(resume=True) as client:
+        task = repaired_task(client)
+        crash(worker_of(fresh, task))
+        again = task.retry()
+        assert output_of_retry(again) == ["lock", "state"]
+        again.cancel()
+        assert "without the changes of `taskd exec`" in end_of(again).origins[-1]
+
+
+@pytest.mark.parametrize("data", ["sets", "sets/a", "sets/a/label"])
+def test_a_stored_path_leads_to_the_present_data(fresh: Cluster, data: str) -> None:
+    _, worker = fresh.start().daemons
+    Path("sets/a").mkdir(parents=True)
+    Path("sets/a/label").write_text("wrong")
+    with Client(data=[data], resume=True) as client:
+        task = client.submit_command('test -e path || realpath sets/a/label > path; cat "$(cat path)"; exit 1')
+        task.wait()
+        entering = [sys.executable, "-m", "taskd", "exec", task.id, "--", "xargs", "-a", "path", "cat"]
+        assert subprocess.check_output(entering, stdin=subprocess.DEVNULL, timeout=60) == b"wrong"
+        Path("sets/a/label").write_text("corrected")
+        again = task.retry()
+        again.wait()
+        assert (task.output(), again.output()) == (b"wrong", b"corrected")
+    assert (len(list(worker.home.glob("worker/*/data-*/"))), list(worker.home.glob("worker/*/data-*-*"))) == (2, [])
+
+
+def test_data_keeps_its_times_on_another_worker_until_it_changes(fresh: Cluster) -> None:
+    fresh.start(2)
+    Path("sets/a").mkdir(parents=True)
+    Path("sets/a/label").write_text("wrong")
+    with Client(data=["sets"], resume=True) as client:
+        task = client.submit_command("stat -c %.9Y sets sets/ sets/a; exit 1")
+        task.wait()
+        crash(worker_of(fresh, task))
+        elsewhere = task.retry()
+        elsewhere.wait()
+        assert elsewhere.output() == task.output()
+        Path("sets/a/label").unlink()
+        changed = elsewhere.retry()
+        changed.wait()
+        assert min(map(float, changed.output().split())) > max(map(float, task.output().split()))
+
+
+@needs_root
+def test_another_user_reads_the_data_and_cannot_write_next_to_them() -> None:
+    Path("sets/a").mkdir(parents=True)
+    Path("sets/a/label").write_text("read")
+    with open_directory() as home, closing(Cluster(home)) as cluster:
+        cluster.start(env={"TASKD_WORKER_TASK_USER": "nobody"})
+        with Client(cluster.head.socket, data=["sets/a"], resume=True, retries=1, backoff=0) as client:
+            task = client.submit_command("mkdir once && exit 1; cat sets/a/label && ! touch sets/a/../index")
+            assert (end_of(task).is_success, task.output()) == (True, b"read")
+
+
+def test_with_control_groups_a_pause_sends_no_signal() -> None:
+    with new_control_group() as group, tempfile.TemporaryDirectory() as home, closing(Cluster(Path(home))) as cluster:
+        os.chmod(home, 0o755)
+        cluster.start(env={"ALTERED_COPY_S": "1", "ALTERED_CGROUP": str(group), "TASKD_WORKER_TASK_USER": "nobody"})
+        with Client(cluster.head.socket, resume=True) as client:
+            task = client.submit_command("trap 'echo noticed' CONT; id -un; while sleep 0.01; do date >> log; done")
+            for _ in range(2):
+                wait_for_copy(task, b"nobody")
+            assert task.output() == b"nobody\n"
+            task.cancel()
+            assert (end_of(task).warnings, list(group.glob("attempt-*"))) == ((), [])
+
+
+def test_term_waits_for_the_end_of_a_save(fresh: Cluster) -> None:
+    go = fifo(fresh.start())
+    save = "(echo saving >&2; sleep 2; echo whole) 2>&1 > ckpt"
+    script = f"test -e ckpt && exec cat ckpt; echo idle; cat {go}; {save}; sleep 600"
+    with Client(resume=True, grace=600) as client:
+        task = client.submit_command(script)
+        for _ in range(8):
+            wait_for_copy(task, b"idle")
+        go.write_text("")
+        eventually(lambda: b"saving" in task.output())
+        task.cancel()
+        task.wait()
+        again = task.retry()
+        assert (end_of(again).is_success, again.output()) == (True, b"whole\n")
+
+
+@pytest.mark.parametrize("victim", ["shim", "supervisor"])
+def test_no_crash_leaves_a_program_paused(fresh: Cluster, victim: str) -> None:
+    _, worker = fresh.start().daemons
+    with Client(resume=True) as client:
+        task = client.submit_command(
+            "test -e big && exit; exec 3> big; yes | head -c 100M >&3; echo $$; exec sleep 600"
+        )
+        pid = int(eventually(lambda: task.info().started and task.output()))
+        eventually(lambda: process_tree.stands_still(pid), 60)
+        os.kill(process_tree.parent_of(pid) if victim == "shim" else supervisor_pid(worker.home), signal.SIGKILL)
+        assert (end_of(task).is_success, process_tree.is_running(pid)) == (True, False)
+
+
+def test_a_stopping_worker_grants_the_grace_of_the_task(fresh: Cluster) -> None:
+    _, worker = fresh.start(env={"TASKD_WORKER_STOP_GRACE_S": "0"}).daemons
+    with Client(fetch=["ckpt"], resume=True) as client:
+        task = client.submit_command(f"{SAVE} trap 'sleep 11; save late; exit 1' TERM; echo; sleep 600 & wait")
+        eventually(lambda: task.info().started and task.output())
+        worker.kill()  # The next worker must still know what the task needs.
+        assert (worker.start().stop(), task.info().grace) == (0, 60)
+        worker.start()
+        task.result(timeout=60)
+        assert task.output() == b"late\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "script", "reason"),
+    [
+        ([], "mkdir scratch; truncate -s 2T scratch/sparse; sleep 600", "its largest part is scratch/"),
+        (["--array", "1"], f"{SAVE} save large; sleep 600", "files_max"),
+    ],
+)
+def test_wait_and_show_say_why_no_copy_is_taken(
+    fresh: Cluster, capfd: pytest.CaptureFixture[str], options: list[str], script: str, reason: str
+) -> None:
+    fresh.env |= {"TASKD_NODE_FILES_MAX": "1MiB"}
+    fresh.start()
+    assert taskd(["submit", *options, "--resume", "--fetch", "ckpt", "--", "sh", "-c", script]) == 0
+    with subprocess.Popen([sys.executable, "-m", "taskd", "wait", "last"], stderr=subprocess.PIPE, text=True) as wait:
+        assert wait.stderr is not None
+        line = next(line for line in wait.stderr if "could not be copied" in line)
+        assert taskd(["show", "last.1" if options else "last"]) == 0
+        wait.kill()
+    assert reason in line
+    eventually(lambda: reason in str(fresh.head.ok("GET", "/v1/cluster")["problems"]))
+    assert reason in capfd.readouterr().out
+
+
+def test_a_shell_on_a_terminal_does_not_notice_the_pauses(fresh: Cluster) -> None:
+    go = fifo(fresh.start())
+    line = [sys.executable, "-m", "taskd", "run", "-t", "--resume", "--", "bash", "--norc", "-i"]
+    ours, theirs = os.openpty()
+    with open(ours, "r+b", buffering=0) as terminal, subprocess.Popen(line, stdin=theirs, stdout=theirs) as run:
+        os.close(theirs)
+        try:
+            screen = terminal.read(1000)
+            terminal.write(f"cat {go} > file; echo status=$?; exit\n".encode())
+            with open(go, "w"), Client() as client:
+                for _ in range(3):
+                    wait_for_copy(client.find("last"), b"")
+            with suppress(OSError):  # This is how Linux reports the end of a terminal.
+                while part := terminal.read(1000):
+                    screen += part
+            assert (run.wait(60), b"status=0" in screen, b"Stopped" in screen) == (0, True, False)
+        finally:
+            run.kill()

@@ -1,0 +1,184 @@
+"""A data set in many parts on real daemons: an edit moves little, and no fault gives a task a wrong set."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from taskd.client import ApiError, Client
+from taskd.client.files.task_files import TaskFiles
+from taskd.worker.supervisor.process_tree import descendants
+from tests.support.cluster import Daemon, eventually, supervisor_pid
+from tests.support.file_processes import file_process
+from tests.support.replicas import Replicas
+from tests.support.stage import needs_root
+
+FILES = 3000
+CHECKSUM = "cd set && find . -type f | LC_ALL=C sort | xargs sha256sum | sha256sum"
+DISKS = {"leader": "scheduler1/scheduler/files", "archives": "worker1/worker/files", "cache": "worker1/worker"}
+
+
+@contextmanager
+def started(directory: Path) -> Iterator[Replicas]:
+    made = Replicas(directory)
+    try:
+        yield made.build(2, 1, {"TASKD_WORKER_TASK_USER": "self", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "0"})
+    finally:
+        made.close()
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
+    with started(tmp_path_factory.mktemp("parts")) as made:
+        yield made
+
+
+@pytest.fixture
+def made(whole: Replicas) -> Iterator[Replicas]:
+    whole.wait_until_whole()
+    yield whole
+    for daemon in whole.daemons:
+        if daemon.process is None:
+            daemon.start()
+
+
+@pytest.fixture(autouse=True)
+def data_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The directory `set`, with 24 MB that no cluster has seen."""
+    monkeypatch.chdir(tmp_path)
+    os.mkdir("set")
+    rewrite(range(FILES))
+
+
+def rewrite(numbers: range) -> None:
+    for number in numbers:
+        Path(f"set/{number:04}").write_bytes(os.urandom(8000))
+
+
+def by_hand() -> bytes:
+    return subprocess.check_output(["sh", "-c", CHECKSUM])
+
+
+def by_task(client: Client, shell: str = CHECKSUM) -> bytes:
+    task = client.submit_command(shell, data=["set"])
+    task.result(timeout=120)
+    return task.output()
+
+
+def archives_of(daemon: Daemon) -> dict[str, int]:
+    """The inode of each complete archive, by its name."""
+    dir_entries = (dir_entry for directory in daemon.home.glob("*/files") for dir_entry in os.scandir(directory))
+    return {dir_entry.name: dir_entry.inode() for dir_entry in dir_entries if len(dir_entry.name) == 64}
+
+
+def test_a_new_version_shares_the_files_of_its_old_parts(shared) -> None:
+    def inodes() -> set[bytes]:
+        return set(by_task(client, "stat -c %i set/*").split())
+
+    with Client(shared.head.socket) as client:
+        first = inodes()
+        stored = archives_of(shared.head)
+        Path("set/1500b").touch()
+        second = inodes()
+        assert len(archives_of(shared.head)) - len(stored) <= 3
+        assert FILES > len(first & second) > FILES / 2
+        assert by_task(client) == by_hand()
+
+        by_task(client, "chmod u+w set/0000; echo changed > set/0000")
+        Path("set/1500c").touch()
+        assert by_task(client) == by_hand(), "a changed file is not taken over"
+
+
+def kill_worker(made: Replicas) -> None:
+    """As a power cut does: the daemon, its file process, the supervisor and the shims end at once."""
+    worker = made.workers[0]
+    supervisor = supervisor_pid(worker.home)
+    for pid in (*descendants(supervisor), supervisor, file_process(worker)):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    worker.kill()
+    worker.start()
+
+
+def kill_leader(made: Replicas) -> None:
+    os.kill(file_process(made.schedulers[0]), signal.SIGKILL)
+    made.schedulers[0].kill()
+
+
+def wait_for(step: str, made: Replicas) -> Callable[[], object]:
+    """A function that returns when a new transfer is in the middle of this step."""
+    worker = made.workers[0]
+    if step in ("unpack", "link"):
+        old = set(worker.home.glob("worker/cache/*"))
+        return lambda: eventually(
+            lambda: any(any(new.glob("part-*")) for new in set(worker.home.glob("worker/cache/*")) - old)
+        )
+    daemon = {"upload": made.schedulers[0], "copy": made.schedulers[1], "download": worker}[step]
+    seen = set(archives_of(daemon))
+    count = len(seen)
+
+    def has_new_archives() -> bool:
+        seen.update(archives_of(daemon))  # A worker removes those that it has unpacked.
+        return len(seen) >= count + 3
+
+    return lambda: eventually(has_new_archives)
+
+
+@pytest.mark.parametrize("kill", [kill_leader, kill_worker])
+@pytest.mark.parametrize("step", ["upload", "copy", "download", "unpack", "link"])
+def test_a_machine_dies_at_each_step(made: Replicas, step: str, kill: Callable[[Replicas], None]) -> None:
+    standby = made.schedulers[1]
+    with Client(standby.socket) as client, ThreadPoolExecutor(1) as pool:
+        assert by_task(client) == by_hand()
+        rewrite(range(1) if step == "link" else range(0, FILES, 10))
+        in_the_middle = wait_for(step, made)
+        sent_bytes = [0]
+        client.files = TaskFiles(client.transport, lambda moved, size: sent_bytes.append(moved))
+        output = pool.submit(by_task, client)
+        in_the_middle()
+        arrived = archives_of(standby)
+        kill(made)
+        assert output.result() == by_hand()
+    assert arrived.items() <= archives_of(standby).items(), "what has arrived stays"
+    rounds = [moved for moved, following in pairwise(sent_bytes) if not following]
+    assert sum(rounds) < 1.5 * FILES * 9728, "only the parts that were on their way are sent again"
+
+
+@needs_root
+@pytest.mark.parametrize("disk", DISKS)
+def test_a_disk_fills_at_each_step(tmp_path: Path, disk: str) -> None:
+    place = tmp_path / "cluster" / DISKS[disk]
+    place.mkdir(parents=True, mode=0o700)
+    with ExitStack() as stack:
+        if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=600m,mode=755", "tmpfs", place], check=False).returncode:
+            pytest.skip("tmpfs cannot be mounted")
+        stack.callback(subprocess.run, ["umount", "--lazy", place], check=True)
+        made = stack.enter_context(started(tmp_path / "cluster"))
+        client = stack.enter_context(Client(made.schedulers[0].socket))
+        assert by_task(client) == by_hand()
+        rewrite(range(0, FILES, 10))
+        filler = place / "filler"
+        in_the_middle = wait_for({"leader": "upload", "archives": "download", "cache": "unpack"}[disk], made)
+        # The room is taken only after the checks of the beginning have passed.
+        subprocess.run(["fallocate", "-l", "400M", filler], check=True)
+        output = stack.enter_context(ThreadPoolExecutor(1)).submit(by_task, client)
+        in_the_middle()
+        with suppress(OSError), filler.open("ab", buffering=0) as file:
+            while file.write(bytes(16 << 20)):
+                pass
+        eventually(lambda: output.done() or made.schedulers[0].ok("GET", "/v1/cluster")["problems"], 100)
+        arrived = [archives_of(daemon) for daemon in made.schedulers]
+        filler.unlink()
+        if isinstance(refusal := output.exception(), ApiError):
+            assert (disk, refusal.code) == ("leader", "disk_full")
+        assert (by_task(client) if refusal else output.result()) == by_hand()
+        for daemon, before in zip(made.schedulers, arrived, strict=True):
+            assert before.items() <= archives_of(daemon).items()

@@ -1,0 +1,36 @@
+"""Leaders that die before and after a commit: see deaths.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.deaths import COMMITS, die_between_two_steps
+from tests.support.cluster import Daemon
+from tests.support.replicas import Replicas
+
+
+# The first commit keeps the term, or what was missed; the thirtieth is one of many under load.
+@pytest.mark.parametrize("point", [*(f"{point}:{count}" for point in COMMITS for count in (1, 30)), "send.before.Run"])
+def test_a_leader_dies_when_it_has_come_back(pair: Replicas, point: str) -> None:
+    """Scheduler 1 comes back, catches up, leads again, and works."""
+
+    def story(made: Replicas, env: dict[str, str]) -> Daemon:
+        first, second = made.schedulers
+        first.kill()
+        made.wait_leader(2, second)
+        return first.start(wait=False, env=env)
+
+    die_between_two_steps(pair, story, point)
+
+
+@pytest.mark.parametrize("point", [f"{point}:2" for point in COMMITS])
+def test_the_only_leader_dies(pair: Replicas, point: str) -> None:
+    """Scheduler 1 comes back where no other one is left."""
+
+    def story(made: Replicas, env: dict[str, str]) -> Daemon:
+        first, second = made.schedulers
+        second.kill()
+        first.kill()
+        return first.start(wait=False, env=env)
+
+    die_between_two_steps(pair, story, point, is_outage=True)

@@ -1,0 +1,71 @@
+"""A sweep gives way to a second user on real daemons, whichever step the leader dies at. The minutes are seconds."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import pytest
+
+from tests.support.cluster import Daemon, eventually
+from tests.support.replicas import replicas
+from tests.support.stage import open_directory
+from tests.support.strangers import stranger
+
+# It notes each of its starts and saves in its checkpoint. $1 is a directory in which the test gives its signs.
+TRAINING = """
+save() { echo "$(cat ckpt) $1" >new && mv new ckpt; }
+trap 'touch $1/saving; until [ -e $1/may-save ]; do sleep 0.2; done; save stopped; exit 143' TERM
+save started
+until [ -e $1/may-end ]; do sleep 0.2; done
+echo "\\"$(cat ckpt)\\"" >$TASKD_RESULT_FILE
+"""
+SETTINGS = {
+    "ALTERED_PREEMPTION_S": "2",
+    "TASKD_SCHEDULER_PREEMPTION": "true",
+    "TASKD_WORKER_GPUS": "4",
+    "TASKD_WORKER_SLOTS": "8",
+    "TASKD_WORKER_TASK_USER": "self",
+    "TASKD_API_SOCKET_MODE": "0666",
+}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a second user takes root")
+@pytest.mark.parametrize("step", ["waiting", "saving", "saved", "running"])
+def test_one_task_gives_way_and_resumes(step: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Daemon, "module", "tests.e2e.altered")
+    monkeypatch.setattr(Daemon, "is_forked", False)
+    with open_directory() as directory, replicas(directory, 2, 1, env=SETTINGS) as cluster:
+        leader, standby = cluster.schedulers
+        standby.home.chmod(0o755)
+        signs = directory / "signs"
+        signs.mkdir()
+        signs.chmod(0o777)
+
+        def reach(name: str) -> None:
+            if name == step:
+                leader.kill()
+
+        def attempts(task_id: str) -> list[dict[str, Any]]:
+            return list(standby.ask("GET", f"/v1/tasks/{task_id}/attempts")[1].get("attempts", ()))
+
+        gpu = {"gpus": 1}
+        training = {"argv": ["sh", "-c", TRAINING, "sh", str(signs)], "fetch": ["ckpt"], "resume": True, **gpu}
+        sweep = standby.submit(*[training] * 5)
+        eventually(lambda: all(map(attempts, sweep[:4])))
+        with stranger():
+            (urgent,) = standby.submit(
+                {"shell": f"cd {signs}; touch urgent; until [ -e may-end ]; do sleep 0.2; done", **gpu}
+            )
+        reach("waiting")
+        eventually((signs / "saving").exists, 60)
+        reach("saving")
+        (signs / "may-save").touch()
+        reach("saved")
+        eventually((signs / "urgent").exists, 60)
+        reach("running")
+        (signs / "may-end").touch()
+        cluster.wait_leader(2)
+        ended = standby.wait([*sweep, urgent])
+        assert sorted(ended[task_id]["result"] for task_id in sweep) == [" started"] * 4 + [" started stopped started"]
+        assert sum("gave way to" in attempt["reason"] for task_id in sweep for attempt in attempts(task_id)) == 1

@@ -1,0 +1,208 @@
+"""Child processes of real daemons hang, their sockets are removed, and links fail in part. All timers are real."""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from taskd.client import Client
+from taskd.scheduler.replication.flaps import FLAPPING_LOSSES
+from taskd.worker.supervisor.process_tree import children, command_line_of
+from tests.support.cluster import Cluster, Daemon, eventually
+from tests.support.lan import Lan, lan, why_not
+from tests.support.problems import assert_all_well, assert_shown, problems_of
+from tests.support.replicas import Replicas, leader_at, replicas
+from tests.support.stage import needs_root
+
+ADD = {"type": "add", "params": {"left": 1, "right": 2}}
+HEALS_S = 60.0
+FILES = b"taskd.fileserver.main"
+
+
+def child_of(daemon: Daemon, module: bytes) -> int:
+    assert daemon.process is not None
+    return next(pid for pid in children(daemon.process.pid) if module in command_line_of(pid))
+
+
+def run_with_a_new_file(daemon: Daemon, directory: Path) -> None:
+    """Send a file with a task, and get a copy back."""
+    content = os.urandom(2 << 20)
+    (directory / "data").write_bytes(content)
+    with Client(daemon.socket, send=["data"], fetch=["copy"]) as client:
+        task = client.submit_command(["cp", "data", "copy"])
+        task.result(timeout=HEALS_S)
+        task.fetch(directory / task.id)
+    assert (directory / task.id / "copy").read_bytes() == content
+
+
+@pytest.fixture
+def made(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """A scheduler and a worker whose file processes run."""
+    monkeypatch.chdir(tmp_path)
+    fresh.start(env={"TASKD_WORKER_TASK_USER": "self"})
+    run_with_a_new_file(fresh.head, tmp_path)
+    return fresh
+
+
+def test_a_submission_outlasts_a_file_process_that_hangs(made: Cluster, tmp_path: Path) -> None:
+    os.kill(child_of(made.head, FILES), signal.SIGSTOP)
+    run_with_a_new_file(made.head, tmp_path)
+    assert_all_well(made.head)
+
+
+def test_a_file_process_that_ends_again_and_again_is_a_problem(made: Cluster, tmp_path: Path) -> None:
+    worker = made.daemons[1]
+    for count in range(1, FLAPPING_LOSSES + 1):
+        os.kill(child_of(worker, FILES), signal.SIGKILL)
+        eventually(lambda count=count: worker.log.read_text().count("moves files has ended") == count)
+        run_with_a_new_file(made.head, tmp_path)
+    assert_shown(made.head, "files_process", "keeps exiting")
+
+
+def test_a_file_process_without_descriptors_is_a_problem(made: Cluster) -> None:
+    process = child_of(made.head, FILES)
+    _, hard = resource.prlimit(process, resource.RLIMIT_NOFILE)
+    resource.prlimit(process, resource.RLIMIT_NOFILE, (len(os.listdir(f"/proc/{process}/fd")), hard))
+    assert_shown(made.head, "files_process", "Too many open files")
+
+
+def test_removed_sockets_come_back(made: Cluster, tmp_path: Path) -> None:
+    sockets = [path for daemon in made.daemons for path in daemon.home.glob("*.sock")]
+    modes = [path.stat().st_mode for path in sockets]
+    for path in sockets:
+        path.unlink()
+    eventually(lambda: all(path.exists() for path in sockets) and all(it.is_ready() for it in made.daemons))
+    run_with_a_new_file(made.head, tmp_path)
+    assert [path.stat().st_mode for path in sockets] == modes
+    assert_all_well(made.head)
+
+
+def test_a_socket_that_cannot_come_back_is_a_problem(made: Cluster, tmp_path: Path) -> None:
+    worker = made.daemons[1]
+    (tmp_path / "data").replace(worker.socket)
+    assert_shown(made.head, "socket", "another file has taken its place")
+    worker.socket.unlink()
+    assert_all_well(made.head)
+    assert worker.is_ready()
+
+
+def stop_file_process(standby: Daemon, client: Client) -> int:
+    """Stop the file process of a standby, and return its process id."""
+    client.files.store(b"This starts the file processes.")
+    process = eventually(lambda: [pid for pid in children(standby.process.pid) if FILES in command_line_of(pid)])[0]
+    os.kill(process, signal.SIGSTOP)
+    return process
+
+
+def test_an_upload_does_not_wait_long_for_a_silent_standby(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1) as lab, Client(lab.schedulers[0].socket) as client:
+        standby = lab.schedulers[1]
+        process = stop_file_process(standby, client)
+        client.files.store(b"The standby gets this later.")
+        assert "is being replaced" not in standby.log.read_text()
+        os.kill(process, signal.SIGCONT)
+        assert_all_well(lab.schedulers[0])
+
+
+def test_a_submission_does_not_wait_long_for_a_silent_standby(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1) as lab, Client(lab.schedulers[0].socket) as client:
+        process = stop_file_process(lab.schedulers[1], client)
+        (tmp_path / "data").write_text("The standby gets this later.")
+        client.with_options(send=[tmp_path / "data"]).submit_command(["true"])
+        with suppress(ProcessLookupError):  # It may have been replaced by now.
+            os.kill(process, signal.SIGCONT)
+        assert_all_well(lab.schedulers[0])
+
+
+def test_a_file_process_that_hangs_again_stays_listed(made: Cluster, tmp_path: Path) -> None:
+    worker = made.daemons[1]
+    for count in (1, 2):
+        os.kill(child_of(worker, FILES), signal.SIGSTOP)
+        eventually(lambda count=count: worker.log.read_text().count("is being replaced") == count, HEALS_S)
+        run_with_a_new_file(made.head, tmp_path)
+    assert_shown(made.head, "files_process", "does not answer")
+
+
+def test_a_standby_takes_over_from_a_leader_whose_store_process_hangs(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1) as lab, ThreadPoolExecutor(1) as background:
+        first, second = lab.schedulers
+        os.kill(child_of(first, b"taskd.store.sqlite.process"), signal.SIGSTOP)
+        submission = background.submit(lab.workers[0].submit, ADD)
+        named = set()
+
+        def has_taken_over() -> bool:
+            _, cluster = second.ask("GET", "/v1/cluster")
+            named.update((it["kind"], it["node"]) for it in cluster.get("problems", ()))
+            return leader_at(second) == 2
+
+        eventually(has_taken_over, HEALS_S)
+        assert ("database", "scheduler1") in named
+        assert "worker1" not in {node for _, node in named}
+        assert first.wait_exit() == 1
+        assert "does not answer, and was killed" in first.log.read_text()
+        second.wait(submission.result())
+
+
+@pytest.fixture
+def network() -> Iterator[Lan]:
+    if reason := why_not():
+        pytest.skip(reason)
+    with lan(3) as made:
+        yield made
+
+
+@pytest.fixture
+def lab(network: Lan, tmp_path: Path) -> Iterator[Replicas]:
+    """Two schedulers on hosts 1 and 2, and a worker on host 3."""
+    with replicas(tmp_path, 2, 1, network) as made:
+        yield made
+
+
+@pytest.mark.namespaces
+@pytest.mark.timeout(240)
+def test_a_worker_whose_link_keeps_failing_is_a_problem(lab: Replicas, network: Lan) -> None:
+    leader = lab.schedulers[0]
+    for _ in range(FLAPPING_LOSSES):
+        network.cut(3)
+        eventually(lambda: leader.ok("GET", "/v1/cluster")["workers"] == 0)
+        network.mend(3)
+        lab.wait_for_workers(1)
+    assert_shown(leader, "node_lost", "keeps losing its connection")
+    assert_all_well(leader)
+
+
+@pytest.mark.namespaces
+def test_a_worker_that_cannot_reach_the_standby_is_a_problem(lab: Replicas, network: Lan) -> None:
+    leader, standby = lab.schedulers
+    network.cut_one_way(3, 2)
+    assert_shown(leader, "scheduler_port", "cannot connect to the scheduler at")
+    assert [it["node"] for it in problems_of(leader, "scheduler_port")] == ["worker1"]
+    standby.kill()
+    eventually(lambda: not problems_of(leader, "scheduler_port"), 10)  # The worker is not at fault any more.
+
+
+@needs_root
+def test_a_process_that_cannot_be_killed_is_a_problem(made: Cluster, tmp_path: Path) -> None:
+    def kinds() -> list[str]:
+        return [problem["kind"] for problem in made.head.ok("GET", "/v1/cluster")["problems"]]
+
+    mount = "truncate -s 16M image && mkfs.ext4 -q image && mkdir disk && mount -o loop image disk"
+    if subprocess.run(["sh", "-c", mount], check=False).returncode:
+        pytest.skip("no file system can be mounted")
+    with ExitStack() as stack, Client(made.head.socket) as client:
+        stack.callback(subprocess.run, ["umount", "--lazy", "disk"], check=True)
+        with ExitStack() as frozen:
+            subprocess.run(["fsfreeze", "--freeze", "disk"], check=True)
+            frozen.callback(subprocess.run, ["fsfreeze", "--unfreeze", "disk"], check=True)
+            client.submit_command(["touch", f"{tmp_path}/disk/file"], timeout=1, grace=0.1)
+            eventually(lambda: kinds() == ["no_progress"], 90)
+            client.submit_command(["true"]).result(timeout=60)
+        eventually(lambda: not kinds(), HEALS_S)

@@ -1,0 +1,169 @@
+"""Generated trees and programs: a task sees what rsync would give it, and `resume` is like one directory.
+
+The differences that these tests allow are the list in docs/how-to/send-and-fetch-files.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd.client import Client
+from taskd.client.files import archives, parts
+from tests.e2e.programs import describe_tree
+from tests.e2e.programs.describe_tree import describe
+from tests.support.cluster import Cluster
+
+NAMES = [
+    "a",
+    "a.b",
+    "a b",
+    "b",
+    "-rf",
+    "*",
+    "é",
+    "e\u0301",
+    "caf\udce9",
+    "new\nline",
+    "back\\slash",
+    ".hidden",
+    "x" * 200,
+]
+DESCRIBE = [sys.executable, "-IS", describe_tree.__file__]
+Tree = dict[str, list[Any]]
+
+
+@pytest.fixture
+def client(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """A client that divides even tiny directories, and remembers the name of each part at once."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(parts, "WHOLE_BYTES_MAX", 0)
+    monkeypatch.setattr(parts, "LARGE_BYTES", 8000)
+    monkeypatch.setattr(archives, "LARGE_BYTES", 0)
+    monkeypatch.setattr(archives, "RACY_NS", 20_000_000)
+    with Client(shared.head.socket) as opened:
+        yield opened
+
+
+def remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
+def edit(chance: random.Random, top: Path) -> None:
+    """Make one change below a directory."""
+    paths = [Path(parent, name) for parent, *inner in sorted(os.walk(top)) for name in sorted([*inner[0], *inner[1]])]
+    real = [path for path in paths if not path.is_symlink()]
+    files = [path for path in real if path.is_file()]
+    new = chance.choice([top, *(path for path in real if path.is_dir())]) / chance.choice(NAMES)
+    kind = chance.choice(["file"] * 5 + ["directory", "directory", "link", "mode", "same size", "rename", "remove"])
+    if kind in ("file", "directory", "link"):
+        new = chance.choice(files) if files and chance.random() < 0.2 else new
+        remove(new)
+    if kind == "file":
+        new.write_bytes(chance.randbytes(chance.choice([0, 1, 512, 9000, 300_000])))
+    elif kind == "directory":
+        new.mkdir()
+    elif kind == "link":
+        new.symlink_to(os.path.relpath(chance.choice([top / "absent", *real]), new.parent))
+    elif kind == "mode" and real:
+        path = chance.choice(real)
+        path.chmod(chance.choice([0o700, 0o777, 0o750] if path.is_dir() else [0o400, 0o666, 0o755, 0o640]))
+    elif kind == "same size" and files:
+        path = chance.choice(files)
+        status = path.stat()
+        with contextlib.suppress(PermissionError):
+            path.write_bytes(chance.randbytes(status.st_size))
+        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    elif kind == "rename" and files and not new.is_dir():
+        chance.choice(files).rename(new)
+    elif kind == "remove" and paths:
+        remove(chance.choice(paths))
+
+
+def without_times_of_directories(tree: Tree) -> Tree:
+    return {name: [mode, 0 if mode[0] == "d" else time, content] for name, (mode, time, content) in tree.items()}
+
+
+def without_write_bits(tree: Tree) -> Tree:
+    return {name: [mode if mode[0] == "l" else mode.replace("w", "-"), *rest] for name, (mode, *rest) in tree.items()}
+
+
+@pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")
+@pytest.mark.parametrize("seed", range(8))
+def test_a_task_sees_what_rsync_gives(client: Client, seed: int) -> None:
+    chance = random.Random(seed)
+    top = Path("set")
+    top.mkdir()
+    for edits in (60, 1, 1, 3, 10, 1):
+        for _ in range(edits):
+            edit(chance, top)
+        subprocess.run(["rsync", "-a", "--delete", "--checksum", "--modify-window=-1", "set/", "copy"], check=True)
+        expected = without_times_of_directories(describe("copy"))
+        for option, wanted in (("send", expected), ("data", without_write_bits(expected))):
+            task = client.submit_command([*DESCRIBE, "set/"], **{option: ["set"]})
+            task.result(timeout=60)
+            assert without_times_of_directories(json.loads(task.output())) == wanted
+
+
+def some_step(chance: random.Random) -> str:
+    """One line of a program that works in `ck`. It may fail."""
+    one, other = ("/".join(chance.choices(["a", "b", "c d", ".e"], k=chance.choice([1, 1, 2, 3]))) for _ in range(2))
+    path = shlex.quote(f"ck/{one}")
+    second = shlex.quote(f"ck/{other}")
+    target = shlex.quote("../" * one.count("/") + other)
+    parent = shlex.quote(os.path.dirname(f"ck/{one}"))
+    in_real_directory = f'test "$(cd {parent} && pwd -P)" = "$(pwd -P)"/{parent}'
+    return chance.choice(
+        [
+            f"echo {chance.random()} > {path}",
+            f"echo {chance.random()} >> {path}",
+            f"seq {chance.randrange(9000)} > {path}",
+            f"mkdir -p {path}",
+            f"mkdir -p {path}",
+            f"rm -rf {path}",
+            f"rm -rf {path}; mkdir {path}",
+            f"test -L {second} || find {second} -type l | grep -q . || mv -T {second} {path}",
+            f"{in_real_directory} && ln -sfT {target} {path}",
+            f"{in_real_directory} && rm -rf {path} && ln -s {target} {path}",
+            f"chmod {chance.choice(['700', '777', '555', '750'])} {path}",
+            f"touch -c -h -d @{chance.randrange(10**9)}.5 {path}",
+            "rm -rf ck" if chance.random() < 0.2 else "mkdir ck",
+        ]
+    )
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_three_attempts_with_resume_leave_what_three_runs_in_one_directory_leave(client: Client, seed: int) -> None:
+    chance = random.Random(seed)
+    os.mkdir("ck")
+    subprocess.run(["sh", "-c", "\n".join(some_step(chance) for _ in range(25))], capture_output=True, check=False)
+    os.makedirs("ck", exist_ok=True)
+    subprocess.run(["chmod", "-R", "u+w", "ck"], check=True)
+    note = f'{shlex.join(DESCRIBE)} ck >> "$LOG"'
+    runs = ("\n".join([f"{number})", *(some_step(chance) for _ in range(15)), ";;"]) for number in (1, 2, 3))
+    program = "\n".join([note, "case $TASKD_ATTEMPT in", *runs, "esac", note, "test $TASKD_ATTEMPT = 3"])
+
+    options = {"send": ["ck"], "fetch": ["ck/"], "resume": True, "retries": 2, "backoff": 0.01}
+    client.submit_command(program, env={"LOG": os.path.abspath("by-taskd")}, **options).result(timeout=60)
+    for number in "123":
+        variables = {**os.environ, "LOG": "by-hand", "TASKD_ATTEMPT": number}
+        subprocess.run(["sh", "-c", program], env=variables, capture_output=True, check=False)
+
+    by_taskd, by_hand = (list(map(json.loads, Path(log).read_text().splitlines())) for log in ("by-taskd", "by-hand"))
+    assert (by_taskd[2], by_taskd[4]) == (by_taskd[1], by_taskd[3]), "an attempt starts as the last one has ended"
+    for ours, theirs in zip(by_taskd, by_hand, strict=True):
+        assert {name: it[::2] for name, it in ours.items()} == {name: it[::2] for name, it in theirs.items()}

@@ -1,0 +1,335 @@
+"""Each kind of problem, caused on real daemons: it is shown everywhere, and it leaves when its cause is gone."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from datetime import datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from taskd.client import Client
+from taskd.transport.tls import SchedulerKey
+from tests.support.cluster import Cluster, Daemon, Events, eventually, free_port
+from tests.support.problems import assert_all_well, assert_leaves, assert_shown, problems_of
+from tests.support.replicas import replicas
+
+NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
+YEAR_S = 365 * 86_400
+
+
+def start_head(made: Cluster, env: dict[str, str] | None = None) -> tuple[Daemon, str]:
+    """A scheduler with a worker, and its address."""
+    address = f"127.0.0.1:{free_port()}"
+    return made.add("head", "scheduler,worker", "--listen", address, env=NO_MDNS | (env or {})).start(), address
+
+
+def add_worker(made: Cluster, address: str, *options: str, **env: str) -> Daemon:
+    return made.add("lab2", "worker", "--join", address, *options, env=NO_MDNS | env)
+
+
+@pytest.fixture
+def altered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Daemons obey the variables of altered.py."""
+    monkeypatch.setattr(Daemon, "module", "tests.e2e.altered")
+    monkeypatch.setattr(Daemon, "is_forked", False)
+
+
+def test_a_module_that_cannot_be_imported(fresh: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text("import stripe_is_missing")
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address, TASKD_WORKER_HANDLERS="shop", TASKD_WORKER_HANDLER_PATH=str(tmp_path))
+    with Events(head) as events:
+        worker.start(wait=False)
+        assert events.wait_for("problem.began")["detail"] == "handlers: problem with handlers: module shop"
+        assert_shown(head, "handlers", "No module named 'stripe_is_missing'")
+        assert "--target DIRECTORY" in problems_of(head, "handlers")[0]["detail"]
+        (waiting,) = head.submit({"type": "confirm"})
+        (problem,) = worker.ok("GET", f"/v1/tasks/{waiting}/explain")["problems"]
+        assert (problem["node"], "stripe_is_missing" in problem["detail"]) == ("lab2", True)
+        worker.stop()
+        (tmp_path / "shop.py").write_text("import taskd\n@taskd.task('confirm')\ndef confirm(): ...")
+        worker.start()
+        events.wait_for("problem.ended")
+    assert_all_well(head)
+
+
+def test_the_next_leader_knows_the_problems_of_workers(tmp_path: Path) -> None:
+    (tmp_path / "taskd.toml").write_text('[worker.software]\ntorch = "/no/such/venv"')
+    with replicas(tmp_path, 2, 0) as made:
+        leader, standby = made.schedulers
+        joins = [word for address in made.addresses for word in ("--join", address)]
+        made.add("lab2", "worker", "--config", str(tmp_path / "taskd.toml"), *joins, env=NO_MDNS).start()
+        assert_shown(leader, "software", "/no/such/venv")
+        (before,) = problems_of(leader, "software")
+        leader.kill()
+        assert_shown(standby, "one_copy", "on one disk only")
+        assert problems_of(standby, "software") == [before]
+        assert_shown(standby, "node_lost", "not connected")
+        leader.start()
+        assert_leaves(standby, "one_copy")
+        assert_leaves(standby, "node_lost")
+
+
+def test_a_worker_that_is_lost_with_the_leader_is_not_dated_back(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 2) as made:
+        leader, standby = made.schedulers
+        first, second = made.workers
+        first.kill()
+        assert_shown(leader, "node_lost", "not connected")  # This takes several checks, while `second` is connected.
+        (earlier,) = problems_of(leader, "node_lost")
+        leader.kill()
+        second.kill()
+        eventually(lambda: len(problems_of(standby, "node_lost")) == 3)
+        since = {problem["node"]: problem["since"] for problem in problems_of(standby, "node_lost")}
+        assert since.pop(earlier["node"]) < min(since.values())
+
+
+def test_the_status_counts_the_tasks_of_a_worker_that_takes_no_more(fresh: Cluster) -> None:
+    head, _ = start_head(fresh)
+    (task,) = head.submit({"argv": ["sleep", "1000"]})
+    eventually(lambda: head.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
+    head.ok("POST", "/v1/node/pause", {})
+    command = [sys.executable, "-m", "taskd", "status", "--socket", str(head.socket)]
+    eventually(
+        lambda: re.search(
+            r"worker +1 .*paused", subprocess.run(command, capture_output=True, text=True, check=False).stdout
+        )
+    )
+    head.ok("POST", "/v1/tasks/cancel", {"ids": [task]})
+
+
+def test_a_lost_worker(fresh: Cluster) -> None:
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address).start()
+    worker.kill()
+    assert_shown(head, "node_lost", "not connected")
+    worker.start()
+    assert_all_well(head)
+    worker.stop()
+    assert head.ok("GET", "/v1/cluster")["problems"] == [], "a worker that was stopped is not a problem at once"
+
+
+@pytest.mark.usefixtures("altered")
+def test_a_stopped_worker_that_stays_away_unless_somebody_wanted_that(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 0, env={"ALTERED_STOPPED_S": "1"}) as made:
+        leader, standby = made.schedulers
+        joins = [word for address in made.addresses for word in ("--join", address)]
+        other_day = f"{datetime.now() + timedelta(days=3):%a}"
+        settings = {"paused": {}, "closed": {"TASKD_WORKER_HOURS": other_day}, "drained": {}, "missed": {}}
+        workers = {name: made.add(name, "worker", *joins, env=env).start() for name, env in settings.items()}
+        made.wait_for_workers(len(workers))
+        workers["paused"].ok("POST", "/v1/node/pause", {})
+        ids = {node["name"]: node["node_id"] for node in leader.ok("GET", "/v1/nodes")["nodes"]}
+        leader.ok("POST", f"/v1/nodes/{ids['drained']}/drain", {})
+        for worker in workers.values():
+            worker.stop()
+
+        def missed(daemon: Daemon) -> list[str]:
+            return [problem["node"] for problem in problems_of(daemon, "node_lost") if "stopped" in problem["text"]]
+
+        assert_shown(leader, "node_lost", "stopped, and has not come back")
+        assert missed(leader) == ["missed"]
+        leader.kill()
+        assert eventually(lambda: missed(standby)) == ["missed"]
+        standby.stop()
+        standby.start()
+        assert eventually(lambda: missed(standby)) == ["missed"]
+        standby.ok("POST", f"/v1/nodes/{ids['missed']}/drain", {})
+        assert missed(standby) == []
+
+
+def test_a_comparison_of_files_that_takes_seconds_is_no_problem(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1) as made:
+        leader, standby = made.schedulers
+        with Client(leader.socket) as client:
+            client.files.store(b"This starts the file processes.")
+        assert_all_well(leader)
+        standby.stop()
+        standby.start(wait=False)
+
+        def is_well_again() -> bool:
+            problems = leader.ok("GET", "/v1/cluster")["problems"]
+            assert "comparing" not in str(problems)
+            return not problems
+
+        eventually(is_well_again)
+
+
+def test_a_configuration_with_which_the_daemon_would_not_start_again(fresh: Cluster, tmp_path: Path) -> None:
+    config = tmp_path / "taskd.toml"
+    config.write_text("")
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address, "--config", str(config)).start()
+    config.write_text("[worker]\nslots = 'many'")
+    worker.signal(signal.SIGHUP)
+    assert_shown(head, "configuration", "slots")
+    config.write_text("")
+    worker.signal(signal.SIGHUP)
+    assert_all_well(head)
+
+
+def test_a_node_with_another_key(fresh: Cluster, tmp_path: Path) -> None:
+    head, address = start_head(fresh)
+    key = tmp_path / "other.key"
+    SchedulerKey.generate().save(key)
+    worker = add_worker(fresh, address, "--key-file", str(key)).start(wait=False)
+    assert_shown(head, "other_key", "the node at 127.0.0.1 asks for a cluster key that is not ours")
+    assert "has another cluster key" in problems_of(worker, "no_leader")[0]["text"]
+    worker.stop()
+    shutil.copy(fresh.key, key)
+    worker.start()
+    assert_all_well(head)
+
+
+@pytest.mark.usefixtures("altered")
+@pytest.mark.parametrize(
+    ("variable", "words"), [("ALTERED_VERSION", "runs version 1, but"), ("ALTERED_PROTOCOL", "speaks version 1 of")]
+)
+def test_a_node_with_another_version(fresh: Cluster, variable: str, words: str) -> None:
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address).start(wait=False, env={variable: "1"})
+    assert_shown(head, "other_version", words)
+    worker.stop()
+    worker.start()
+    assert_all_well(head)
+
+
+def test_two_schedulers_from_one_disk_image(fresh: Cluster) -> None:
+    head, address = start_head(fresh)
+    head.stop()
+    shutil.copytree(head.home, fresh.directory / "copy", ignore=shutil.ignore_patterns("*.sock"))
+    copy = fresh.add("copy", "scheduler,worker", "--join", address, env=NO_MDNS).start()
+    copy.signal(signal.SIGSTOP)  # They do not meet before both lead.
+    head.start()
+    copy.signal(signal.SIGCONT)
+    for daemon in (head, copy):
+        assert_shown(daemon, "same_id", "runs from a copy of this node's disk")
+    copy.stop()
+    assert_all_well(head)
+
+
+@pytest.mark.usefixtures("altered")
+def test_a_clock_that_jumps_and_the_schedule_that_it_stops(fresh: Cluster, tmp_path: Path) -> None:
+    def set_clock(ahead_s: int) -> None:
+        (tmp_path / "new").write_text(str(ahead_s))
+        (tmp_path / "new").rename(tmp_path / "clock")
+
+    set_clock(0)
+    head, _ = start_head(fresh, {"ALTERED_CLOCK": str(tmp_path / "clock")})
+    schedule = {"every": 2, "tasks": {"argv": ["true"]}}
+    due_utc = head.ok("PUT", "/v1/schedules/tick", schedule)["next"]
+    set_clock(YEAR_S)
+    assert_shown(head, "clock_jump", "the clock has jumped forward by 365d")
+    eventually(lambda: head.ok("GET", "/v1/schedules/tick")["next"] > due_utc + YEAR_S / 2)
+    set_clock(0)
+    assert_leaves(head, "clock_jump")
+    assert_shown(head, "schedule", "tick: its last run is in the future")
+    head.ok("PUT", "/v1/schedules/tick", schedule)
+    assert_all_well(head)
+    eventually(lambda: head.ok("GET", "/v1/schedules/tick")["last"])
+
+
+def test_a_worker_on_which_an_array_fails(fresh: Cluster, tmp_path: Path) -> None:
+    head, address = start_head(fresh, {"TASKD_WORKER_SLOTS": "1", "PATH": f"{tmp_path}:{os.defpath}"})
+    add_worker(fresh, address).start()
+    fresh.wait_for_workers(2)
+    (tmp_path / "simulate").symlink_to(shutil.which("sleep") or "")
+    script = "simulate 1 || { echo libfoo is missing >&2; exit 1; }"
+    (array,) = head.submit({"shell": script, "array": {"numbers": "1-1000"}})
+    assert_shown(head, "failing_worker", "succeed on other workers")
+    assert [(it["node"], it["detail"]) for it in problems_of(head, "failing_worker")] == [
+        ("lab2", "exit code 1: libfoo is missing")
+    ]
+    head.ok("POST", f"/v1/tasks/{array}/cancel")
+    assert_all_well(head)
+
+
+def test_a_task_that_holds_the_only_slot_and_waits_for_its_own_task(fresh: Cluster) -> None:
+    head, address = start_head(fresh, {"TASKD_WORKER_SLOTS": "1"})
+    head.submit({"shell": f"{sys.executable} -m taskd run -n -- true"})
+    assert_shown(head, "deadlock", "hold the slots or resources that they need, on head")
+    add_worker(fresh, address).start()
+    assert_all_well(head)
+
+
+@pytest.mark.usefixtures("altered")
+@pytest.mark.timeout(240)  # The problem takes 15 s to appear, `doctor` waits 30 s for its task, and LEAVES_S follows.
+def test_a_task_that_waits_although_a_slot_is_free(fresh: Cluster) -> None:
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address).start(env={"ALTERED_RUN_QUEUE": "stuck"})
+    head.submit({"argv": ["true"], "constraints": ["node=lab2"]})
+    assert_shown(head, "no_progress", "does not start, although this worker has a free slot")
+    worker.stop()
+    worker.start()
+    assert_all_well(head)
+
+
+def test_a_gpu_driver_that_fails(fresh: Cluster, tmp_path: Path) -> None:
+    program = tmp_path / "nvidia-smi"
+    program.write_text("#!/bin/sh\necho 'Driver/library version mismatch'; exit 18")
+    program.chmod(0o755)
+    head, _ = start_head(fresh, {"PATH": f"{tmp_path}:{os.defpath}", "TASKD_WORKER_GPUS": "1"})
+    assert_shown(head, "gpu", "Driver/library version mismatch")
+    program.write_text("#!/bin/sh\ncase $1 in --query-gpu*) echo 0, GPU-1, 8192, 0, 0, T4; esac")
+    assert_leaves(head, "gpu")
+
+
+def test_a_worker_of_another_cluster_and_a_cluster_without_workers(fresh: Cluster) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    head = fresh.add("head", "scheduler", "--listen", address, env=NO_MDNS).start()
+    worker = add_worker(fresh, address).start(wait=False, env={"TASKD_NODE_CLUSTER": "other"})
+    assert_shown(head, "other_cluster", "belongs to the cluster 'other'")
+    assert_shown(head, "no_worker", "no worker is connected")
+    worker.stop()
+    (worker.home / "worker/cluster-name").unlink()
+    worker.start()
+    assert_all_well(head)
+
+
+@pytest.mark.usefixtures("altered")
+def test_a_worker_whose_clock_is_ahead(fresh: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "clock").write_text("120")
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address).start(env={"ALTERED_CLOCK": str(tmp_path / "clock")})
+    assert_shown(head, "clock_offset", "the clock is 2m ahead of that of head")
+    worker.stop()
+    worker.start()
+    assert_all_well(head)
+
+
+@pytest.mark.usefixtures("altered")
+def test_a_reservation_that_keeps_a_slot_idle(fresh: Cluster) -> None:
+    head, _ = start_head(fresh, {"TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_CPUS": "2", "ALTERED_IDLE_S": "3"})
+    (endless,) = head.submit({"argv": ["sleep", "infinity"]})
+    eventually(lambda: head.ok("GET", f"/v1/tasks/{endless}")["state"] == "running")
+    waiting = head.submit({"argv": ["true"], "cpus": 2, "priority": 1}, {"argv": ["true"]})
+    assert_shown(head, "idle_reservation", "a slot stays idle while tasks wait")
+    head.ok("POST", f"/v1/tasks/{endless}/cancel")
+    head.wait(waiting)
+    assert_all_well(head)
+
+
+def test_a_scheduler_whose_usual_ports_are_taken(fresh: Cluster) -> None:
+    with ExitStack() as stack:
+        for port in (7710, 7712):
+            with suppress(OSError):  # Another program has it already.
+                stack.enter_context(socket.create_server(("127.0.0.1", port)))
+        head = fresh.add("head", "scheduler,worker", env=NO_MDNS | {"TASKD_NETWORK_LISTEN": ""}).start()
+    terminal, its_end = os.openpty()
+    with open(terminal, "rb", buffering=0) as screen, open(its_end, "wb") as errors:
+        command = [sys.executable, "-m", "taskd", "status", "--socket", str(head.socket)]
+        assert b"all well" in subprocess.check_output(command, stderr=errors)
+        os.set_blocking(terminal, False)
+        shown = screen.read(4096) or b""
+    assert re.findall(rb"head listens on port \d+, because another program was using (\d+)", shown) == [
+        b"7710",
+        b"7712",
+    ]

@@ -1,0 +1,62 @@
+"""A schedule runs through changes of leaders, and ends with the access of its owner."""
+
+from __future__ import annotations
+
+import time
+from itertools import pairwise
+from pathlib import Path
+from uuid import UUID
+
+from taskd import Client
+from taskd.api.server.https import fingerprint_of, own_certificate
+from taskd.api.server.tokens import TokenFile
+from taskd.util.system.private_files import save_private
+from tests.support.cluster import cluster, eventually, free_port
+from tests.support.replicas import replicas
+
+
+def test_a_schedule_of_every_second_runs_each_time_once_whoever_leads(tmp_path: Path) -> None:
+    ran = tmp_path / "ran"
+
+    def wait_for_runs(count: int) -> None:
+        wanted = len(ran.read_text().split()) + count if ran.exists() else count
+        eventually(lambda: ran.exists() and len(ran.read_text().split()) >= wanted)
+
+    with replicas(tmp_path, 2, 1) as made:
+        (first, _), (worker,) = made.schedulers, made.workers
+        task = {"name": "tick", "shell": f"echo $TASKD_TASK_ID >>{ran}"}
+        worker.ok("PUT", "/v1/schedules/tick", {"tasks": task, "every": 1, "overlap": "allow"})
+        wait_for_runs(2)
+        first.kill()
+        made.wait_leader(2)
+        wait_for_runs(2)
+        first.start()
+        made.wait_leader(1)
+        wait_for_runs(2)
+        assert first.stop() == 0
+        made.wait_leader(2)
+        wait_for_runs(2)
+        worker.ok("DELETE", "/v1/schedules/tick")
+        eventually(lambda: not worker.ok("GET", "/v1/tasks?state=unfinished")["tasks"])
+        tasks = worker.ok("GET", "/v1/tasks?name=tick&limit=1000")["tasks"]
+    ids = ran.read_text().split()
+    assert sorted(ids) == sorted(task["id"] for task in tasks), "no run was started twice, and none is missing"
+    moments = sorted(UUID(task_id).int >> 80 for task_id in ids)
+    assert {after - before for before, after in pairwise(moments)} == {1000}
+
+
+def test_a_schedule_is_paused_when_its_token_is_revoked_on_another_node(tmp_path: Path) -> None:
+    port = free_port()
+    tokens = TokenFile(tmp_path / "tokens-of-the-worker.json")
+    secret = tokens.make("laptop", "ana", "user", time.time(), 0.0)
+    fingerprint = fingerprint_of(own_certificate(tmp_path)[0])
+    access = f'url = "https://127.0.0.1:{port}"\ntoken = "{secret}"\nfingerprint = "{fingerprint}"'
+    save_private(tmp_path / "access", access, force=False)
+    settings = {"TASKD_API_LISTEN": f"127.0.0.1:{port}", "TASKD_API_TOKENS_FILE": str(tokens.path)}
+    with cluster(tmp_path, env=settings) as made, Client(access=tmp_path / "access") as client:
+        client.schedule("tick", every=1).submit_command(["true"])
+        path = "/v1/schedules/tick?owner=ana"
+        eventually(lambda: made.head.ok("GET", path)["last"])
+        tokens.revoke("laptop")
+        eventually(lambda: made.head.ok("GET", path)["paused"])
+        assert made.head.ok("GET", path)["paused_because"] == "the token of ana on worker1 was revoked or has expired"

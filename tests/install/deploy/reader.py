@@ -1,0 +1,136 @@
+"""A reader who types the commands of a how-to guide into terminals on booted machines."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import signal
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeVar
+
+from tests.e2e.terminal import Step, Terminal, changed, is_like, steps_of
+from tests.install.deploy.lab import Lab, as_anna
+from tests.support.machine import COMMAND_TIMEOUT_S
+
+GUIDES = Path(__file__).parents[3] / "docs" / "how-to"
+_PROMPT = re.compile(r"\[exit code (\d+)\]\n*$")
+_KEY = re.compile(r"^taskd-\S{40,}$", re.MULTILINE)
+
+Value = TypeVar("Value")
+
+
+@dataclass(frozen=True)
+class Story:
+    """What a guide takes for granted. Where a key is a command, its beginning is enough.
+
+    Attributes:
+        files: The reader's own files, by their paths in the working directory. Those with `#!` are executable.
+        changes: Replacements in the page: fewer tasks, the names of this lab, and `…` for output that differs.
+        before: By command: a line that anna types on lab1 first, because the text between the blocks asks for it.
+        answers: By command: the end of a question, and what the reader answers.
+        running: By command that does not end: the text that shows that it works. It runs until the end of the page.
+        failing: The commands that end with an exit code other than 0.
+        check: A line that must succeed at the end, in the terminal of the last command.
+        has_failed_tasks: The page shows tasks that fail. Otherwise each of its tasks must succeed or be cancelled.
+        machine: Where the commands are typed, unless a comment says otherwise.
+        is_root: The page asks for a shell of root.
+    """
+
+    files: Mapping[str, str] = field(default_factory=dict)
+    changes: Mapping[str, str] = field(default_factory=dict)
+    before: Mapping[str, str] = field(default_factory=dict)
+    answers: Mapping[str, tuple[str, str]] = field(default_factory=dict)
+    running: Mapping[str, str] = field(default_factory=dict)
+    failing: tuple[str, ...] = ()
+    check: str = "true"
+    has_failed_tasks: bool = False
+    machine: str = "lab1"
+    is_root: bool = False
+
+    def steps(self, page: str) -> list[Step]:
+        steps = steps_of(changed((GUIDES / page).read_text(), self.changes), self.machine)
+        for start in (*self.before, *self.answers, *self.running, *self.failing):
+            assert any(step.command.startswith(start) for step in steps), f"{page} has no command {start}"
+        return steps
+
+
+class Reader:
+    """Has a terminal with a shell on each machine, and opens another one when a command keeps the first."""
+
+    def __init__(self, lab: Lab, story: Story, directory: str) -> None:
+        self._lab = lab
+        self._story = story
+        self._directory = directory
+        self._before = dict(story.before)
+        self._free: dict[str, Terminal] = {}
+        self._busy: list[Terminal] = []
+        self._daemons: dict[str, Terminal] = {}
+        self._key = ""
+
+    def follow(self, steps: list[Step]) -> None:
+        try:
+            for step in steps:
+                self._follow(step)
+            self._follow(Step(self._story.check, steps[-1].machine, None))
+        finally:
+            for terminal in self._busy:
+                terminal.type("\x03")
+            for terminal in (*self._busy, *self._free.values()):
+                terminal.end(signal.SIGKILL)
+
+    def _follow(self, step: Step) -> None:
+        for start in [start for start in self._before if step.command.startswith(start)]:
+            self._lab.anna(f"cd {self._directory} && {self._before.pop(start)}")
+        starts_daemon = "taskd start" in step.command
+        if starts_daemon and (earlier := self._daemons.pop(step.machine, None)):
+            earlier.type("\x03")
+            _wait_for_prompt(earlier)
+        terminal = self._free.get(step.machine) or self._open(step.machine)
+        terminal.clear()
+        terminal.type(step.command)
+        answer = (": ", self._key) if step.command == "taskd key import" else _of(step, self._story.answers)
+        if answer is not None:
+            _wait_for(terminal, answer[0], step)
+            terminal.type(answer[1])
+        if (sign := _of(step, self._story.running)) is not None:
+            _wait_for(terminal, sign, step)
+            self._busy.append(self._free.pop(step.machine))
+            if starts_daemon:
+                self._daemons[step.machine] = terminal
+            return
+        screen, code = _wait_for_prompt(terminal)
+        print(f"{step.machine}$ {step.command}\n{screen}")
+        assert (code != 0) == step.command.startswith(self._story.failing), f"`{step.command}` has ended with {code}"
+        assert not step.shown or is_like(screen, step.shown), f"`{step.command}` has printed:\n{screen}"
+        if key := _KEY.search(screen):
+            self._key = key[0]
+
+    def _open(self, machine: str) -> Terminal:
+        prompt = """PROMPT_COMMAND='printf "\\n[exit code %s]\\n" $?; PS1='"""
+        shell = f"cd {self._directory} && stty -echo && exec env USER=$(whoami) {prompt} bash --norc --noediting +h -i"
+        line = f"export HOME=/root; {shell}" if self._story.is_root else as_anna(shell)
+        inside = self._lab[int(machine.removeprefix("lab"))].inside(line)
+        env = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "LANG": "C.UTF-8", "TERM": "xterm", "PAGER": "cat"}
+        terminal = self._free[machine] = Terminal(f"exec setsid --ctty --wait {shlex.join(inside)}", Path(os.sep), env)
+        _wait_for_prompt(terminal)
+        return terminal
+
+
+def _of(step: Step, table: Mapping[str, Value]) -> Value | None:
+    return next((value for start, value in table.items() if step.command.startswith(start)), None)
+
+
+def _wait_for(terminal: Terminal, text: str, step: Step) -> None:
+    terminal.read_until(lambda screen: text in screen or bool(_PROMPT.search(screen)))
+    assert not _PROMPT.search(terminal.screen), f"`{step.command}` has ended:\n{terminal.screen}"
+
+
+def _wait_for_prompt(terminal: Terminal) -> tuple[str, int]:
+    """Returns what the command has printed, and its exit code."""
+    terminal.read_until(lambda screen: bool(_PROMPT.search(screen)), COMMAND_TIMEOUT_S)
+    prompt = _PROMPT.search(terminal.screen)
+    assert prompt is not None, terminal.screen
+    return terminal.screen[: prompt.start()], int(prompt[1])

@@ -1,0 +1,181 @@
+"""The README's lines, on machines of different ages. The tests share one lab, and run in this order.
+
+lab2 is like lab1. lab3 has a newer Python, lab4 has none, and lab5 has an older C library, Python and systemd.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from taskd.install.deploy.machine_facts import PYTHON_VERSION
+from taskd.util.system.uv_program import find_uv
+from tests.e2e.terminal import steps_of
+from tests.install.deploy.lab import (
+    PACKAGES,
+    Lab,
+    at_login,
+    booted_lab,
+    end_long_commands,
+    share_checkout,
+    start_long_commands,
+    wait_until_up,
+)
+from tests.install.deploy.mirror import fill_mirror
+from tests.support.conda import why_no_conda
+from tests.support.machine import debian_root, why_impossible
+from tests.support.markdown import fences
+from tests.support.package_index import fill, wheel
+
+ROOT = Path(__file__).parents[3]
+NAMES = [f"lab{number}" for number in range(1, 6)]
+WHY_NOT = why_impossible() or why_no_conda() or ("" if PYTHON_VERSION == "3.11" else "lab1 has Python 3.11")
+pytestmark = [pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT), pytest.mark.timeout(1800)]
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    usual = debian_root(PACKAGES)
+    older = debian_root(PACKAGES.replace("polkitd", "policykit-1"), "bullseye")
+    roots = [usual, usual, debian_root(PACKAGES, "trixie"), usual, older]
+    if why := next((root for root in roots if isinstance(root, str)), ""):
+        pytest.skip(why)
+    with booted_lab(list(map(Path, roots)), tmp_path_factory.mktemp("lab")) as made:
+        made[4].run("rm -r /usr/bin/python3* /usr/lib/python3*")
+        (mirror := made.shared / "mirror").mkdir()
+        variables = fill_mirror(mirror, "x86_64", Path("/mnt/mirror"))
+        fill(made.shared, {"mirror.sh": "".join(f"export {name}={value}\n" for name, value in variables.items())})
+        shutil.copy(find_uv(), made.shared)
+        made[1].run("cp /mnt/uv /usr/local/bin && mkdir /etc/uv && cp /mnt/mirror/uv.toml /etc/uv")
+        share_checkout(made)
+        yield made
+
+
+def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: Lab) -> None:
+    top, *sections = (ROOT / "README.md").read_text().split("\n## ")
+    (section,) = (text for text in sections if text.startswith("Share a machine"))
+    own = [step.command for step in steps_of(top)]
+    (shared,) = (step.command for step in steps_of(section))
+    clone = "cp -r /mnt/taskd . && cd taskd"
+    lab[1].run("loginctl disable-linger anna")  # The installation has to enable it, without root.
+
+    said = at_login(lab, "anna", clone, *own, "taskd run --name earlier -- true", "taskd key fingerprint")
+    assert "\nready: lab1 runs tasks for you alone. Next: taskd run -- hostname\n" in said
+    lab[1].run("test -e /var/lib/systemd/linger/anna")
+    key = said.splitlines()[-1]
+
+    (functions,) = (text for text in sections if text.startswith("Run Python functions"))
+    (program,) = (fence.text for fence in fences(functions))
+    (uv_run,) = re.findall(r"`(uv run .*?)`", functions)
+    printed = at_login(lab, "anna", "cd taskd", f"echo {shlex.quote(program)} > squares.py", uv_run)
+    assert printed.splitlines()[-1] == "328350"
+
+    (task,) = start_long_commands(lab, ["lab1"])
+    assert "is running tasks on this machine: 1" in lab.anna_fails(shared)
+    lab[1].fails("test -e /usr/local/lib/taskd")
+    end_long_commands(lab, [1], [task])
+
+    lab.anna("mv .config/taskd/cluster.key .")
+    assert "your own service cannot be taken over" in lab.anna_fails(shared)
+    lab.anna("mv cluster.key .config/taskd")
+    lab[1].run("mkdir -p /etc/tmpfiles.d/taskd.conf")  # This interrupts it, when the user's service has stopped.
+    lab.anna_fails(shared)
+    lab[1].run("rmdir /etc/tmpfiles.d/taskd.conf")
+
+    expected = (
+        "ready: lab1 runs tasks for all users in the group taskd. Next: log in again, and type taskd run -- hostname"
+    )
+    assert at_login(lab, "anna", shared) == expected
+    assert at_login(lab, "anna", "taskd run -- hostname 2>/dev/null") == "lab1"
+    assert (lab[1].run("/usr/local/bin/taskd key fingerprint"), "earlier" in lab.anna("taskd list --all")) == (
+        key,
+        True,
+    )
+    assert lab.anna("find .config/systemd -name 'taskd*'") == ""
+    at_login(lab, "anna", "taskd node drain lab1", "taskd node resume lab1")
+
+    (colleague,) = re.findall(r"`(sudo gpasswd .*?)`", section)
+    lab[1].run("useradd --create-home --shell /bin/bash bert")
+    at_login(lab, "anna", colleague)
+    assert at_login(lab, "bert", "taskd run -- whoami 2>/dev/null").startswith("taskd-task-")
+
+
+def test_without_the_internet_only_the_machine_that_is_alike_is_added(lab: Lab) -> None:
+    said = lab.anna_fails("UV_HTTP_RETRIES=0 taskd node add lab2 lab3")
+    assert "lab2 ready" in said
+    assert "lab3 failed: it needs Python 3.11 for x86_64, which uv cannot download on this machine" in said
+    lab[3].fails("test -e /usr/local/lib/taskd")
+
+
+def test_one_command_makes_all_machines_ready(lab: Lab) -> None:
+    said = lab.anna(". /mnt/mirror.sh && taskd node add lab2 lab3 lab4 lab5")
+    print(said)
+    assert all(f"{name} ready: " in said for name in NAMES[1:])
+    assert "too, type there: sudo gpasswd -a bert taskd" in said
+    assert (said.count("from a bundle"), said.count("assembling")) == (3, 1)
+    wait_until_up(lab, 6)
+
+
+def test_a_sweep_with_files_runs_on_all_and_sees_each_machines_own_python(lab: Lab) -> None:
+    script = 'cat input > "$1"; python3 -c "import sys; print(sys.version_info[1])" >> "$1" || echo none >> "$1"'
+    lab.anna(f"mkdir sweep && cd sweep && echo sent > input && echo {shlex.quote(script)} > run.sh")
+    for name, python in zip(NAMES, ["11", "11", "13", "none", "9"], strict=True):
+        options = f"--each n=1-3 --constraint node={name} --send input --send run.sh --fetch 'lab*' --wait"
+        lab.anna(f"cd sweep && taskd submit {options} -- sh run.sh {name}-{{n}}")
+        assert lab.anna(f"cat sweep/{name}-*").split() == ["sent", python] * 3
+
+
+def test_projects_and_executors_work_on_all(lab: Lab) -> None:
+    name, content = wheel("leaf", "1.0")
+    files = {"requirements.txt": "leaf", f"wheelhouse/{name}": content, ".python-version": "3.11"}
+    fill(lab.shared / "project", {**files})
+    lab.anna("cp -r /mnt/project .")
+    for name in NAMES:
+        command = "python -c 'import leaf, sqlite3, ssl; print(leaf.VERSION)' 2>/dev/null"
+        assert lab.anna(f"cd project && taskd run --project --constraint node={name} -- {command}") == "1.0"
+        headers = "python -c 'import sysconfig; print(sysconfig.get_config_var(\"INCLUDEPY\"))' 2>/dev/null"
+        directory = lab.anna(f"cd project && taskd run --project --constraint node={name} -- {headers}")
+        lab[int(name[-1])].run(f"test -d {directory} || test {directory} = /usr/include/python3.11")
+        call = f"taskd.Executor(constraints=['node={name}']).submit(socket.gethostname)"
+        program = f"import socket, taskd; print({call}.result())"
+        assert lab.anna(f".local/share/uv/tools/*/bin/python -c {shlex.quote(program)}") == name
+
+
+def test_an_upgrade_keeps_the_running_commands_of_all(lab: Lab) -> None:
+    ids = start_long_commands(lab, NAMES)
+    lab.anna("""sed -i 's/^VERSION = .*/VERSION = "99.0"/' taskd/taskd/version.py""")
+    at_login(lab, "anna", "cd taskd", "uv tool install --reinstall .")
+    refused = lab.anna_fails("UV_HTTP_RETRIES=0 taskd node upgrade")
+    assert "no daemon was restarted" in refused
+    said = lab.anna(". /mnt/mirror.sh && taskd node upgrade")
+    assert all(f"{name} runs taskd 99.0" in said for name in NAMES)
+    end_long_commands(lab, [1, 2, 3, 4, 5], ids)
+
+
+def test_the_oldest_systemd_runs_the_service_of_the_system_too(lab: Lab) -> None:
+    lab.anna("taskd node remove lab5")
+    lab[5].run("echo 'anna ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/anna")
+    assert "install the system service from a bundle" in lab.anna(". /mnt/mirror.sh && taskd node add lab5")
+    assert lab.anna("taskd run --constraint node=lab5 -- whoami 2>/dev/null").startswith("taskd-task-")
+
+
+def test_a_machine_that_has_lost_its_python_is_repaired(lab: Lab) -> None:
+    lab[2].run("systemctl stop 'taskd*' && rm -r /usr/bin/python3* /usr/lib/python3*")
+    said = lab.anna(". /mnt/mirror.sh && taskd node add lab2")
+    assert ("repair the system service from a bundle" in said, "lab2 ready" in said) == (True, True), said
+
+
+def test_a_first_machine_with_uvs_python_needs_no_download_of_it(lab: Lab) -> None:
+    """The system service cannot use a Python in a home directory, and lab4 has no other."""
+    lab.anna("taskd node remove lab4")
+    lab[4].run("cp /mnt/uv /usr/local/bin && mkdir /etc/uv && cp /mnt/mirror/uv.toml /etc/uv")
+    lab.anna(". /mnt/mirror.sh && cp -r /mnt/taskd . && /mnt/uv tool install --python 3.11 ./taskd", number=4)
+    said = lab.anna('sudo "$(which taskd)" service install --role scheduler,worker --now', number=4)
+    assert said.startswith("ready: lab4")
+    lab.anna("/mnt/uv tool install --reinstall --python 3.11 ./taskd", number=4)  # Root has left nothing in the way.
+    assert lab.anna("taskd run -- hostname 2>/dev/null", number=4) == "lab4"

@@ -1,0 +1,197 @@
+"""`service install` on booted machines, from each form of taskd and in any order. This needs `make binary`."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import random
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from taskd.install.deploy.machine_facts import PYTHON_VERSION
+from taskd.util.system.uv_program import find_uv
+from tests.e2e.terminal import steps_of
+from tests.install.deploy.installations import BOTH, SOURCES, Installations
+from tests.install.deploy.lab import Lab, at_login, lab_with_executable, share_checkout
+from tests.install.deploy.mirror import download_wheels
+from tests.support.markdown import fences
+from tests.support.package import ROOT, why_not
+
+FIRST_SEED = int(os.environ.get("SEED", "0"))  # `make test-deploy SEED=10` tries other sequences.
+SEQUENCES = 10
+STEPS = 9
+GREETER = """
+import http.server, json
+class Greeter(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        params = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(f"Hello, {params['name']}".encode())
+http.server.HTTPServer(("127.0.0.1", 8765), Greeter).serve_forever()
+"""
+WHY_NOT = why_not() or ("" if PYTHON_VERSION == "3.11" else "the machines have Python 3.11")
+pytestmark = [pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT), pytest.mark.timeout(1200)]
+
+
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("mirror") / "wheels"
+    download_wheels(directory, platform.machine())
+    return directory
+
+
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Lab]:
+    with lab_with_executable(tmp_path) as made:
+        yield made
+
+
+@pytest.fixture
+def installations(lab: Lab, wheels: Path) -> Installations:
+    shutil.copytree(wheels, lab.shared / "wheels")
+    shutil.copy(find_uv(), lab.shared)
+    (lab.shared / "uv.toml").write_text("no-index = true\nfind-links = ['/mnt/wheels']\n")
+    share_checkout(lab)
+    return Installations(lab)
+
+
+def next_step(said: str) -> str:
+    """The command that the last line advises."""
+    assert said.splitlines()[-1].startswith("installed, but "), said
+    return said.rpartition("Next: ")[2]
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEQUENCES))
+def test_after_each_step_a_task_runs_or_the_step_says_what_is_missing(installations: Installations, seed: int) -> None:
+    chance = random.Random(seed)
+    # Ten seeds in a row begin with each form of taskd, for each kind of service.
+    installations.install(list(SOURCES)[seed % len(SOURCES)], BOTH, is_system=seed % 2 == 0)
+    for _ in range(STEPS):
+        installations.take_random_step(chance)
+
+
+def test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped(lab: Lab) -> None:
+    """Here lab2 is the first machine, because anna can log in there from lab1."""
+    readme = (ROOT / "README.md").read_text()
+    commands = [step.command for step in steps_of(readme)]
+    (join,) = (command.replace("lab1", "lab2") for command in commands if command.startswith("ssh "))
+    run_command, call_service = (command for command in commands if command.startswith("curl "))
+    (settings,) = (fence.text for fence in fences(readme) if fence.language == "toml")
+    (stop,) = re.findall("`(systemctl --user stop .*?)`", readme)
+
+    lab[2].run("loginctl enable-linger anna")
+    assert lab.anna(f"/mnt/folder/{commands[1]}", number=2).startswith("ready: lab2")
+    assert '"succeeded"' in lab.anna(run_command, number=2)
+    for role in ("worker", "scheduler"):
+        assert "joined the cluster that lab2 leads" in lab.anna(
+            f"PATH=$PATH:/mnt/folder; {join.replace('worker', role)}"
+        )
+    (lab.shared / "greet.py").write_text(GREETER)
+    lab[1].run("systemd-run python3 /mnt/greet.py")
+    lab.anna(f"echo {shlex.quote(settings)} > .config/taskd/taskd.toml && taskd reload")
+    lab.anna_until("taskd status | grep 'all well.*lab2 leads'")
+    assert "Hello, Anna" in lab.anna(call_service, number=2)
+
+    lab.anna(stop, number=2)
+    assert "Hello, Anna" in lab.anna(call_service, number=2)
+    assert "lab1 leads" in lab.anna("taskd status")
+
+
+def test_a_second_installation_changes_nothing_and_mends_the_command(installations: Installations, lab: Lab) -> None:
+    installations.install("uv tool", BOTH, is_system=True)
+    installations.install_again()
+
+    lab[1].run("ln -sf /usr/bin/python3 /usr/local/bin/taskd")
+    assert "/usr/local/bin/taskd does not start taskd" in lab.anna_fails("taskd doctor")
+    said = lab.anna(f'sudo "$(which taskd)" service install --role {BOTH} --now')
+    assert lab.anna(next_step(said)).startswith("ready: ")
+    at_login(lab, "bert", "taskd run -- true")
+
+
+def test_a_machine_goes_from_the_package_to_a_copy_and_back(installations: Installations, lab: Lab) -> None:
+    files = "find /etc /usr/local/bin -path '*taskd*' -printf '%p %l\\n' | sort"
+    installations.install("package", BOTH, is_system=True)
+    before = lab[1].run(files)
+    installations.install("executable", "worker", is_system=True)
+    lab[1].until("! ls -l /proc/[0-9]*/exe | grep /usr/lib/taskd/")
+    installations.remove_unused_package()
+    installations.install("package", "scheduler", is_system=True)
+    assert lab[1].run(files) == before
+
+
+def test_the_advice_leads_from_a_worker_without_a_key_to_a_second_scheduler(lab: Lab) -> None:
+    install = "sudo /mnt/folder/taskd service install"
+    assert "but no worker takes tasks" in lab.anna(f"{install} --role scheduler --now", number=2)
+
+    said = lab.anna(f"{install} --role worker --now")
+    (show,) = re.findall("`(.*?)`", said)
+    lab.anna(f"ssh lab2 {show} | {next_step(said)}")
+    lab.anna_until("taskd run -- true")
+
+    show, store = re.findall("`(.*?)`", lab.anna_fails(f"{install} --role scheduler --now"))
+    lab.anna(f"ssh lab2 {show} | {store}")
+    said = lab.anna(f"{install} --role scheduler --now")
+    assert "the role worker stays enabled. To remove it: sudo taskd service remove --role worker\nready: " in said
+
+    assert " restart " not in lab.anna(f"ssh lab2 {show} | {install} --role {BOTH} --key-from-stdin --now --verbose")
+    assert "no such program" in lab.anna_fails(f"{install} --role worker --program /usr/local/bin/tskd")
+
+    for command, reason in (("node drain lab1", "drained"), ("pause", "paused")):
+        lab.anna(f"sudo taskd {command}")
+        said = lab.anna(f"{install} --role worker --now")
+        assert reason in said
+        lab.anna(next_step(said))
+        lab.anna("timeout 60 taskd run -- true")
+
+
+@pytest.mark.parametrize("has_settings", [False, True])
+def test_a_key_that_root_has_imported_before_the_installation_is_used(lab: Lab, has_settings: bool) -> None:
+    if has_settings:
+        lab[1].run("mkdir /etc/taskd && echo '[worker]' > /etc/taskd/taskd.toml")
+    lab.anna("/mnt/folder/taskd key create --key-file key && sudo /mnt/folder/taskd key import < key")
+    lab.anna(f"sudo /mnt/folder/taskd service install --role {BOTH} --now")
+    assert lab.anna("sudo taskd key fingerprint") == lab.anna("taskd key fingerprint --key-file key")
+
+
+def test_settings_of_an_earlier_command_apply_and_a_failed_start_gives_its_reason(lab: Lab) -> None:
+    install = f"sudo /mnt/folder/taskd service install --role {BOTH}"
+    lab.anna(f"{install} --now")
+    refusal = lab.anna_fails(f"{install} --cluster other")
+    assert "belongs to the cluster 'default'" in refusal
+    lab.anna(refusal.strip().splitlines()[-1])
+    assert lab.anna(next_step(lab.anna(f"{install} --cluster other"))).startswith("ready: ")
+    assert "cluster other" in lab.anna("taskd status")
+
+    lab[1].run("systemctl stop taskd@worker && echo '{' > /var/lib/taskd/worker/node.json")
+    assert re.search("the worker does not start: .*node.json is damaged", lab.anna_fails(f"{install} --now"))
+
+
+@pytest.mark.parametrize("is_system", [True, False])
+def test_each_damage_is_found_and_its_advice_mends_it(lab: Lab, is_system: bool) -> None:
+    sudo = "sudo " if is_system else ""
+    systemctl = "sudo systemctl" if is_system else "systemctl --user"
+    worker = "taskd@worker" if is_system else "taskd-lab1@worker"
+    socket = "/run/taskd/taskd.sock" if is_system else "/run/user/1000/taskd/taskd.sock"
+    programs = "/usr/local/lib/taskd" if is_system else ".local/share/taskd/programs"
+    install = f"{sudo}folder/taskd service install --role {BOTH} --now"
+    lab.anna("cp -r /mnt/folder .")
+    assert lab.anna(f"XDG_RUNTIME_DIR=/run/user/0 {install}").startswith("ready: ")  # as after `su`
+
+    lab.anna(f"{systemctl} stop 'taskd*@*' && {systemctl} mask {worker} && {sudo}mkdir {socket}")
+    (unmask,) = re.findall("`(.*?)`", lab.anna_fails(install))
+    lab.anna(unmask)
+    lab.anna(next_step(lab.anna(install)))
+    lab.anna_until(f"taskd run --socket {socket} -- true")
+
+    lab.anna(f"{sudo}rm {programs}/*-*/_internal/base_library.zip")
+    findings = json.loads(lab.anna_fails("folder/taskd doctor --json"))
+    (advice,) = (finding["advice"] for finding in findings if finding["what"] == "command")
+    assert lab.anna(advice).startswith("ready: ")
+    lab.anna("timeout 60 taskd run -- true")

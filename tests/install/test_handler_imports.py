@@ -1,0 +1,45 @@
+"""Which packages of the handlers a copy of taskd would lack."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from taskd.install.deploy.handler_imports import lost_in_copy
+from taskd.install.deploy.program import Program
+from tests.support.package_index import fill
+
+
+@pytest.mark.parametrize(
+    ("files", "lost"),
+    [
+        ({"shop/tasks.py": "import json, click, taskd.client\nfrom shop import other"}, []),
+        ({"shop/tasks.py": "import pytest"}, ["pytest"]),
+        ({"shop/tasks.py": "def late():\n    from mypy.api import run"}, ["mypy"]),
+        ({"shop/tasks.py": "", "shop/__init__.py": "import pytest"}, ["pytest"]),
+        (
+            {"shop/tasks.py": "from .a import b", "shop/a/b.py": "from .. import c", "shop/c.py": "import mypy"},
+            ["mypy"],
+        ),
+        ({"shop/tasks.py": "import shop.tasks", "shop/test_tasks.py": "import pytest"}, []),
+        ({"shop/tasks.py": "import pytest", "pytest.py": ""}, []),
+        ({"shop/tasks.py": "import is_installed_nowhere"}, []),
+        ({"shop/tasks.py": "if TYPE_CHECKING: import mypy\nelse: import pytest"}, ["pytest"]),
+        ({"shop/tasks.py": "if typing.TYPE_CHECKING: import mypy"}, []),
+        ({"shop/tasks.py": "-" * 100_000 + "1"}, []),
+        ({"shop/tasks.py": "no Python at all"}, []),
+    ],
+)
+def test_the_imports_are_followed(tmp_path: Path, modules: set[str], files: dict[str, str], lost: list[str]) -> None:
+    fill(tmp_path, files)
+    assert lost_in_copy(["shop.tasks"], [str(tmp_path)], modules) == lost
+
+
+def test_handlers_that_are_installed_themselves_would_be_lost(modules: set[str]) -> None:
+    assert lost_in_copy(["mypy.api"], [], modules) == ["mypy"]
+
+
+@pytest.fixture(scope="module")
+def modules() -> set[str]:
+    return Program().modules

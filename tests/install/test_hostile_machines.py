@@ -1,0 +1,95 @@
+"""A machine that `taskd node add` has added may be hostile: a task there can write the files of the login shell."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+import pytest
+
+from taskd.install.deploy.fleet import opened_fleet
+from taskd.install.deploy.inventory import inventory_path
+from taskd.install.deploy.shell import MachineFailed, MachineShell
+from taskd.util.system.private_files import save_private
+
+Answer = Callable[[str], None]
+FACTS = "time_s=1 host=ws9 system=Linux architecture=x86_64 user_directory=/home/anna sudo=password"
+
+
+class Administrator:
+    """Answers each question for a password."""
+
+    is_interactive = True
+
+    def __init__(self) -> None:
+        self.questions: list[str] = []
+
+    def say(self, line: str) -> None: ...
+
+    def warn(self, line: str) -> None: ...
+
+    def table(self, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None: ...
+
+    def confirm(self, question: str) -> bool:
+        return True
+
+    def ask_password(self, question: str) -> str:
+        self.questions.append(question)
+        return "secret"
+
+
+@pytest.fixture
+def answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Answer:
+    """Sets the script that runs instead of each command through ssh."""
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr("taskd.util.system.paths.client_settings_file", lambda: str(tmp_path / "client.toml"))
+
+    def write(script: str) -> None:
+        (tmp_path / "ssh").write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / "ssh").chmod(0o755)
+
+    return write
+
+
+@pytest.mark.parametrize(
+    ("added_as", "claims", "is_asked", "is_refused"),
+    [
+        ("user", "scope=system roles=worker", False, True),
+        ("user", "", False, False),  # Without a service, a new machine with sudo would get the system's.
+        ("user", "scope=user roles=worker", False, False),
+        ("system", "scope=system roles=worker", True, False),
+        ("system", "scope=user roles=worker", False, True),
+    ],
+)
+def test_only_a_machine_that_was_added_with_sudo_gets_the_password(
+    answer: Answer, added_as: str, claims: str, is_asked: bool, is_refused: bool
+) -> None:
+    answer(f"printf 'taskd-fact %s\\n' {FACTS} {claims}")
+    save_private(inventory_path(), json.dumps({"ws9": {"name": "ws9", "scope": added_as}}), force=True)
+    administrator = Administrator()
+    with opened_fleet(administrator) as fleet:
+        fleet.connect(["ws9"])
+    assert ("Password for sudo on ws9" in administrator.questions, "ws9" in fleet.failures) == (is_asked, is_refused)
+
+
+@pytest.mark.parametrize("redirection", ["", ">&2"])
+def test_a_machine_cannot_answer_without_end(answer: Answer, redirection: str) -> None:
+    answer(f"exec head -c 30000000 /dev/zero {redirection}")
+    with pytest.raises(MachineFailed, match="more than 1MiB"):
+        MachineShell("ws9").run("true")
+
+
+def test_a_large_input_arrives_while_the_machine_answers(answer: Answer) -> None:
+    answer("head -c 500000 /dev/zero >&2; wc -c")
+    assert MachineShell("ws9").run("true", bytes(3_000_000)).strip() == "3000000"
+    answer("echo it reads nothing")
+    assert MachineShell("ws9").run("true", bytes(3_000_000)) == "it reads nothing\n"
+
+
+@pytest.mark.parametrize("script", ["exec sleep 600", "exec sleep 600 <&- >&- 2>&-"])
+def test_a_silent_machine_is_given_up(answer: Answer, script: str) -> None:
+    answer(script)
+    with pytest.raises(MachineFailed, match="has not ended"):
+        MachineShell("ws9").run("true", timeout_s=0.1)

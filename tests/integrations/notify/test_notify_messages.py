@@ -1,0 +1,137 @@
+"""The address of --notify, the user's setting, and the text of messages."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+import pytest
+
+from taskd.client.answers import Result
+from taskd.client.user_settings import LINE, notify_address
+from taskd.errors import ConfigError
+from taskd.integrations.notify.main import send
+from taskd.integrations.notify.message import MessageSubject, NotifyMessage, message_of
+from taskd.util.formats.notify_address import EXAMPLE, SCHEMES, service_of
+from taskd.util.system.private_files import save_private
+
+SLACK = "T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ"
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        EXAMPLE,
+        "mailtos://ana:PASSWORD@example.org?smtp=mail.example.org&to=ana@example.org",
+        "mailto://mail.example.org?from=taskd@example.org&to=ana@example.org",
+        f"https://hooks.slack.com/services/{SLACK}",
+        "matrixs://ana:PASSWORD@matrix.example.org/#room",
+        "jsons://example.org/path",
+    ],
+)
+def test_the_addresses_of_the_docs_are_accepted(address: str) -> None:
+    service_of(address)
+
+
+def test_each_allowed_scheme_belongs_to_its_plugin() -> None:
+    from apprise import NotificationManager
+
+    service_of(EXAMPLE)  # This loads the plugins.
+    for plugin, schemes in SCHEMES.items():
+        for scheme in set(schemes) - {"https"}:
+            assert NotificationManager()[scheme].__module__.split(".")[2] == plugin
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "s3cret@example.org",
+        "macosx://s3cret",
+        "syslog://s3cret",
+        "json://s3cret.example.org dbus://",
+        "https://s3cret.example.org/hook",
+        "https://chat.googleapis.com/v1/spaces/s3cret/messages?key=a&token=b",
+        "mailto://?s3cret",
+        f"slack://{SLACK}?template=/etc/s3cret",
+        f"slack://{SLACK}?a=b;%54emplate=/etc/s3cret",
+        f"slack://{SLACK}?%20template=/etc/s3cret",
+        "mailto://ana:pw@example.org?pgppub=/etc/s3cret",
+    ],
+)
+def test_other_addresses_are_refused_and_not_repeated(address: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        notify_address(address)
+    assert "s3cret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("text", [None, "", "notify = 1", "notify = s3cret", 'notfy = "x"', 'notify = "ana@s3cret"'])
+def test_a_bad_setting_is_refused_with_the_line_to_write(
+    text: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    path = tmp_path / "taskd/client.toml"
+    if text is not None:
+        save_private(path, text, force=True)
+    with pytest.raises(ConfigError) as caught:
+        notify_address(True)
+    assert f"into {path}:\n  {LINE}\n" in str(caught.value)
+    assert "s3cret" not in str(caught.value)
+    save_private(path, LINE, force=True)
+    assert notify_address(True) == EXAMPLE
+
+
+@pytest.mark.parametrize(
+    ("state", "reason_code", "is_sent", "is_sent_by_schedule"),
+    [
+        ("succeeded", "", True, False),
+        ("failed", "", True, True),
+        ("timed_out", "", True, True),
+        ("cancelled", "", False, False),
+        ("cancelled", "dependency", True, True),
+        ("cancelled", "administrator", True, True),
+    ],
+)
+def test_which_ends_send_a_message(state: str, reason_code: str, is_sent: bool, is_sent_by_schedule: bool) -> None:
+    results = [Result("id", state, reason_code=reason_code)]
+    assert (message_of(MessageSubject("job"), results, only_failures=False) is not None) == is_sent
+    assert (message_of(MessageSubject("job"), results, only_failures=True) is not None) == is_sent_by_schedule
+
+
+def test_the_message_about_a_large_array_is_short() -> None:
+    entries = [
+        Result("", "failed", index=number, reason=f"error {number}\x1b" + "x" * 1000, parameters={"n": str(number)})
+        for number in range(1000)
+    ]
+    message = message_of(MessageSubject("job"), [Result("0a1b2c3d", "failed"), *entries], only_failures=False)
+    assert message is not None
+    assert len(message.body) < 1200
+    assert "\x1b" not in message.body
+    assert "all 1,000 failed: error {n} x" in message.body
+
+
+def test_no_retry_is_suggested_that_would_run_other_tasks_too() -> None:
+    message = message_of(MessageSubject("list"), [Result("a", "failed"), Result("b", "failed")], only_failures=False)
+    assert message is not None
+    assert "taskd retry" not in message.body
+
+
+def test_the_query_of_a_webhook_is_sent_or_refused() -> None:
+    with pytest.raises(ValueError, match="write a minus"):
+        service_of("json://example.org/hook?token=abc")
+    assert service_of("json://example.org/hook?-token=abc&method=put&+X-A=1").params == {"token": "abc"}
+
+
+@pytest.mark.slow
+def test_a_slow_server_gets_its_time() -> None:
+    class Slow(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            time.sleep(5)  # longer than Apprise waits by itself
+            self.send_response(200)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Slow) as server, ThreadPoolExecutor() as pool:
+        pool.submit(server.handle_request)
+        send(NotifyMessage("title", "body", is_success=True), f"json://127.0.0.1:{server.server_port}/")

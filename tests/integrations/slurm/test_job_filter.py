@@ -1,0 +1,13 @@
+"""Filters select jobs by the values that the columns show."""
+
+from __future__ import annotations
+
+from taskd.integrations.slurm import columns
+from taskd.integrations.slurm.jobs import Job, JobFilter
+
+
+def test_a_job_without_a_qos_is_found_as_normal():
+    job = Job(**dict.fromkeys(Job._fields))._replace(labels={}, env={})
+    assert columns.qos(job) == "normal"
+    assert JobFilter(qualities=["normal"]).allows(job)
+    assert not JobFilter(qualities=["high"]).allows(job)

@@ -1,0 +1,23 @@
+"""Workers as the nodes of Slurm."""
+
+from __future__ import annotations
+
+import pytest
+
+from taskd.integrations.slurm.machines import _machine
+
+NODE = {"name": "lab1", "capacity": {"cpus": 4}, "reserved": {}, "usage": None, "labels": {}, "running": 0}
+
+
+@pytest.mark.parametrize(
+    ("state", "message", "closed", "reason"),
+    [
+        ("up", "", "", ""),
+        ("up", "", "paused", "paused"),
+        ("drained", "", "", "drained"),
+        ("drained", "new disk", "", "new disk"),
+        ("lost", "new disk", "", "lost"),
+    ],
+)
+def test_each_machine_that_takes_no_jobs_has_a_reason(state: str, message: str, closed: str, reason: str):
+    assert _machine(NODE | {"state": state, "drain_reason": message, "closed": closed}).reason == reason

@@ -1,0 +1,49 @@
+"""A cluster of cores whose workers end their attempts as the test says."""
+
+from __future__ import annotations
+
+from taskd.core.tasks.spec import Outcome
+from taskd.scheduler.leader.explain import WaitReason, explain
+from taskd.scheduler.leader.leader import Leader
+from tests.support.core_world import World, offer
+
+
+class Lab(World):
+    """On the broken workers every task fails at once. On the others it runs until the test ends it."""
+
+    def __init__(self, workers: int, *broken: int, slots: int = 2) -> None:
+        super().__init__()
+        self.broken = set(broken)
+        self.work = lambda begin: Outcome.EXIT_NONZERO if self.started[-1][0] in self.broken else None
+        self.cluster(workers, offer=offer(slots))
+
+    @property
+    def leader(self) -> Leader:
+        assert self.scheduler.leader is not None
+        return self.scheduler.leader
+
+    def running(self, node_id: int) -> list[bytes]:
+        return [key.task_id for key in self.hosts[node_id].running]
+
+    def end_round(self, outcome: Outcome = Outcome.OK, took_s: float = 2.0) -> None:
+        """End all that runs now."""
+        for task_id in [task_id for node_id in self.hosts for task_id in self.running(node_id)]:
+            self.end(task_id, outcome, took_s)
+        self.run(0.2)
+
+    def finish(self, task_id: bytes, took_s: float = 2.0) -> None:
+        for _ in range(200):
+            if self.state(task_id).is_final:
+                return
+            self.end_round(took_s=took_s)
+        raise AssertionError("it does not end")
+
+    def starts_on(self, node_id: int) -> int:
+        return sum(where == node_id for where, _ in self.started)
+
+    def failing(self) -> list[int]:
+        """The node ids of the workers that the status lists as failing."""
+        return [it.node_id for it in self.leader.failing_workers.listed()]
+
+    def why(self, task_id: bytes) -> WaitReason:
+        return explain(self.scheduler, self.scheduler.task_cache.tasks[task_id])

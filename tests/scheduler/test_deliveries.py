@@ -1,0 +1,101 @@
+"""Results travel while the next task computes, and so does the input of a later entry."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from taskd.core import events as ev
+from taskd.core.tasks.arrays import array_id, entry_id
+from taskd.core.tasks.spec import ArraySpec, Condition, FilesSpec, TaskSpec, TaskState, encode, to_thousandths
+from taskd.protocol.messages import AttemptProgress, AttemptStarted
+from tests.scheduler.lab import Lab
+
+FETCH = FilesSpec(fetch=("out",))
+
+
+class FileLab(Lab):
+    def report(self, task_id: bytes, progress: AttemptProgress | None) -> None:
+        for node_id, host in self.hosts.items():
+            for key in [key for key in host.running if key.task_id == task_id]:
+                self.post(node_id, ev.Progressed([AttemptStarted(key, self.utc, progress)], []))
+        self.run(0.1)
+
+    def deliver(self, task_id: bytes, *, is_store_full: bool = False) -> None:
+        self.report(task_id, AttemptProgress(None, "sends", "sending_results", is_store_full=is_store_full))
+
+    def sweep(self, count: int, at_once: int = 0) -> list[bytes]:
+        archives = {f"{number:064x}": {str(number): 0} for number in range(1, count + 1)}
+        entries = ArraySpec(((1, count),), at_once, send=("{#}",), archives=archives)
+        spec = TaskSpec("command", owner="ann", argv=("true",), submitted_s=self.utc, array=entries, files=FETCH)
+        array = array_id(self.fresh_id(), bytes(range(16)))
+        self.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
+        self.run(1.0)
+        return [entry_id(array, number) for number in range(1, count + 1)]
+
+
+@pytest.mark.parametrize("options", [{}, {"resources": {"cpus": to_thousandths(1)}}, {"exclusive": True}])
+def test_a_delivery_frees_its_slot_up_to_the_bound_of_its_owner(options: dict[str, Any]) -> None:
+    lab = FileLab(1, slots=1)
+    first, second, third, _ = lab.submit(4, files=FETCH, **options)
+    lab.deliver(first)
+    lab.deliver(second)
+    assert (lab.running(11), lab.why(third).reason) == ([first, second], "Deliveries")
+    lab.end(first, took_s=5.0)
+    lab.end(second, took_s=5.0)
+    assert lab.running(11) == [third]
+
+
+def test_limits_and_dependencies_wait_until_the_files_are_stored() -> None:
+    lab = FileLab(1, slots=4)
+    first, _ = lab.submit(2, files=FETCH, limits={"licence": 1})
+    lab.submit(after=(Condition(first),))
+    entry, _ = lab.sweep(2, at_once=1)
+    lab.deliver(first)
+    lab.deliver(entry)
+    assert lab.running(11) == [first, entry]
+    lab.end(first, took_s=5.0)
+    assert len(lab.running(11)) == 3
+
+
+def test_results_without_room_stop_only_tasks_of_their_owner_that_return_files() -> None:
+    lab = FileLab(1, slots=2)
+    first, second = lab.submit(2, owner="ann", files=FETCH, resources={"cpus": to_thousandths(2)})
+    lab.deliver(first, is_store_full=True)
+    others = [*lab.submit(owner="ann"), *lab.submit(owner="bob", files=FETCH)]
+    lab.run(5.0)
+    others += lab.submit(owner="bob")
+    lab.end(others.pop(0), took_s=5.0)
+    assert lab.running(11) == [first, *others]  # No worker is being emptied for Ann's large task.
+    for task_id in others:
+        lab.end(task_id, took_s=5.0)
+    assert "taskd clean" in lab.why(second).text
+    lab.deliver(first)
+    lab.run(1.5)
+    assert lab.running(11) == [first, second]
+
+
+def test_short_tasks_with_slow_results_are_not_sent_in_advance() -> None:
+    lab = FileLab(1, slots=1)
+    for task_id in lab.submit(6, files=FETCH):
+        lab.deliver(task_id)
+        lab.end(task_id, took_s=0.01)
+        assert len(lab.leader.registry.get_or_add(11).assigned) <= 1
+
+
+def test_a_worker_gets_the_entry_whose_input_it_has_and_no_other_turn_changes() -> None:
+    lab = FileLab(2, slots=1)
+    entries = lab.sweep(20)
+    lab.report(entries[0], None)
+    lab.report(entries[1], None)
+    (bobs,) = lab.submit(owner="bob")
+    lab.end(entries[1], took_s=5.0)
+    assert lab.running(12) == [bobs]
+    lab.end(bobs, took_s=5.0)
+    assert lab.running(12) == [entries[3]]
+    for _ in range(6):  # The third entry does not wait for ever for the slow worker.
+        (current,) = lab.running(12)
+        lab.report(current, None)
+        lab.end(current, took_s=5.0)
+    assert lab.state(entries[2]) is not TaskState.QUEUED

@@ -1,0 +1,48 @@
+"""How long a scheduler that came back stays a standby."""
+
+from __future__ import annotations
+
+import pytest
+
+from taskd.scheduler.replication.flaps import KEPT_S, STEADY_S, WAIT_MAX_S, Flaps
+
+
+@pytest.mark.parametrize(
+    ("times", "wait_s"), [(0, 10.0), (1, 10.0), (2, 20.0), (3, 40.0), (9, WAIT_MAX_S), (99, WAIT_MAX_S)]
+)
+def test_each_flap_doubles_the_wait(times: int, wait_s: float) -> None:
+    flaps = Flaps()
+    for number in range(times):
+        flaps.record_disconnect(7, float(number))
+    assert flaps.wait_s(7, float(times), 10.0) == wait_s
+    assert flaps.wait_s(8, float(times), 10.0) == 10.0
+
+
+def test_flaps_are_forgotten_after_an_hour() -> None:
+    flaps = Flaps()
+    flaps.record_disconnect(7, 0.0)
+    flaps.record_disconnect(7, 1.0)
+    assert flaps.wait_s(7, KEPT_S - 1, 10.0) == 20.0
+    assert flaps.wait_s(7, KEPT_S + 1, 10.0) == 10.0
+    flaps.record_disconnect(7, 2 * KEPT_S)
+    assert flaps.wait_s(7, 2 * KEPT_S, 10.0) == 10.0
+
+
+def test_a_long_or_zero_configured_wait_is_not_changed() -> None:
+    flaps = Flaps()
+    for _ in range(5):
+        flaps.record_disconnect(7, 0.0)
+    assert flaps.wait_s(7, 1.0, 3600.0) == 3600.0
+    assert flaps.wait_s(7, 1.0, 0.0) == 0.0
+
+
+def test_a_peer_flaps_after_many_losses_until_it_is_steady() -> None:
+    flaps = Flaps()
+    for now in (0.0, 12.0, 24.0, 36.0):
+        flaps.record_disconnect(7, now)
+        assert not flaps.is_flapping(7, now), "a few restarts"
+    flaps.record_disconnect(7, 48.0)
+    assert flaps.is_flapping(7, 48.0 + STEADY_S - 1)
+    assert not flaps.is_flapping(7, 48.0 + STEADY_S)
+    flaps.record_disconnect(7, 100.0)
+    assert not flaps.is_flapping(7, 100.0), "one more loss does not bring the problem back"

@@ -1,0 +1,169 @@
+"""Merging the rows of one task from independent leaders: order, grouping and repetition do not matter."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from taskd.core import events as ev
+from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record, encode
+from taskd.protocol.messages import AttemptEnded, CommitId, TaskRow, Term
+from taskd.scheduler.replication.merge_rules import join
+from tests.support.core_world import World
+
+SEEDS = range(40)
+LEFT, RIGHT = Term(3, 1, 1), Term(4, 2, 2)
+
+
+def joined(mine: TaskRow, theirs: TaskRow) -> TaskRow:
+    """The join, with a dot that does not matter to further ones."""
+    return join(mine, theirs, CommitId(Term(9, 9, 9), 9))
+
+
+def record_of(mine: TaskRow, theirs: TaskRow) -> Record:
+    return decode_record(joined(mine, theirs).record)
+
+
+def make(state: TaskState, *attempts: Attempt, **fields: object) -> TaskRow:
+    record = Record(list(attempts), **fields)  # type: ignore[arg-type]
+    finished_s = 9.0 if state.is_final else 0.0
+    return TaskRow(
+        bytes(16), int(state), 0, "default", "command", "", "", 1.0, 5.0, finished_s, 1, 1, 1, 1, b"", encode(record)
+    )
+
+
+def attempt(number: int, term: Term = LEFT, outcome: Outcome | None = None, started_utc: float = 2.0) -> Attempt:
+    return Attempt(number, term, number, 11, 1.0, started_utc, 3.0 if outcome is not None else 0.0, outcome)
+
+
+def divided(seed: int) -> list[dict[bytes, TaskRow]]:
+    """What three schedulers hold after they have led apart for a while, each with a worker of its own."""
+    random = Random(seed)
+    world = World()
+    for node_id in (1, 2, 3):
+        world.add(node_id, "scheduler", settings=SchedulerSettings(worker_grace_s=1.0, restart_grace_s=1.0))
+    for node_id in (11, 12, 13):
+        world.add(node_id, "worker")
+    world.run(2.0)
+    ids = world.submit(
+        6, retries=random.randrange(3), **({"deadline_utc": world.utc + 8} if random.random() < 0.3 else {})
+    )
+    world.run(random.random() * 2)
+    for one in (1, 2, 3):
+        for other in (*range(one + 1, 4), *(11, 12, 13)):
+            if other != 10 + one:
+                world.cut(one, other)
+    for _ in range(12):
+        world.run(random.random() * 3)
+        for host in world.hosts.values():
+            for key in list(host.running):
+                if random.random() < 0.4:
+                    del host.running[key]
+                    outcome = random.choice([Outcome.OK, Outcome.OK, Outcome.EXIT_NONZERO, Outcome.TIMEOUT])
+                    ended = AttemptEnded(key, outcome, world.utc - 1, world.utc, b"")
+                    world.post(host.node.info.node_id, ev.Progressed([], [ended]))
+        if random.random() < 0.3:
+            node_id = random.choice((1, 2, 3))
+            world.ask(lambda call: ev.CancelRequested(call, [random.choice(ids)]), node_id)
+    return [world.hosts[node_id].rows for node_id in (1, 2, 3)]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_the_order_and_the_grouping_of_joins_do_not_matter(seed: int) -> None:
+    for a, b, c in zip(*(list(rows.values()) for rows in divided(seed)), strict=True):
+        assert a.id == b.id == c.id
+        assert joined(a, b) == joined(b, a)
+        left = joined(joined(a, b), c)
+        assert left == joined(a, joined(b, c))
+        assert joined(left, b) == joined(left, left) == left, "what is in it already changes nothing"
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_success_is_lost_and_no_decision_is_undone(seed: int) -> None:
+    for versions in zip(*(list(rows.values()) for rows in divided(seed)), strict=True):
+        row = joined(joined(versions[0], versions[1]), versions[2])
+        state, attempts = TaskState(row.state), decode_record(row.record).attempts
+        states = {TaskState(row.state) for row in versions}
+        if TaskState.SUCCEEDED in states:
+            assert state is TaskState.SUCCEEDED
+            assert attempts[-1].outcome is Outcome.OK
+        assert state.is_final == any(state.is_final for state in states)
+        open_attempts = [attempt for attempt in attempts if attempt.outcome is None]
+        assert len(open_attempts) <= 1
+        assert not open_attempts or (open_attempts[0] is attempts[-1] and not state.is_final)
+
+
+def test_of_two_open_attempts_the_later_leaders_goes_on() -> None:
+    row = joined(make(TaskState.RUNNING, attempt(1, LEFT)), make(TaskState.ASSIGNED, attempt(1, RIGHT, None, 0.0)))
+    first, last = decode_record(row.record).attempts
+    assert (first.term, first.outcome, first.reason) == (LEFT, Outcome.LOST, RAN_TWICE)
+    assert (last.term, last.outcome, row.state) == (RIGHT, None, TaskState.ASSIGNED)
+
+
+def test_a_worker_report_wins_over_an_assumption_of_a_leader() -> None:
+    lost, real = attempt(1, LEFT, Outcome.LOST), attempt(1, LEFT, Outcome.EXIT_NONZERO)
+    for one, other in ((lost, real), (real, lost)):
+        record = record_of(make(TaskState.QUEUED, one), make(TaskState.QUEUED, other))
+        assert [it.outcome for it in record.attempts] == [Outcome.EXIT_NONZERO]
+
+
+def test_a_success_wins_over_a_cancellation_and_is_the_result() -> None:
+    commit_id = CommitId(LEFT, 7)
+    success = make(TaskState.SUCCEEDED, attempt(1, LEFT, Outcome.OK), decided=commit_id)
+    cancelled = make(
+        TaskState.CANCELLED, attempt(1, LEFT, Outcome.LOST), attempt(2, RIGHT, Outcome.SIGNAL),
+        cancel_wanted=True, decided=CommitId(RIGHT, 9),
+    )  # fmt: skip
+    record = record_of(success, cancelled)
+    assert joined(success, cancelled).state == TaskState.SUCCEEDED
+    assert (record.decided, record.cancel_wanted) == (commit_id, True)
+    assert record.attempts[-1].outcome is Outcome.OK
+
+
+def test_of_two_successes_the_later_leaders_counts() -> None:
+    one = make(TaskState.SUCCEEDED, attempt(1, LEFT, Outcome.OK), decided=CommitId(LEFT, 7))
+    other = make(TaskState.SUCCEEDED, attempt(1, RIGHT, Outcome.OK), decided=CommitId(RIGHT, 2))
+    assert record_of(one, other).decided == CommitId(RIGHT, 2)
+    assert record_of(one, other).attempts[-1].term == RIGHT
+
+
+def test_the_wish_to_cancel_is_kept() -> None:
+    row = joined(make(TaskState.RUNNING, attempt(1)), make(TaskState.CANCELLING, attempt(1), cancel_wanted=True))
+    assert row.state == TaskState.CANCELLING
+
+
+@pytest.mark.parametrize(
+    ("attempts", "state"), [((), TaskState.SCHEDULED), ((attempt(1, LEFT, Outcome.EXIT_NONZERO),), TaskState.RETRYING)]
+)
+def test_a_task_waits_if_either_leader_still_has_it_waiting(attempts: tuple[Attempt, ...], state: TaskState) -> None:
+    row = joined(make(TaskState.QUEUED, *attempts), make(state, *attempts, due_utc=50.0))
+    assert (row.state, decode_record(row.record).due_utc) == (state, 50.0)
+
+
+def test_the_first_accepting_commit_is_kept() -> None:
+    row = make(TaskState.QUEUED, accepted=CommitId(LEFT, 1))
+    assert record_of(row, make(TaskState.QUEUED, accepted=CommitId(RIGHT, 1))).accepted == CommitId(LEFT, 1)
+    assert decode_record(row.record).accepted == record_of(row, make(TaskState.QUEUED)).accepted
+
+
+def test_an_adoption_ranks_between_two_losses_and_below_a_real_end() -> None:
+    lost = attempt(1, outcome=Outcome.LOST)
+    versions = [
+        make(TaskState.RUNNING, attempt(1)),
+        make(TaskState.QUEUED, lost),
+        make(TaskState.RUNNING, replace(attempt(1), adoptions=1)),
+        make(TaskState.QUEUED, replace(lost, adoptions=1)),
+        make(TaskState.QUEUED, attempt(1, outcome=Outcome.PREEMPTED)),
+    ]
+    for lower, higher in combinations(versions, 2):
+        assert record_of(lower, higher) == record_of(higher, lower) == decode_record(higher.record)
+
+
+def test_a_later_attempt_of_another_leader_makes_an_adoption_void() -> None:
+    adopted = make(TaskState.RUNNING, replace(attempt(1), adoptions=1))
+    moved_on = make(TaskState.QUEUED, attempt(1, outcome=Outcome.LOST), attempt(2, RIGHT, Outcome.PREEMPTED))
+    assert [it.outcome for it in record_of(adopted, moved_on).attempts] == [Outcome.LOST, Outcome.PREEMPTED]

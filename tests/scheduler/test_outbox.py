@@ -1,0 +1,281 @@
+"""Group commit: an effect leaves as soon as the rows that it depends on are durable, and not before."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from taskd.core import effects as fx
+from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskSpec, TaskState
+from taskd.core.tasks.task import Task
+from taskd.errors import Unavailable
+from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, Term
+from taskd.scheduler.disk.outbox import Outbox
+from tests.support.store_samples import node_row
+
+TERM = Term(4, 1, 9)
+
+
+def task(number: int = 1) -> Task:
+    return Task(number.to_bytes(16, "big"), TaskSpec("command"), b"", TaskState.QUEUED, Record([]))
+
+
+def node(number: int) -> MetadataRow:
+    return node_row(NodeRow(number, f"node{number}", ("worker",), None, 0.0))
+
+
+def reply(number: int) -> fx.Reply:
+    return fx.Reply(number, None, promises=True)
+
+
+def leading() -> Outbox:
+    """One that has begun a term."""
+    outbox = Outbox()
+    outbox.begin_term(TERM)
+    outbox.on_committed(only_commit(outbox.release()).seq)
+    return outbox
+
+
+def only_commit(effects: list[fx.Effect]) -> fx.Commit:
+    (commit,) = effects
+    assert isinstance(commit, fx.Commit)
+    return commit
+
+
+def test_without_rows_nothing_waits() -> None:
+    outbox = Outbox()
+    outbox.after_durable(reply(1))
+    assert answers(outbox.release()) == [(1, "local")]
+    assert outbox.release() == []
+    assert outbox.is_idle
+
+
+@given(st.lists(st.sampled_from(("row", "effect", "release", "committed")), max_size=60))
+def test_an_effect_leaves_in_order_and_when_all_earlier_rows_are_durable(operations: list[str]) -> None:
+    outbox = Outbox()
+    asked: list[tuple[int, set[int]]] = []  # effects in order, each with the rows before it
+    rows: set[int] = set()
+    durable: set[int] = set()
+    in_flight: fx.Commit | None = None
+    left: list[int] = []
+
+    def carry_out(effects: list[fx.Effect]) -> None:
+        nonlocal in_flight
+        for effect in effects:
+            if isinstance(effect, fx.Commit):
+                assert in_flight is None, "two commits at once"
+                in_flight = effect
+            else:
+                assert isinstance(effect, fx.Reply)
+                assert asked[effect.call][1] <= durable
+                left.append(effect.call)
+
+    def commit() -> None:
+        nonlocal in_flight
+        if in_flight is not None:
+            durable.update(int(row.name) for row in in_flight.metadata)
+            seq, in_flight = in_flight.seq, None
+            carry_out(outbox.on_committed(seq))
+
+    for number, operation in enumerate(operations):
+        if operation == "row":
+            rows.add(number)
+            outbox.write_metadata(node(number))
+        elif operation == "effect":
+            outbox.after_durable(reply(len(asked)))
+            asked.append((number, set(rows)))
+        elif operation == "release":
+            carry_out(outbox.release())
+        else:
+            commit()
+    while not outbox.is_idle or len(left) < len(asked):
+        carry_out(outbox.release())
+        commit()
+    assert left == list(range(len(asked)))
+    assert durable == rows
+
+
+def test_a_commit_carries_the_state_as_it_is_when_it_leaves() -> None:
+    outbox = Outbox()
+    outbox.begin_term(TERM)
+    it = task()
+    outbox.insert(it)
+    it.move(TaskState.CANCELLED, 7.0)
+    outbox.update(it)
+    commit = only_commit(outbox.release())
+    assert (commit.term, [row.state for row in commit.inserted], commit.updated) == (TERM, [TaskState.CANCELLED], [])
+    assert (commit.inserted[0].epoch, commit.inserted[0].lsn) == (4, 1)
+
+
+def test_a_task_changed_twice_is_written_once_and_later_changes_later() -> None:
+    outbox = leading()
+    it = task()
+    outbox.update(it)
+    outbox.update(it)
+    assert len(only_commit(outbox.release()).updated) == 1
+    outbox.update(it)
+    assert outbox.release() == []
+    (announce,) = outbox.on_committed(2)
+    assert isinstance(announce, fx.Announce)
+    assert len(only_commit(outbox.release()).updated) == 1
+
+
+def test_commits_are_numbered_from_the_start_in_each_term() -> None:
+    outbox = Outbox()
+    outbox.begin_term(TERM)
+    assert (outbox.term, outbox.lsn) == (TERM, 1)
+    seq = only_commit(outbox.release()).seq
+    assert outbox.lsn == 2
+    outbox.on_committed(seq)
+    outbox.begin_term(Term(5, 1, 9))
+    assert outbox.lsn == 1
+    assert only_commit(outbox.release()).seq == seq + 1
+
+
+def test_a_task_is_known_until_its_row_is_durable() -> None:
+    outbox = leading()
+    it = task()
+    outbox.insert(it)
+    assert it.id in outbox
+    outbox.release()
+    assert it.id in outbox
+    outbox.on_committed(2)
+    assert it.id not in outbox
+
+
+def test_the_term_of_another_leader_is_written_without_a_commit_id() -> None:
+    outbox = Outbox()
+    outbox.write_greatest_term(TERM)
+    assert not outbox.is_idle
+    commit = only_commit(outbox.release())
+    assert commit.term == TERM
+    assert not commit.version_vector
+    assert outbox.lsn == 0
+
+
+def test_drop_returns_pending_effects_and_releases_no_more() -> None:
+    outbox = leading()
+    outbox.insert(task())
+    outbox.after_durable(reply(1))
+    outbox.release()
+    outbox.insert(task(2))
+    outbox.after_durable(reply(2))
+    dropped = outbox.on_commit_failed()
+    assert [effect for effect in dropped if isinstance(effect, fx.Reply)] == [reply(1), reply(2)]
+    outbox.insert(task(3))
+    outbox.after_durable(reply(3))
+    assert outbox.release() == []
+
+
+def test_a_change_carries_the_last_report_only_in_a_final_state() -> None:
+    outbox = leading()
+    it = task()
+    it.move(TaskState.ASSIGNED, 6.0)
+    attempt = Attempt(1, TERM, 1, 11, 6.0, outcome=Outcome.EXCEPTION, report=b"report", reason="why")
+    it.record.attempts.append(attempt)
+    for state, report in ((TaskState.RETRYING, b""), (TaskState.QUEUED, b""), (TaskState.CANCELLED, b"report")):
+        it.move(state, 7.0)
+        outbox.update(it)
+        commit = only_commit(outbox.release())
+        (announce,) = outbox.on_committed(commit.seq)
+        assert announce == fx.Announce([fx.Change(it.id, state, 7.0, 1, 11, report, "why", commit.commit_id)])
+
+
+# -- Copies ------------------------------------------------------------------------------------------------------------
+
+
+def answers(effects: list[fx.Effect]) -> list[tuple[int, str]]:
+    return [(effect.call, effect.durability) for effect in effects if isinstance(effect, fx.Reply)]
+
+
+def promise(outbox: Outbox, number: int) -> None:
+    outbox.insert(task(number))
+    outbox.after_durable(reply(number))
+
+
+def test_while_a_standby_is_in_sync_answers_wait_for_its_copy_and_commits_do_not() -> None:
+    outbox = leading()
+    outbox.needs_copy = True
+    promise(outbox, 1)
+    assert outbox.on_committed(only_commit(outbox.release()).seq) == []
+    promise(outbox, 2)
+    second = only_commit(outbox.release())
+    assert answers(outbox.on_copied(2)) == [(1, "replicated")]
+    assert answers(outbox.on_copied(3)) == [], "it is not durable here"
+    assert answers(outbox.on_committed(second.seq)) == [(2, "replicated")]
+    assert outbox.is_idle
+
+
+def test_an_effect_without_rows_stays_behind_those_that_wait_for_a_copy() -> None:
+    outbox = leading()
+    outbox.needs_copy = True
+    promise(outbox, 1)
+    outbox.on_committed(only_commit(outbox.release()).seq)
+    outbox.after_durable(reply(2))
+    assert outbox.release() == []
+    assert [call for call, _ in answers(outbox.on_copied(2))] == [1, 2]
+
+
+def test_an_answer_without_rows_has_the_durability_of_earlier_commits() -> None:
+    # A task is submitted a second time while the commit with it is on its way.
+    outbox = leading()
+    promise(outbox, 1)
+    commit = only_commit(outbox.release())
+    outbox.after_durable(reply(2))
+    assert answers(outbox.on_committed(commit.seq)) == [(1, "local")]
+    assert answers(outbox.release()) == [(2, "local")]
+    outbox.needs_copy = True
+    promise(outbox, 3)
+    commit = only_commit(outbox.release())
+    assert outbox.on_committed(commit.seq) == []
+    assert answers(outbox.on_copied(outbox.lsn - 1)) == [(3, "replicated")]
+    outbox.after_durable(reply(4))
+    assert answers(outbox.release()) == [(4, "replicated")]
+
+
+def test_without_standbys_pending_answers_are_local_or_refused() -> None:
+    for refuses, expected in ((False, [(1, "local")]), (True, [(1, "")])):
+        outbox = leading()
+        outbox.needs_copy, outbox.refuses_local = True, refuses
+        promise(outbox, 1)
+        outbox.on_committed(only_commit(outbox.release()).seq)
+        effects = outbox.do_without_copies()
+        assert answers(effects) == expected
+        (answer,) = (effect.answer for effect in effects if isinstance(effect, fx.Reply))
+        assert isinstance(answer, Unavailable) is refuses
+
+
+def test_resigning_returns_pending_replies_and_finishes_the_commit() -> None:
+    outbox = leading()
+    outbox.needs_copy = True
+    promise(outbox, 1)
+    outbox.on_committed(only_commit(outbox.release()).seq)
+    promise(outbox, 2)
+    in_flight = only_commit(outbox.release())
+    promise(outbox, 3)
+    assert [call for call, _ in answers(outbox.resign())] == [1, 2, 3]
+    assert not outbox.is_durable
+    assert answers(outbox.on_committed(in_flight.seq)) == []
+    assert outbox.is_idle
+    assert outbox.version_vector.lsn_of(TERM) == 3
+
+
+def test_an_outdated_page_does_not_lower_the_version_vector() -> None:
+    outbox = Outbox()
+    other = Term(3, 7, 7)
+    outbox.advance_version_vector([CommitId(other, 5)])
+    first = only_commit(outbox.release())
+    outbox.advance_version_vector([CommitId(other, 4)])
+    outbox.write_greatest_term(other)
+    outbox.on_committed(first.seq)
+    assert only_commit(outbox.release()).version_vector == []
+
+
+def test_resigning_keeps_the_flag_for_unreplicated_rows() -> None:
+    outbox = Outbox()
+    outbox.load([], None, has_unreplicated=True)
+    outbox.begin_term(TERM)
+    outbox.expect_unreplicated(has_unreplicated=False)
+    outbox.resign()
+    assert outbox.has_unreplicated
+    assert only_commit(outbox.release()).has_unreplicated is True

@@ -1,0 +1,66 @@
+"""Pages for another scheduler: each is sent once, in order, after the previous one is acknowledged."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from taskd.core import effects as fx
+from taskd.core import events as ev
+from taskd.core.tasks.spec import TaskState
+from taskd.protocol import messages as msg
+from taskd.scheduler.disk.outbox import Outbox
+from taskd.scheduler.disk.reads import Reads
+from taskd.scheduler.disk.version_vector import VersionVector
+from taskd.scheduler.replication.page_sender import PAGE_BYTES, PAGE_ROWS, PageSender
+
+TERM = msg.Term(3, 1, 9)
+
+
+def row(number: int, size_bytes: int) -> msg.TaskRow:
+    return msg.TaskRow(
+        number.to_bytes(16, "big"), TaskState.QUEUED, 0, "", "command", "", "", 1.0, 1.0, 0.0, 3, 2, 9, number,
+        bytes(size_bytes), b"",
+    )  # fmt: skip
+
+
+class Stage:
+    """A sender, what it sent, and its readings, which are answered by hand."""
+
+    def __init__(self, rows: list[msg.TaskRow]) -> None:
+        self.rows = {row.id: row for row in rows}
+        self.said: list[Any] = []
+        outbox: Any = Outbox()
+        outbox.recent_changes.changed_between, outbox.at_once = lambda theirs, ours: list(self.rows), self.said.append
+        self.reads = Reads(outbox)
+        self.sender = PageSender(outbox, self.reads)
+
+    def store_reader(self) -> list[fx.ReadRows]:
+        return [effect for effect in self.said if isinstance(effect, fx.ReadRows)]
+
+    def answer(self, reading: fx.ReadRows) -> None:
+        self.said.remove(reading)
+        self.reads.on_answer(ev.RowsRead(reading.call, [self.rows[task_id] for task_id in reading.ids]), 0.0)
+
+    def pages(self) -> list[msg.Page]:
+        return [effect.message for effect in self.said if isinstance(effect, fx.Send)]
+
+    def take(self, number: int) -> None:
+        self.sender.on_page_taken(2, msg.PageTaken(TERM, number))
+
+
+def test_a_duplicate_page_acknowledgement_loses_no_rows() -> None:
+    """The second may be of an earlier connection, whose pages had the same numbers."""
+    rows = [row(number, 2 * PAGE_BYTES // PAGE_ROWS) for number in range(1, 3 * PAGE_ROWS + 1)]
+    stage = Stage(rows)
+    stage.sender.start(2, TERM, VersionVector())
+    taken = 0
+    while not (pages := stage.pages()) or not pages[-1].is_last:
+        for reading in stage.store_reader():
+            stage.answer(reading)
+        for page in stage.pages()[taken:]:
+            taken = page.number
+            stage.take(taken)
+            stage.take(taken)
+            assert len(stage.store_reader()) <= 1
+    assert [given.id for page in stage.pages() for given in page.rows] == [given.id for given in rows]
+    assert [page.number for page in stage.pages()] == list(range(1, len(stage.pages()) + 1))

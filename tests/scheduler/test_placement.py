@@ -1,0 +1,363 @@
+"""Placement and the worker registry: nothing is overcommitted, and no task waits that would fit."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.class_queue import rank_of
+from taskd.core.tasks.constraints import matches
+from taskd.core.tasks.scheduling_class import NO_WORKER, SchedulingClass
+from taskd.core.tasks.spec import Attempt, Record, TaskSpec, TaskState
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import ATTEMPTS_MAX, HandlerInfo, NodeInfo, NodeRow, Offer, Term
+from taskd.scheduler.context import LeaderContext, SchedulerContext
+from taskd.scheduler.leader.placement import place
+from taskd.scheduler.leader.placement_rules import PlacementRules
+from taskd.scheduler.leader.prefetch import RECALL_TASK_S_MIN, misplaced
+from taskd.scheduler.leader.task_cache import TaskCache
+from taskd.scheduler.leader.worker_registry import PREFETCH_TASK_S_MAX, KnownWorker, WorkerRegistry
+from taskd.util.formats.cron import next_after
+
+
+def test_an_offer_has_each_type_once_and_schemas_up_to_a_limit() -> None:
+    schema = b'{"title": "' + b"x" * 60_000 + b'"}'
+    handlers = [HandlerInfo("same", b"{}", version=str(number)) for number in range(3)]
+    handlers += [HandlerInfo(f"type{number}", schema) for number in range(20)]
+    worker = Floor().arrive(1, Offer(1, {}, {}, (), tuple(handlers)))
+    assert [handler.version for handler in worker.offer.handlers if handler.type == "same"] == ["2"]
+    assert len(worker.offer.handlers) == 21
+    assert sum(len(handler.schema) for handler in worker.offer.handlers) < 1 << 20
+
+
+def test_tasks_without_gpus_leave_them_free_while_they_begin_at_once_elsewhere() -> None:
+    floor = Floor()
+    for node_id, capacity in ((1, {"gpus": 1000}), (2, {})):
+        floor.arrive(node_id, Offer(2, capacity, {}, ("command",)))
+    placed = []
+    for resources in ({}, {}, {"gpus": 1000}, {}):
+        scheduling_class = floor.push(resources=resources).scheduling_class
+        assert scheduling_class is not None
+        scheduling_class.record_duration(0.1)  # So short that some may wait at a worker.
+        ((_, worker),) = floor.place(prefetch_s=1.0, prefetch_max=5)
+        placed.append(worker.node_id)
+    assert placed == [2, 2, 1, 1]
+
+
+def test_notify_tasks_take_no_slots_and_two_run_on_a_worker() -> None:
+    floor = Floor()
+    worker = floor.arrive(1, Offer(1, {"cpus": 1000}, {}, ("command", "notify")))
+    first, second, third = (floor.push(type="notify") for _ in range(3))
+    assert floor.place() == [(first, worker), (second, worker)]
+    command = floor.push()
+    assert floor.place() == [(command, worker)]
+    worker.release(first)
+    assert floor.place() == [(third, worker)]
+
+
+class Floor:
+    """A queue, a roster, and tasks that come and go."""
+
+    def __init__(self) -> None:
+        node = NodeInfo(1, "head", ("scheduler",), bytes(16), 1, "test")
+        common = SchedulerContext(node, SchedulerSettings(window=10_000), Random(0), float, next_after)
+        task_cache = TaskCache(LeaderContext(Term(1, 1, 1), common))
+        self.queue = task_cache.queue
+        self.registry = WorkerRegistry()
+        self.rules = PlacementRules(task_cache, self.registry)
+        self._ids = 0
+
+    def arrive(self, node_id: int, offer: Offer) -> KnownWorker:
+        worker = self.registry.get_or_add(node_id)
+        info = NodeInfo(node_id, f"node{node_id}", ("worker",), bytes(16), 1, "test")
+        worker.on_registered(info, offer, 0.0)
+        return worker
+
+    def push(self, **options: object) -> Task:
+        self._ids += 1
+        spec = TaskSpec(options.pop("type", "command"), **options)  # type: ignore[arg-type]
+        task = Task(self._ids.to_bytes(16, "big"), spec, b"", TaskState.QUEUED, Record([]))
+        self.queue.push(task)
+        return task
+
+    def place(self, prefetch_s: float = 0.0, prefetch_max: int = 0) -> list[tuple[Task, KnownWorker]]:
+        placed: list[tuple[Task, KnownWorker]] = []
+        self.rules.review(NOW_UTC)
+        while self.registry.with_new_capacity or self.queue.fresh:
+            placed += place(self.queue, self.registry, self.rules, prefetch_s, prefetch_max)
+            self.rules.review(NOW_UTC)
+        for task, _ in placed:
+            task.state = TaskState.ASSIGNED
+        return placed
+
+    def check(self) -> None:
+        """What holds after every placement."""
+        for worker in self.registry:
+            share = worker.offer.capacity.get("cpus", 0) // max(worker.offer.slots, 1)
+            for name, amount in worker.used.items():
+                without = share if name == "cpus" else 0
+                counted = sum(task.spec.resources.get(name, without) for task in worker.assigned.values())
+                assert amount == counted, (name, worker.used)
+        for line in (*self.queue.fresh, *self.queue.stuck, *self.queue.parked.get(NO_WORKER, ())):
+            task = line.first()
+            assert task is not None
+            for worker in self.registry:
+                if worker.may_take and worker.could_start(line.scheduling_class):
+                    assert self.rules.reservations.blocks(task, worker)
+
+
+# Few kinds of everything, so that tasks and workers meet.
+NOW_UTC = 1e9
+OFFERS = st.builds(
+    Offer,
+    slots=st.integers(0, 3),
+    capacity=st.fixed_dictionaries({"cpus": st.sampled_from((3000, 0, 1000))}, optional={"gpus": st.just(2000)}),
+    labels=st.sampled_from(({}, {"zone": "a"})),
+    types=st.sampled_from((("command",), ("command", "http"), ())),
+    handlers=st.sampled_from(((), (HandlerInfo("echo", b"{}"),))),
+)
+TASKS = st.fixed_dictionaries(
+    {"type": st.sampled_from(("command", "command", "http", "echo")), "priority": st.integers(0, 2)},
+    optional={
+        "resources": st.sampled_from(({"cpus": 1500}, {"cpus": 1000, "gpus": 1000})),
+        "constraints": st.sampled_from((("zone=a",), ("zone!=a",))),
+    },
+)
+STEPS = st.lists(
+    st.one_of(
+        st.tuples(st.just("push"), TASKS, st.integers(1, 4)),
+        st.tuples(st.just("arrive"), st.integers(1, 4), OFFERS),
+        st.tuples(st.just("leave"), st.integers(1, 4)),
+        st.tuples(st.just("drain"), st.integers(1, 4), st.sampled_from((None, "upkeep"))),
+        st.tuples(st.just("release"), st.integers(0, 100)),
+        st.tuples(st.just("cancel"), st.integers(0, 100)),
+    ),
+    max_size=60,
+)
+
+
+@settings(max_examples=300)
+@given(STEPS)
+def test_nothing_is_overcommitted_and_no_task_waits_that_fits(steps: list[tuple[object, ...]]) -> None:
+    floor = Floor()
+    for node_id in (1, 2):
+        floor.arrive(node_id, Offer(node_id, {"cpus": 2000, "gpus": 1000}, {}, ("command",)))
+    waiting: list[Task] = []
+    placed: list[tuple[Task, KnownWorker]] = []
+    for step in steps:
+        match step:
+            case ("push", dict(options), int(count)):
+                waiting += [floor.push(**options) for _ in range(count)]
+            case ("arrive", int(node_id), Offer() as offer):
+                floor.arrive(node_id, offer)
+            case ("leave", int(node_id)):
+                floor.registry.get_or_add(node_id).on_disconnected(0.0, has_stopped=False)
+            case ("drain", int(node_id), reason):
+                floor.registry.get_or_add(node_id).drain(reason)  # type: ignore[arg-type]
+            case ("release", int(number)) if placed:
+                task, worker = placed.pop(number % len(placed))
+                worker.release(task)
+            case ("cancel", int(number)) if waiting:
+                floor.queue.remove(waiting.pop(number % len(waiting)))
+        before = set(waiting)
+        for task, worker in floor.place():
+            waiting.remove(task)
+            placed.append((task, worker))
+            assert worker.may_take
+            assert task.spec.type in worker.types
+            assert task.scheduling_class is not None
+            assert all(matches(constraint, worker.offer.labels) for constraint in task.scheduling_class.constraints)
+            assert len(worker.assigned) <= worker.offer.slots
+            assert all(worker.used[name] <= worker.offer.capacity[name] for name, _ in task.scheduling_class.needs)
+        floor.check()
+        # Among equals the first goes first.
+        for task in before - set(waiting):
+            assert all(
+                rank_of(task) < rank_of(other) for other in waiting if other.scheduling_class is task.scheduling_class
+            )
+    for task, worker in placed:
+        worker.release(task)
+    assert not any(amount for worker in floor.registry for amount in worker.used.values())
+
+
+def test_tasks_spread_evenly_and_to_the_lower_node_id_where_all_is_equal() -> None:
+    floor = Floor()
+    for node_id in (3, 1, 2):
+        floor.arrive(node_id, Offer(2, {"cpus": 2000}, {}, ("command",)))
+    for _ in range(5):
+        floor.push()
+    assert [worker.node_id for _, worker in floor.place()] == [1, 2, 3, 1, 2]
+
+
+def test_releasing_an_unknown_attempt_changes_nothing() -> None:
+    floor = Floor()
+    worker = floor.arrive(1, Offer(1, {"cpus": 1000}, {}, ("command",)))
+    floor.push()
+    ((task, _),) = floor.place()
+    worker.release(task)
+    worker.release(task)
+    assert worker.used == {"cpus": 0}
+
+
+def test_only_workers_that_gained_capacity_are_checked_again() -> None:
+    floor = Floor()
+    workers = [floor.arrive(number, Offer(1, {"cpus": 1000}, {}, ("command",))) for number in range(5)]
+    for _ in range(10):
+        floor.push()
+    placed = floor.place()
+    assert len(placed) == 5
+    asked: list[int] = []
+    for worker in workers:
+        worker.load_with = lambda scheduling_class, it=worker: (
+            asked.append(it.node_id) or KnownWorker.load_with(it, scheduling_class)
+        )  # type: ignore
+    workers[3].release(placed[3][0])
+    assert [worker.node_id for _, worker in floor.place()] == [3]
+    assert set(asked) == {3}
+    asked.clear()
+    floor.push()
+    assert floor.place() == []
+    assert asked == []
+
+
+def test_a_free_slot_is_not_used_if_another_resource_is_short() -> None:
+    floor = Floor()
+    floor.arrive(1, Offer(4, {"cpus": 4000, "gpus": 1000}, {}, ("command",)))
+    for _ in range(3):
+        floor.push(resources={"gpus": 1000})
+    assert len(floor.place(prefetch_s=0.05, prefetch_max=512)) == 1
+
+
+def test_load_follows_the_scarcest_resource() -> None:
+    floor = Floor()
+    big = floor.arrive(1, Offer(8, {"cpus": 8000}, {}, ("command",)))
+    floor.push(resources={"cpus": 7000})
+    assert floor.place()[0][1] is big
+    small = floor.arrive(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
+    floor.push()
+    assert floor.place()[0][1] is small, "one of eight slots is taken there, but seven of eight cpus"
+
+
+@pytest.mark.parametrize(
+    ("mean_s", "prefetch_s", "prefetch_max", "per_slot"),
+    [
+        (None, 0.05, 512, 0),
+        (PREFETCH_TASK_S_MAX * 1.01, 60.0, 512, 0),
+        (1.0, 0.05, 512, 1),
+        (0.01, 0.05, 512, 5),
+        (0.0, 0.05, 512, 512),
+        (1e-9, 0.05, 512, 512),
+        (0.01, 0.05, 3, 3),
+        (0.01, 0.0, 512, 1),
+        (0.01, 0.05, 0, 0),
+        (0.0, 0.05, 0, 0),
+    ],
+)
+def test_how_many_tasks_wait_at_a_worker(
+    mean_s: float | None, prefetch_s: float, prefetch_max: int, per_slot: int
+) -> None:
+    floor = Floor()
+    floor.arrive(1, Offer(2, {"cpus": 2000}, {}, ("command",)))
+    scheduling_class = floor.queue.class_of(TaskSpec("command"))
+    scheduling_class.mean_s = mean_s
+    for _ in range(2000):
+        floor.push()
+    assert len(floor.place(prefetch_s, prefetch_max)) == 2 + 2 * per_slot
+
+
+def test_prefetch_follows_the_scarce_resource_and_not_slots() -> None:
+    floor = Floor()
+    floor.arrive(1, Offer(64, {"cpus": 64000, "gpus": 1000}, {}, ("command",)))
+    floor.push(resources={"gpus": 1000}).scheduling_class.mean_s = 0.01  # type: ignore[union-attr]
+    for _ in range(100):
+        floor.push(resources={"gpus": 1000})
+    assert len(floor.place(prefetch_s=0.05, prefetch_max=512)) == 1 + 5
+
+
+def test_no_worker_is_given_more_than_it_can_name_in_one_message() -> None:
+    floor = Floor()
+    worker = floor.arrive(1, Offer(1000, {}, {}, ("command",)))
+    floor.queue.class_of(TaskSpec("command")).mean_s = 0.0
+    task = floor.push()
+    floor.queue.pop(next(iter(floor.queue.fresh)))
+    worker.assigned = {number.to_bytes(16, "big"): task for number in range(ATTEMPTS_MAX)}
+    assert not worker.has_room(2.0, 10_000.0)
+    assert floor.place(1.0, 10_000) == []
+
+
+def test_only_scheduling_classes_that_may_fit_are_checked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    asked: list[SchedulingClass] = []
+    could_run = KnownWorker.could_run
+
+    def counted(worker: KnownWorker, scheduling_class: SchedulingClass) -> bool:
+        asked.append(scheduling_class)
+        return could_run(worker, scheduling_class)
+
+    floor = Floor()
+    floor.arrive(1, Offer(1, {"cpus": 4000, "memory": 10_000_000}, {}, ("command",)))
+    tasks = [floor.push(resources={"memory": 1000 * number}) for number in range(1, 1001)]
+    (first,) = floor.place(prefetch_s=0.05, prefetch_max=512)
+    assert first[0] is tasks[0]
+    monkeypatch.setattr(KnownWorker, "could_run", counted)
+    assert floor.place(prefetch_s=0.05, prefetch_max=512) == []
+    assert not asked, "nobody has got more room"
+    for number in range(1, 11):
+        first[1].release(tasks[number - 1])
+        assert floor.place(prefetch_s=0.05, prefetch_max=512) == [(tasks[number], first[1])]
+    assert asked == [task.scheduling_class for task in tasks[1:11]]
+    floor.check()
+
+
+def test_shares_of_cpus_leave_every_slot_its_own() -> None:
+    floor = Floor()
+    floor.arrive(1, Offer(3, {"cpus": 4000}, {}, ("command",)))
+    for _ in range(5):
+        floor.push()
+    assert len(floor.place()) == 3
+
+
+def test_a_worker_without_cpus_to_count_still_has_its_slots() -> None:
+    floor = Floor()
+    floor.arrive(1, Offer(2, {}, {}, ("command",)))
+    for _ in range(5):
+        floor.push()
+    assert len(floor.place()) == 2
+
+
+def test_waiting_work_goes_to_idle_slots_and_no_more_than_there_are() -> None:
+    floor = Floor()
+    crowded = floor.arrive(1, Offer(1, {"cpus": 1000}, {}, ("command",)))
+    scheduling_class = floor.queue.class_of(TaskSpec("command"))
+    scheduling_class.mean_s = RECALL_TASK_S_MIN
+    tasks = [floor.push() for _ in range(5)]
+    assert len(floor.place(prefetch_s=1.0, prefetch_max=10)) == 5
+    for task in tasks:
+        task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 1, NOW_UTC))
+    tasks[0].state = TaskState.RUNNING
+    assert list(misplaced(floor.registry, floor.rules)) == []
+    floor.arrive(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
+    assert list(misplaced(floor.registry, floor.rules)) == [(crowded, tasks[-2:])]
+    tasks[-1].is_recalled = True
+    assert list(misplaced(floor.registry, floor.rules)) == [(crowded, tasks[2:4])]
+    scheduling_class.mean_s = RECALL_TASK_S_MIN / 2
+    assert list(misplaced(floor.registry, floor.rules)) == []
+    scheduling_class.mean_s = 1.0
+    floor.registry.get_or_add(2).drain("upkeep")
+    assert list(misplaced(floor.registry, floor.rules)) == []
+
+
+def test_the_worker_registry_survives_a_restart() -> None:
+    registry = WorkerRegistry()
+    registry.load_row(NodeRow(7, "seven", ("worker",), "upkeep", 5.0))
+    worker = registry.get(7)
+    assert worker is not None
+    assert (worker.name, worker.drain_reason, worker.seen_utc, worker.is_connected) == ("seven", "upkeep", 5.0, False)
+    assert len(registry) == 1
+    assert list(registry) == [worker]
+    assert not worker.may_take

@@ -1,0 +1,165 @@
+"""The handshake limiter, the address book and the refusal log: what strangers can use up, and what not."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from taskd.transport import address_book as hints_module
+from taskd.transport import handshake_limits as gate_module
+from taskd.transport import refusal_log as refusals_module
+from taskd.transport.address_book import MET_S, NAMES_MAX, AddressBook
+from taskd.transport.handshake_limits import (
+    KNOWN_BURST,
+    KNOWN_S,
+    SOURCE_BURST,
+    SOURCE_PER_S,
+    STRANGERS_BURST,
+    HandshakeLimiter,
+    source_of,
+)
+from taskd.transport.refusal_log import LOGGED_S, RefusalLog
+
+
+def admitted(handshake_limiter: HandshakeLimiter, host: str, tries: int, now: float = 0.0) -> int:
+    return sum(not handshake_limiter.admit(host, now) for _ in range(tries))
+
+
+# -- The gate ----------------------------------------------------------------------------------------------------------
+
+
+def test_one_address_has_a_budget_that_comes_back_slowly() -> None:
+    handshake_limiter = HandshakeLimiter(0.0)
+    assert admitted(handshake_limiter, "10.0.0.1", 1000) == SOURCE_BURST
+    assert handshake_limiter.admit("10.0.0.1", 0.0) == "starts too many handshakes"
+    assert admitted(handshake_limiter, "10.0.0.1", 1000, 2.0) == 2 * SOURCE_PER_S
+
+
+def test_all_unknown_addresses_share_one_budget() -> None:
+    handshake_limiter = HandshakeLimiter(0.0)
+    assert sum(admitted(handshake_limiter, f"10.0.{number}.1", 10) for number in range(200)) == STRANGERS_BURST
+    assert "unknown peers" in handshake_limiter.admit("10.1.0.1", 0.0)
+
+
+def test_a_node_that_came_before_is_kept_out_by_no_flood() -> None:
+    handshake_limiter = HandshakeLimiter(0.0)
+    assert handshake_limiter.admit("10.0.0.7", 0.0) == ""
+    handshake_limiter.on_hello("10.0.0.7", 0.0)
+    for number in range(300):
+        admitted(handshake_limiter, f"10.0.{number % 200}.1", 10)
+    assert "unknown peers" in handshake_limiter.admit("10.9.0.1", 0.0)
+    assert admitted(handshake_limiter, "10.0.0.7", 1000) == KNOWN_BURST
+    assert (
+        "unknown peers" in handshake_limiter.admit("10.0.0.7", KNOWN_S)
+        or admitted(handshake_limiter, "10.0.0.7", 1000, KNOWN_S) < KNOWN_BURST
+    )
+
+
+def test_good_hellos_cost_nothing() -> None:
+    handshake_limiter = HandshakeLimiter(0.0)
+    for _ in range(1000):
+        assert handshake_limiter.admit("10.0.0.1", 0.0) == ""
+        handshake_limiter.on_hello("10.0.0.1", 0.0)
+
+
+def test_handshakes_of_a_member_are_limited_too() -> None:
+    handshake_limiter = HandshakeLimiter(0.0)
+    greeted = 0
+    while not handshake_limiter.admit("10.0.0.1", 0.0):
+        handshake_limiter.on_hello("10.0.0.1", 0.0)
+        greeted += 1
+    assert greeted < gate_module.GREETED_BURST + SOURCE_BURST + KNOWN_BURST + 1
+
+
+def test_sources_are_forgotten_before_they_fill_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gate_module, "SOURCES_MAX", 10)
+    handshake_limiter = HandshakeLimiter(0.0)
+    for number in range(100):
+        handshake_limiter.admit(f"10.0.0.{number}", float(number))
+        handshake_limiter.on_hello(f"10.0.1.{number}", float(number))
+    assert (
+        len(handshake_limiter._stranger_budgets)
+        == len(handshake_limiter._last_seen_at)
+        == len(handshake_limiter._refund_budgets)
+        == 10
+    )
+
+
+@pytest.mark.parametrize(
+    ("host", "source"),
+    [
+        ("10.0.0.1", "10.0.0.1"),
+        ("2001:db8::1:2:3:4", "2001:db8::/64"),
+        ("fe80::1%eth0", "fe80::/64"),
+        ("head.local", "head.local"),
+    ],
+)
+def test_addresses_are_grouped_into_sources(host: str, source: str) -> None:
+    assert source_of(host) == source
+
+
+# -- Hints -------------------------------------------------------------------------------------------------------------
+
+OWN, FALSE = "a" * 32, "f" * 32
+
+
+def test_a_verified_address_comes_before_announced_addresses() -> None:
+    address_book = AddressBook()
+    address_book.add(1, OWN, ["10.0.0.1:7710"])
+    address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
+    address_book.add(1, FALSE, ["6.6.6.6:7710"])
+    address_book.add(1, OWN, ["6.6.6.7:7710"])  # In its own name.
+    assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710", "6.6.6.7:7710", "6.6.6.6:7710")
+
+
+def test_a_withdrawn_announcement_removes_only_its_own_addresses() -> None:
+    address_book = AddressBook()
+    address_book.add(1, OWN, ["10.0.0.1:7710"])
+    address_book.add(1, FALSE, ["6.6.6.6:7710"])
+    address_book.remove(1, FALSE)
+    assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710",)
+    address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
+    address_book.remove(1, OWN)  # Said in its name, perhaps by another.
+    assert address_book.addresses(1, MET_S) == ("10.0.0.1:7710",)
+    assert address_book.addresses(1, MET_S + 1) == ()
+
+
+def test_names_of_one_node_are_bounded_and_its_own_stays() -> None:
+    address_book = AddressBook()
+    address_book.add(1, OWN, ["10.0.0.1:7710"])
+    address_book.on_reached(1, OWN, "10.0.0.9:7710", 0.0)
+    for number in range(100):
+        address_book.add(1, f"{number:032x}", [f"6.6.6.{number}:1"] * 100)
+    addresses = address_book.addresses(1, 0.0)
+    assert addresses[:2] == ("10.0.0.9:7710", "10.0.0.1:7710")
+    assert len(addresses) <= 1 + NAMES_MAX
+
+
+def test_announced_nodes_evict_each_other_but_not_verified_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hints_module, "UNMET_MAX", 3)
+    address_book = AddressBook()
+    address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
+    dropped = [address_book.add(number, FALSE, ["6.6.6.6:1"]) for number in range(2, 10)]
+    assert [node_id for node_id in dropped if node_id is not None] == [2, 3, 4, 5, 6]
+    assert address_book.addresses(1, 0.0)
+    assert not address_book.addresses(2, 0.0)
+    assert address_book.addresses(9, 0.0)
+
+
+# -- The log -----------------------------------------------------------------------------------------------------------
+
+
+def test_each_source_is_logged_at_most_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(refusals_module, "LINES_MAX", 3)
+    lines: list[dict[str, Any]] = []
+    refusals = RefusalLog(lambda level, event, **fields: lines.append(fields))
+    for number in range(1000):
+        refusals.record("10.0.0.1", "10.0.0.1:99", f"reason {number}", now=number / 100)
+    assert [line["before"] for line in lines] == [0]
+    for number in range(10):
+        refusals.record(f"10.0.1.{number}", "", "", now=11.0)
+    assert len(lines) == 3
+    refusals.record("10.0.0.1", "10.0.0.1:99", "again", now=LOGGED_S)
+    assert lines[3:] == [{"address": "10.0.0.1:99", "reason": "again", "before": 999, "others": 8}]
+    assert refusals.count == 1011

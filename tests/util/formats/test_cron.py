@@ -1,0 +1,75 @@
+"""When cron patterns are due, in the nights when the clocks change."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from taskd.util.formats.cron import find_next, next_after
+
+# Local times from midnight to 06:59; + is the second time of an hour that comes twice.
+NIGHTS = {
+    # There is no 02:00 to 02:59.
+    ("Europe/Berlin", "2026-03-29"): {
+        "30 2 * * *": "03:00",
+        "0 * * * *": "00:00 01:00 03:00 04:00 05:00 06:00",
+        "*/30 1-2 * * *": "01:00 01:30 03:00",
+        "0 */3 * * *": "00:00 03:00 06:00",
+        "15 6 * * sun": "06:15",
+    },
+    # 02:00 to 02:59 comes twice.
+    ("Europe/Berlin", "2026-10-25"): {
+        "30 2 * * *": "02:30",
+        "0 * * * *": "00:00 01:00 02:00 02:00+ 03:00 04:00 05:00 06:00",
+        "*/30 1-2 * * *": "01:00 01:30 02:00 02:30",
+        "0 */3 * * *": "00:00 03:00 06:00",
+        "15 6 * * sun": "06:15",
+    },
+    ("America/New_York", "2026-03-08"): {
+        "30 2 * * *": "03:00",
+        "0 * * * *": "00:00 01:00 03:00 04:00 05:00 06:00",
+        "*/30 1-2 * * *": "01:00 01:30 03:00",
+        "0 */3 * * *": "00:00 03:00 06:00",
+        "15 6 * * sun": "06:15",
+    },
+    # 01:00 to 01:59 comes twice.
+    ("America/New_York", "2026-11-01"): {
+        "30 2 * * *": "02:30",
+        "0 * * * *": "00:00 01:00 01:00+ 02:00 03:00 04:00 05:00 06:00",
+        "*/30 1-2 * * *": "01:00 01:30 02:00 02:30",
+        "0 */3 * * *": "00:00 03:00 06:00",
+        "15 6 * * sun": "06:15",
+    },
+}
+
+
+@pytest.mark.parametrize(("zone", "day"), NIGHTS)
+def test_typical_lines_run_rightly_when_the_clocks_change(zone: str, day: str) -> None:
+    midnight, end = (
+        datetime.fromisoformat(f"{day} {time}").replace(tzinfo=ZoneInfo(zone)) for time in ("00:00", "07:00")
+    )
+
+    def times(pattern: str) -> str:
+        found, moment_utc = [], midnight.timestamp() - 1
+        while (due_utc := next_after(pattern, zone, moment_utc)) is not None and due_utc < end.timestamp():
+            at, moment_utc = datetime.fromtimestamp(due_utc, ZoneInfo(zone)), due_utc
+            found.append(f"{at:%H:%M}{'+' * at.fold}")
+        return " ".join(found)
+
+    assert {pattern: times(pattern) for pattern in NIGHTS[zone, day]} == NIGHTS[zone, day]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "zone", "advice"),
+    [
+        ("0 0 30 2 *", "UTC", "Example"), ("61 2 * * *", "UTC", "Example"), ("@daily", "UTC", "write '0 0 . . .'"),
+        ("30", "UTC", "in quotes"), ("0 30 2 * * *", "UTC", "seconds"), ("0 0 * * *", "../zones", "Example"),
+        ("0 0 * * *", "berlin", "Europe/Berlin?"), ("0 0 * * *", "america/new york", "America/New_York?"),
+    ],
+)  # fmt: skip
+def test_a_pattern_that_never_matches_is_refused(pattern: str, zone: str, advice: str) -> None:
+    with pytest.raises(ValueError, match=advice):
+        find_next(pattern, zone, 0.0)
+    assert next_after(pattern, zone, 0.0) is None

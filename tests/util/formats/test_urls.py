@@ -1,0 +1,22 @@
+"""What is left of a URL in a variable of a conda environment."""
+
+from __future__ import annotations
+
+import pytest
+
+from taskd.util.formats.urls import without_login
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("https://ann:secret@host/t/secret/channel?key=secret", "https://host/channel"),
+        ("export DB='postgresql://lab:se@cret@db:5432/x?ssl=1'", "export DB='postgresql://lab@db:5432/x?ssl=1'"),
+        ("redis://:secret@one,redis://:secret@two", "redis://@one,redis://@two"),
+        ("jdbc:postgresql://db/x?password=secret&ssl=1", "jdbc:postgresql://db/x?password=&ssl=1"),
+        ("ssh://git@host:22/t/repo@main", "ssh://git@host:22/t/repo@main"),
+        ("docker://ubuntu:24.04@sha256:0a", "docker://ubuntu:24.04@sha256:0a"),
+    ],
+)
+def test_no_url_keeps_its_password(text: str, expected: str) -> None:
+    assert without_login(text) == expected

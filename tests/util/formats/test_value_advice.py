@@ -1,0 +1,72 @@
+"""What the error about a value advises is accepted, and gives the value that was meant."""
+
+from __future__ import annotations
+
+import json
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from taskd.client.grid import Grid
+from taskd.util.formats.cron import find_next
+from taskd.util.formats.json_form import to_json
+from taskd.util.formats.notify_address import service_of
+from tests.support.advice import Remedy
+
+# Expressions of Python, whose values are sent as JSON.
+REMEDIES = {
+    "a file name that is not Unicode": Remedy(r"'\udcff'", r"with (\S+)\(\)", r"ADVICE('\udcff')", ["/w=="]),
+    "equal keys": Remedy("{1: 0, '1': 0}", "rename one", "{1: 0, 'one': 0}", [{"1": 0, "one": 0}]),
+    "not a number": Remedy("[float('nan')]", r"use (\w+) or text", "[ADVICE, 'nan']", [[None, "nan"]]),
+    "a tuple as a key": Remedy(
+        "{(1, 2): 0}", "text or a number as the key", "{'1,2': 0, 1.5: 0}", [{"1,2": 0, "1.5": 0}]
+    ),
+    "a class": Remedy("dict", "an instance of it, or its name", "[dict(), dict.__name__]", [[{}, "dict"]]),
+    "dates of NumPy": Remedy(
+        "numpy.array([0], 'M8[D]')", "with (.*)", "numpy.array([0], 'M8[D]')ADVICE", [["1970-01-01"]]
+    ),
+    "a table": Remedy("table", "with (.*)", "tableADVICE", [{"a": 1}]),
+    "an iterator": Remedy("iter('ab')", r"with (\w+)", "ADVICE(iter('ab'))", [["a", "b"]]),
+    "any other object": Remedy("2j", "convert it to a dict, a list, text", "str(2j)", ["2j"]),
+    "three fields of cron": Remedy(
+        "find_next('1 2 3', 'UTC', 0)", "Example: (.*) is 02:30", "find_next(ADVICE, 'UTC', 0)", [2.5 * 3600]
+    ),
+    "a day that never comes": Remedy(
+        "find_next('0 0 31 2 *', 'UTC', 0)", "Example: (.*) is 02:30", "find_next(ADVICE, 'UTC', 0)", [2.5 * 3600]
+    ),
+    "a user name with an at sign": Remedy(
+        "service_of('json://a@b:c@host')", r"write (\S+) for @", "service_of('json://aADVICEb:c@host').user", ["a@b"]
+    ),
+    "the query of a webhook": Remedy(
+        "service_of('json://host/?token=SECRET')",
+        "as in (.*)",
+        "service_of('json://host/ADVICE').params",
+        [{"token": "SECRET"}],
+    ),
+    "a large grid": Remedy(
+        "Grid(['a=1-2000', 'b=1-1000'])",
+        "at most 1,000,000: split it into several",
+        "[Grid([half, 'b=1-1000']).count for half in ('a=1-1000', 'a=1001-2000')]",
+        [[1_000_000] * 2],
+    ),
+    "a name in a grid": Remedy(
+        "Grid(['1st-rate=1'])", "letters, digits, _ and dots", "Grid(['a.rate_1=1']).names", [["a.rate_1"]]
+    ),
+}
+
+
+def sent(expression: str) -> object:
+    import numpy as np
+
+    names = {"os": os, "numpy": np, "Grid": Grid, "find_next": find_next, "service_of": service_of}
+    table = SimpleNamespace(to_dict=lambda: {"a": 1})
+    return json.loads(to_json(eval(expression, {**names, "table": table}), "params"))
+
+
+@pytest.mark.parametrize("name", REMEDIES)
+def test_the_advice_works(name: str) -> None:
+    remedy = REMEDIES[name]
+    with pytest.raises((TypeError, ValueError)) as refusal:
+        sent(remedy.refused)
+    assert [sent(expression) for expression in remedy.inputs_after(str(refusal.value))] == remedy.values

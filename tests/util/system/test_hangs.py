@@ -1,0 +1,47 @@
+"""Which processes count as hung."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+import pytest
+
+from taskd.util.system import hangs
+from taskd.util.system.hangs import HangDetector
+from tests.support.stage import until
+
+pytestmark = pytest.mark.usefixtures("quick_hangs")
+
+
+@contextmanager
+def running(script: str) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen(["sh", "-c", script]) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("script", ["while :; do :; done", "while :; do sleep 0.1; done"], ids=["computes", "is slow"])
+async def test_a_process_that_owes_an_answer_hangs_only_when_it_stops_running(script: str) -> None:
+    hung = asyncio.Event()
+    with running(script) as process, closing(HangDetector(lambda: 1, hung.set, process.pid)) as detector:
+        await until(lambda: hung.is_set() or detector.waited_s > 1.2 * hangs.HUNG_S)
+        assert not hung.is_set()
+        process.send_signal(signal.SIGSTOP)
+        await until(hung.is_set)
+
+
+async def test_the_time_in_which_the_watching_process_is_suspended_does_not_count() -> None:
+    hung = asyncio.Event()
+    with closing(HangDetector(lambda: 1, hung.set)) as detector:
+        await until(lambda: detector.waited_s > 0)
+        before_s = detector.waited_s
+        time.sleep(hangs.HUNG_S)  # noqa: ASYNC251  # This is the suspension.
+        await until(lambda: detector.waited_s > before_s)
+        assert not hung.is_set()

@@ -1,0 +1,36 @@
+"""Calls that touch a disk that hangs."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+from taskd.errors import DiskHangs
+from taskd.util.system import named_path
+from taskd.util.system.named_path import NamedPath
+
+
+async def test_a_call_that_hangs_is_a_problem_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = NamedPath("/nfs/secrets", "no task starts")
+    recovered = asyncio.Event()
+    disk.on_recovered = recovered.set
+    started = threading.Event()
+    answers = threading.Event()
+    skipped: list[None] = []
+
+    first = asyncio.create_task(disk.run(lambda: (started.set(), answers.wait())))
+    await asyncio.to_thread(started.wait)
+    with monkeypatch.context() as patch:
+        patch.setattr(named_path, "HANGS_S", 0.01)
+        with pytest.raises(DiskHangs, match="no task starts, because the disk of /nfs/secrets does not answer"):
+            await disk.run(lambda: skipped.append(None))
+    assert [problem.kind for problem in disk.problems()] == ["disk"]
+
+    answers.set()
+    await asyncio.gather(first, recovered.wait())
+    assert disk.problems() == []
+    with pytest.raises(ZeroDivisionError):
+        await disk.run(lambda: 1 / 0)
+    assert skipped == [], "a call whose caller has given up is not made later"

@@ -1,0 +1,21 @@
+"""A refusal of the service's socket names the one command that helps."""
+
+from __future__ import annotations
+
+import grp
+import pwd
+
+import pytest
+
+from taskd.util.system import socket_group
+
+
+@pytest.mark.parametrize(
+    ("user", "command"),
+    [("bert", "`sudo gpasswd -a bert taskd`"), ("anna", "newgrp taskd"), ("taskd-task", "systemctl restart")],
+)
+def test_the_advice_fits_the_user(monkeypatch: pytest.MonkeyPatch, user: str, command: str) -> None:
+    monkeypatch.setattr(pwd, "getpwuid", lambda uid: pwd.struct_passwd((user, "x", uid, uid, "", "/", "/bin/sh")))
+    monkeypatch.setattr(grp, "getgrnam", lambda name: grp.struct_group((name, "x", 9, ["anna", "taskd-forward"])))
+    assert command in socket_group.advice_for(1000)
+    assert socket_group.members() == ["anna"]

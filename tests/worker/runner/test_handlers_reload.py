@@ -1,0 +1,80 @@
+"""What a reload has found stays true, in whatever order the handler processes get ready."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from taskd.client.handler.declaration import LoadProblem
+from taskd.protocol.messages import HandlerInfo
+from taskd.worker.runner.handlers.messages import Ready, Setup
+from taskd.worker.runner.handlers.process_manager import ProcessManager
+
+SETUP = Setup(("app",), (), (), calls_max=0, memory_bytes_max=0, start_share_max=1.0)
+GOOD = Ready((HandlerInfo("send", b"{}"),), (), pid=1)
+EMPTY = Ready((), (), pid=1)
+BROKEN = Ready((), (LoadProblem("app", "SyntaxError"),), pid=1, has_failed_steps=True)
+
+
+class ScriptedChild:
+    """A handler process that gets ready when the test says so."""
+
+    def __init__(self, setup: Setup) -> None:
+        self.setup = setup
+        self.started_at = time.monotonic()
+        self.page = SimpleNamespace(step="")
+        self.is_ready = self.is_leaving = self.has_started_well = self.wants_recycling = False
+
+    @property
+    def takes_calls(self) -> bool:
+        return self.is_ready and not self.is_leaving
+
+    def leave(self) -> None:
+        self.is_leaving = True
+
+
+def make_ready(manager: ProcessManager, child: Any, ready: Ready) -> None:
+    child.is_ready = True
+    manager.on_ready(child, ready)
+
+
+async def reload(manager: ProcessManager, ready: Ready) -> bool:
+    reloading = asyncio.create_task(manager.reload(SETUP, 60.0))
+    await asyncio.sleep(0)
+    make_ready(manager, manager.children[-1], ready)
+    return await reloading
+
+
+async def manager_with_starting_process() -> tuple[ProcessManager, Any, Any]:
+    """The manager, its process that takes calls, and one that is still importing the modules."""
+    start_child: Any = ScriptedChild
+    manager = ProcessManager(start_child, SETUP, count=2)
+    assert await reload(manager, GOOD)
+    running, starting = manager.children
+    return manager, running, starting
+
+
+@pytest.mark.parametrize("found", [EMPTY, BROKEN], ids=["empty", "broken"])
+@pytest.mark.parametrize("older", [GOOD, EMPTY, BROKEN], ids=["good", "empty", "broken"])
+async def test_a_process_from_before_a_reload_does_not_change_why_the_reload_failed(found: Ready, older: Ready) -> None:
+    manager, running, starting = await manager_with_starting_process()
+    assert not await reload(manager, found)
+    reasons = manager.broken_code
+    running.leave()
+    make_ready(manager, starting, older)
+    assert manager.broken_code == reasons
+
+
+@pytest.mark.parametrize("found", [EMPTY, BROKEN], ids=["empty", "broken"])
+async def test_a_later_process_gives_the_same_reason_for_the_same_code(found: Ready) -> None:
+    manager, _, _ = await manager_with_starting_process()
+    assert not await reload(manager, found)
+    reasons = manager.broken_code
+    manager.keep_at_least(3)
+    make_ready(manager, manager.children[-1], found)
+    assert manager.children[-1].is_leaving
+    assert manager.broken_code == reasons

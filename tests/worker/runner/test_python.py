@@ -1,0 +1,213 @@
+"""Functions of clients in processes that are kept: who shares one, and how calls end."""
+
+from __future__ import annotations
+
+import ast
+import os
+import pickle
+import signal
+import sys
+import uuid
+from base64 import b64decode
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import pytest_asyncio
+
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import Outcome, SubmitDir, TaskSpec
+from taskd.protocol.messages import AttemptKey
+from taskd.worker.runner import python
+from taskd.worker.runner.base import WorkerContext
+from taskd.worker.runner.python import PROGRAM, PythonRunner
+from taskd.worker.supervisor import process_tree
+from taskd.worker.supervisor.shim.ending import LEFTOVERS_S
+from tests.support.function_tasks import work
+from tests.support.stage import USER, Audience, End, is_there, needs_root, new_key, supervisor_client, until
+
+PYTHON = "/usr/bin/python3"  # Every user may run it.
+OTHER_PYTHONS = Path.home() / ".pyenv/versions"
+
+
+class PythonStage(Audience):
+    """A worker with two slots. Tests send `eval`, and Python as text."""
+
+    def __init__(self, directory: Path, user: str) -> None:
+        super().__init__()
+        place = WorkerContext(directory, "/run/taskd/taskd.sock", uuid.uuid4().hex)
+        self.supervisor = supervisor_client(place, user)
+        self.kind = PythonRunner(place, self.on_progress, self.supervisor, ("/nowhere", "key"), 2, "/nowhere")
+
+    def start(
+        self, *calls: str, params: dict[str, str] | None = None, initializer: str = "", **spec: Any
+    ) -> AttemptKey:
+        """Start a task that evaluates these texts."""
+        given = {"python": PYTHON, "work": work(*calls, initializer=initializer)}
+        begin = Begin(new_key(), TaskSpec(type="python", params=msgspec.json.encode(given | (params or {})), **spec))
+        self.kind.start([begin])
+        return begin.key
+
+    async def end(self, *calls: str, **options: Any) -> End:
+        return await self.end_of(self.start(*calls, **options))
+
+    async def values(self, *calls: str, **options: Any) -> list[Any]:
+        """What these calls return."""
+        end = await self.end(*calls, **options)
+        assert end.outcome is Outcome.OK, end.report
+        return [value for _, value in outcomes(end)]
+
+    async def pid(self, **options: Any) -> int:
+        """The process that such a task has."""
+        [pid] = await self.values("__import__('os').getpid()", **options)
+        return int(pid)
+
+
+def outcomes(end: End) -> list[tuple[bool, Any]]:
+    """For each call: whether it has returned, and its value or the description of its error."""
+    calls = pickle.loads(b64decode(msgspec.json.decode(end.report.result)["calls"]))
+    return [(True, pickle.loads(ending)) if isinstance(ending, bytes) else (False, ending) for ending, _ in calls]
+
+
+@pytest_asyncio.fixture(params=["", pytest.param(USER, marks=needs_root)], ids=["self", USER])
+async def stage(request: pytest.FixtureRequest, directory: Path) -> AsyncIterator[PythonStage]:
+    stage = PythonStage(directory, request.param)
+    await stage.supervisor.open()
+    yield stage
+    await stage.kind.close()
+    await stage.supervisor.close()
+
+
+@pytest.mark.asyncio
+@pytest.mark.usefixtures("quick_hangs")
+async def test_a_process_that_takes_no_call_is_replaced_and_a_busy_one_is_not(stage: PythonStage) -> None:
+    pid = await stage.pid()
+    await stage.values("__import__('ctypes').PyDLL(None).sleep(2)")  # This call holds the interpreter lock.
+    os.kill(pid, signal.SIGSTOP)
+    assert (await stage.end("1")).outcome is Outcome.PREEMPTED
+    assert await stage.pid() != pid
+
+
+@pytest.mark.asyncio
+async def test_a_failed_call_leaves_the_others_their_values(stage: PythonStage) -> None:
+    end = await stage.end("6 * 7", "print('half') or 1 / 0", "(lambda: 0)", "'last'")
+    assert (end.outcome, end.error.type, end.stdout) == (Outcome.EXCEPTION, "ZeroDivisionError", "half\n")
+    (_, first), (_, divided), (is_sendable, unsendable), (_, last) = outcomes(end)
+    exception, kind, message, traceback = divided
+    assert (first, last, is_sendable) == (42, "last", False)
+    assert "lambda" in unsendable[2]
+    assert isinstance(pickle.loads(exception), ZeroDivisionError)
+    assert (kind, message) == ("ZeroDivisionError", "division by zero")
+    assert 'File "<string>"' in traceback
+
+    end = await stage.end("__import__('no_such.module')")
+    [(_, (exception, *_))] = outcomes(end)
+    for message in (end.error.message, str(pickle.loads(exception))):
+        assert f"no_such is not installed for {PYTHON} on {os.uname().nodename}" in message
+
+
+@pytest.mark.asyncio
+async def test_only_tasks_of_one_kind_share_a_process(stage: PythonStage, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = await stage.pid(owner="ana")
+    assert await stage.pid(owner="ana", timeout_s=9.0) == first
+    others: list[dict[str, Any]] = [
+        {"owner": "ben"}, {"env": {"A": "1"}}, {"secrets": {"A": "2"}}, {"cwd": "/"},
+        {"resources": {"memory": 1 << 40}}, {"params": {"executor": "another"}},
+    ]  # fmt: skip
+    seen = {first}
+    for other in others:
+        pid = await stage.pid(**{"owner": "ana", **other})
+        assert pid not in seen, other
+        seen.add(pid)
+    await until(lambda: sum(map(is_there, seen)) == 2)  # As many as slots: the others had to make room.
+
+    monkeypatch.setattr(python, "IDLE_S", 0.0)
+    last = await stage.pid()
+    await until(lambda: not is_there(last))
+
+
+@pytest.mark.asyncio
+async def test_a_function_gets_a_copy_of_the_results_of_earlier_tasks(stage: PythonStage, directory: Path) -> None:
+    (original := directory / "results").write_text("one\n")
+    params = {"python": PYTHON, "work": work("(path := __import__('os').environ['TASKD_INPUTS'], open(path).read())")}
+    spec = TaskSpec("python", params=msgspec.json.encode(params), env={"TASKD_INPUTS": str(original)})
+    descriptor = os.open(original, os.O_RDONLY)
+    stage.kind.start_with_files(begin := Begin(new_key(), spec), [descriptor])
+    os.close(descriptor)
+    [(_, (path, text))] = outcomes(await stage.end_of(begin.key))
+    assert (path != str(original), text) == (True, "one\n")
+
+
+@pytest.mark.asyncio
+async def test_functions_run_in_the_submit_directory(stage: PythonStage, directory: Path) -> None:
+    here = SubmitDir(str(directory), os.stat(directory).st_ino)
+    for owner, is_here in ((stage.supervisor.user, True), ("ben", False)):  # Ben may not be allowed to write there.
+        [found] = await stage.values("__import__('os').getcwd()", submit_dir=here, owner=owner)
+        assert (found == str(directory)) is is_here
+
+
+@pytest.mark.asyncio
+async def test_a_dying_process_ends_only_one_task(stage: PythonStage) -> None:
+    script = "[print('running', flush=True), __import__('time').sleep(99)]"
+    slow, other = stage.start(script), stage.start(script)
+    await stage.start_of(slow)
+    await stage.start_of(other)
+    stage.kind.terminate(slow)
+    end = await stage.end_of(slow)
+    assert (end.outcome, end.report.signal) == (Outcome.SIGNAL, 15)
+    assert other not in stage.ended
+    stage.kind.kill(other)
+    assert (await stage.end_of(other)).report.signal == 9
+
+    end = await stage.end("__import__('os')._exit(3)")
+    assert (end.outcome, end.error.type, end.report.result) == (Outcome.EXIT_NONZERO, "ProcessEnded", b"")
+    end = await stage.end("1", params={"python": "/no/python"})
+    assert end.outcome is Outcome.SPAWN_FAILED
+    assert "/no/python" in end.error.message
+
+
+@pytest.mark.asyncio
+async def test_an_initializer_runs_once_in_each_process(stage: PythonStage) -> None:
+    start = "import sys; sys.started = getattr(sys, 'started', 0) + 1"
+    for _ in range(2):
+        assert await stage.values("__import__('sys').started", initializer=start) == [1]
+    end = await stage.end("1", params={"executor": "another"}, initializer="1 / 0")
+    assert (end.error.type, end.report.result) == ("InitializerFailed", b"")
+    assert "division by zero" in end.error.message
+
+
+def test_the_program_needs_only_an_old_python() -> None:
+    tree = ast.parse(PROGRAM.read_text(), feature_version=(3, 9))
+    names = {it.names[0].name for it in ast.walk(tree) if isinstance(it, ast.Import)}
+    names |= {str(it.module) for it in ast.walk(tree) if isinstance(it, ast.ImportFrom)}
+    assert {name.partition(".")[0] for name in names} - {"cloudpickle"} <= sys.stdlib_module_names
+
+
+@pytest.mark.asyncio
+async def test_other_versions_of_python(stage: PythonStage) -> None:
+    found = [str(path) for path in OTHER_PYTHONS.glob("3.*/bin/python3") if int(path.parts[-3].split(".")[1]) >= 9]
+    if not found or stage.supervisor.is_for_others:
+        pytest.skip("there is no other Python")
+    for path in found:
+        assert await stage.values("__import__('sys').version_info[:2]", params={"python": path})
+
+
+async def test_a_function_that_returns_after_terminate_has_not_succeeded(stage: PythonStage) -> None:
+    pid = await stage.pid()
+    await stage.values("(signal := __import__('signal')).pthread_sigmask(signal.SIG_BLOCK, {15}) and None")
+    key = stage.start("__import__('signal').sigwait({15}) and None")
+    stage.kind.terminate(key)
+    assert (await stage.end_of(key)).outcome is Outcome.PREEMPTED
+    assert await stage.pid() != pid
+
+
+@pytest.mark.slow
+async def test_a_program_that_a_function_has_started_gets_the_whole_grace_period(stage: PythonStage) -> None:
+    pid = await stage.pid(grace_s=1000)
+    script = f"trap 'sleep {LEFTOVERS_S + 1}; echo saved; exit' TERM; sleep 1000 & wait"
+    key = stage.start(f"__import__('subprocess').run({script!r}, shell=True)", grace_s=1000)
+    await until(lambda: "sleep" in map(process_tree.name_of, process_tree.descendants(pid)))
+    stage.kind.terminate(key)
+    assert (await stage.end_of(key)).stdout == "saved\n"

@@ -1,0 +1,129 @@
+"""The runner, which passes each type of task to its own executor."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, Condition, HttpCall, Outcome, Report, TaskSpec, error_info
+from taskd.protocol.messages import AttemptKey
+from taskd.worker.runner.base import PATH_DEFAULT, EndBuffer, WorkerContext, base_environment, ended
+from taskd.worker.runner.output.output import Output
+from taskd.worker.runner.runner import Runner
+from taskd.worker.supervisor.shim.task_files import AttemptDirectory
+from tests.support.stage import new_key, own_children, supervisor_client
+
+
+class Witness:
+    """A kind that writes down what it is asked to do."""
+
+    def __init__(self, name: str, diary: list[str], fails: bool = False) -> None:
+        self.name = name
+        self.diary = diary
+        self.fails = fails
+
+    async def open(self) -> None:
+        if self.fails:
+            raise OSError("not here")
+        self.diary.append(f"{self.name} open")
+
+    def start(self, begins: list[Begin]) -> None:
+        self.diary.append(f"{self.name} start {' '.join(begin.spec.type for begin in begins)}")
+
+    def terminate(self, key: AttemptKey) -> None:
+        self.diary.append(f"{self.name} terminate")
+
+    def kill(self, key: AttemptKey) -> None:
+        self.diary.append(f"{self.name} kill")
+
+    async def close(self) -> None:
+        self.diary.append(f"{self.name} close")
+
+
+def _runner(directory: Path, diary: list[str], fails: str = "") -> Runner:
+    kinds: dict[str, Any] = {
+        name: Witness(name, diary, name == fails) for name in ("command", "http", "python", "handlers", "inputs")
+    }
+    supervisor = supervisor_client(WorkerContext(directory, "", uuid.uuid4().hex))
+    return Runner(Output(directory), supervisor, **kinds, on_progress=lambda *_: None)
+
+
+async def test_each_task_type_goes_to_its_runner(tmp_path: Path) -> None:
+    diary: list[str] = []
+    runner = _runner(tmp_path, diary)
+    await runner.open()
+    begins = [Begin(new_key(), TaskSpec(type)) for type in ("resize", "command", "count", "command")]
+    begins += [Begin(new_key(), TaskSpec("http", http=HttpCall("http://a"))), Begin(new_key(), TaskSpec("python"))]
+    begins.append(Begin(new_key(), TaskSpec("command", after=(Condition(bytes(16)),))))
+    runner.start(begins)
+    runner.terminate(begins[0].key)
+    runner.kill(begins[0].key)
+    await runner.close()
+    assert diary == [
+        "command open", "http open", "python open", "handlers open", "inputs open",
+        "inputs start command", "handlers start resize count", "command start command command", "http start http",
+        "python start python",
+        "command terminate", "http terminate", "python terminate", "handlers terminate", "inputs terminate",
+        "command kill", "http kill", "python kill", "handlers kill", "inputs kill",
+        "inputs close", "handlers close", "python close", "http close", "command close",
+    ]  # fmt: skip
+
+
+async def test_a_failed_open_leaves_nothing_open(tmp_path: Path) -> None:
+    diary: list[str] = []
+    before, children = set(os.listdir("/proc/self/fd")), own_children()
+    with pytest.raises(OSError, match="not here"):
+        await _runner(tmp_path, diary, fails="handlers").open()
+    assert diary == ["command open", "http open", "python open", "python close", "http close", "command close"]
+    assert set(os.listdir("/proc/self/fd")) == before
+    assert own_children() == children
+
+
+async def test_ends_of_one_loop_turn_are_reported_together() -> None:
+    told: list[int] = []
+    ends = EndBuffer(lambda _, ended: told.append(len(ended)))
+    for _ in range(3):
+        ends.add(ended(new_key(), Outcome.OK, Report()))
+    assert told == []
+    await asyncio.sleep(0)
+    assert told == [3]
+
+
+def test_errors_are_cut_to_their_bounds() -> None:
+    info = error_info("E" * 1000, "m" * 100_000, "old" + "t" * 100_000 + "new")
+    assert len(info.type) == 255
+    assert len(info.message) == len(info.traceback) == ERROR_TEXT_CHARS_MAX
+    assert info.traceback.endswith("new")
+
+
+def test_only_listed_variables_are_inherited_and_none_that_change_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("SITE_PROXY", "SITE_CA", "OTHER", "LD_PRELOAD", "PYTHONPATH", "TASKD_X", "BASH_ENV", "NOTIFY_SOCKET"):
+        monkeypatch.setenv(name, "" if name == "LD_PRELOAD" else "inherited")
+    monkeypatch.delenv("PATH")
+    environment = base_environment(("SITE_*", "LD_*", "PYTHON*", "TASKD_*", "BASH_ENV", "NOT*"))
+    assert environment == {"SITE_PROXY": "inherited", "SITE_CA": "inherited", "PATH": PATH_DEFAULT}
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("0.1 epoch 1\n0.4 epoch 3\n", "40% epoch 3"),
+        ("3/10", "30%"),
+        ("10%\r40%\r", "40%"),
+        ("17 files done", "17 files done"),
+        ("nan 1/0 \t\0", "nan 1/0 \0"),
+        ("1/0", "1/0"),
+        ("x" * 1_000_000 + "\n0.5 " + "é" * 1000, "50% " + "é" * 200),
+    ],
+)
+def test_the_last_line_of_the_progress_file_counts(tmp_path: Path, text: str, line: str) -> None:
+    (tmp_path / "progress").write_text(text)
+    found = AttemptDirectory(str(tmp_path)).read_progress()
+    assert found is not None
+    assert found.line == line

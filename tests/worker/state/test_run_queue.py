@@ -1,0 +1,38 @@
+"""The run queue of a worker: which attempts fit next to the running ones."""
+
+from __future__ import annotations
+
+from taskd.core.tasks.spec import TaskSpec
+from taskd.protocol import messages as msg
+from taskd.worker.state.run_queue import RunQueue
+
+
+def key(number: int) -> msg.AttemptKey:
+    return msg.AttemptKey(number.to_bytes(16), 1, msg.Term(1, 1, 1), 1)
+
+
+def test_a_slot_takes_about_ten_milliseconds_of_short_calls() -> None:
+    room = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, (), (msg.HandlerInfo("echo", b"{}"),)))
+    for mean_s, count in ((0.00001, 256), (0.0001, 85), (0.001, 9), (0.0049, 2), (0.006, 1)):  # s, calls
+        for _ in range(100):
+            room.record_duration("echo", mean_s)
+        for number in range(300):
+            room.add(key(number), TaskSpec("echo"))
+        begins = room.take_fitting(0)
+        assert len(begins) == count
+        for _, _, place in begins:
+            room.release(place)
+        for waiting in list(room):
+            room.discard(waiting)
+
+
+def test_two_notify_tasks_run_beyond_the_slots() -> None:
+    room = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, ("command", "notify")))
+    for number, type in enumerate(("command", "command", "notify", "notify", "notify")):
+        room.add(key(number), TaskSpec(type))
+    running = {started: allocation for started, _, allocation in room.take_fitting(0)}
+    assert list(running) == [key(0), key(2), key(3)]
+    room.release(running[key(0)])
+    assert [started for started, _, _ in room.take_fitting(2)] == [key(1)]
+    room.release(running[key(2)])
+    assert [started for started, _, _ in room.take_fitting(2)] == [key(4)]

@@ -1,0 +1,83 @@
+"""A tree of plain files that behaves like the kernel's control groups, and a supervisor that uses such a tree."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from taskd.worker.supervisor import main as supervisor
+from taskd.worker.supervisor.cgroups import CONTROLLERS, Cgroups, delegated
+
+ROOT_VARIABLE = "FAKE_CGROUP_ROOT"
+FILES = {
+    "cgroup.type": "domain\n",
+    "cgroup.procs": "",
+    "cgroup.controllers": "cpuset cpu io memory pids\n",
+    "cgroup.subtree_control": "",
+    "cgroup.events": "populated 0\nfrozen 0\n",
+    "cgroup.kill": "",
+    "cpu.stat": "usage_usec 2500000\nuser_usec 2000000\n",
+    "cpu.max": "max 100000\n",
+    "cpu.weight": "",
+    "memory.events": "low 0\noom 0\noom_kill 0\n",
+    "memory.max": "",
+    "memory.oom.group": "",
+    "memory.swap.max": "",
+    "pids.max": "",
+}
+
+
+class Kernel:
+    """Fills in a new group's files when its directory is made, and removes them with it."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.membership = root.parent / "membership"
+        self.removed = root.parent / "removed"
+        self._mkdir, self._rmdir = os.mkdir, os.rmdir
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """In this block, this process makes and removes all directories through this kernel."""
+        os.mkdir, os.rmdir = self.mkdir, self.rmdir  # type: ignore[assignment]
+        try:
+            yield
+        finally:
+            os.mkdir, os.rmdir = self._mkdir, self._rmdir
+
+    def mkdir(self, path: str | Path, mode: int = 0o777) -> None:
+        self._mkdir(path, mode)
+        if Path(path).is_relative_to(self.root):
+            for name, text in FILES.items():
+                Path(path, name).write_text(text)
+
+    def rmdir(self, path: str | Path, *, dir_fd: int | None = None) -> None:
+        if Path(path).is_relative_to(self.root):
+            shutil.move(path, self.removed / Path(path).name)
+        else:
+            self._rmdir(path, dir_fd=dir_fd)
+
+    def last(self, name: str, file: str) -> str:
+        """What was in a file of a group that is removed."""
+        return (self.removed / name / file).read_text().strip()
+
+    def group(self, path: str) -> Path:
+        """A group that is there, with this process in it."""
+        os.makedirs(self.root / path, exist_ok=True)
+        (self.root / path / "cgroup.procs").write_text(f"{os.getpid()}\n")
+        self.membership.write_text(f"12:pids:/x\n0::/{path}\n")
+        return self.root / path
+
+    def delegated(self) -> Cgroups | str:
+        return delegated(self.root, self.membership)
+
+
+def main(arguments: list[str]) -> None:
+    """The program `supervisor`, with the control groups of the tree that ROOT_VARIABLE names."""
+    kernel = Kernel(Path(os.environ[ROOT_VARIABLE]))
+    vars(supervisor)["delegated"] = lambda: Cgroups(kernel.root, frozenset(CONTROLLERS))
+    with kernel.installed():
+        supervisor.main(arguments)

@@ -1,0 +1,34 @@
+"""Shims share the directories of the cache, and must notice one that a crash has left half filled."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from taskd.util.system import linux
+from taskd.worker.supervisor.shim.cached_directory import abandoned_marks, distrust, filling, locked, try_lock
+
+
+def test_only_a_filling_that_was_interrupted_or_has_failed_is_distrusted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(linux, "sync_file_system", lambda _: None)  # It takes long on a busy machine.
+    downloads = tmp_path / "downloads"
+    downloads.mkdir()
+    with filling(str(downloads)):
+        assert not abandoned_marks(str(downloads))
+        after_power_cut = shutil.copytree(downloads, tmp_path / "copy")  # has the same files, but no locks
+    assert abandoned_marks(str(after_power_cut))
+    assert not abandoned_marks(str(downloads))
+    distrust(str(downloads))
+    assert abandoned_marks(str(downloads))
+
+
+def test_a_shim_waits_until_another_has_unlocked_the_directory(tmp_path: Path) -> None:
+    with ExitStack() as other_shim:
+        other_shim.enter_context(locked(str(tmp_path), wait=pytest.fail))
+        with locked(str(tmp_path), wait=other_shim.close):
+            assert try_lock(str(tmp_path)) is None

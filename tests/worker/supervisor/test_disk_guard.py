@@ -1,0 +1,72 @@
+"""Which task has to end because it fills the disk. That it is ended is tested on a full disk (integration)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from taskd.worker.supervisor import disk_guard
+from taskd.worker.supervisor.disk_guard import DiskGuard
+
+MIB = 1 << 20
+
+
+class SmallDisk:
+    """A disk of 1 GiB with private directories, and its guard. Each look of the guard is some seconds later."""
+
+    def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch, free_mib: int) -> None:
+        self.free_mib = free_mib
+        self.directories: dict[str, str] = {}
+        self._path = path
+        monkeypatch.setattr(disk_guard.os, "statvfs", self._status)
+        monkeypatch.setattr(disk_guard, "PAUSE_S", 0.0)
+        self._guard = DiskGuard(str(path))
+
+    def _status(self, _path: str) -> SimpleNamespace:
+        return SimpleNamespace(f_blocks=1024, f_frsize=MIB, f_bavail=self.free_mib)
+
+    def write(self, task: str, size_mib: int) -> None:
+        self.directories[task] = str(self._path / task)
+        path = self._path / task / "a/b/file"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("ab") as file:
+            file.write(bytes(size_mib * MIB))
+        self.free_mib -= size_mib
+
+    def ended(self) -> list[str]:
+        return [name for name, _ in self._guard.find({name: [path] for name, path in self.directories.items()})]
+
+
+def test_a_task_that_fills_the_disk_at_once_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = SmallDisk(tmp_path, monkeypatch, free_mib=30)
+    disk.write("little", 1)
+    disk.write("much", 20)
+    for name in "xyz":
+        (tmp_path / "little" / name).symlink_to(tmp_path / "much")
+    assert disk.ended() == ["much"]
+
+
+def test_a_task_that_fills_the_disk_slowly_is_ended_and_not_a_larger_task(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SmallDisk(tmp_path, monkeypatch, free_mib=80)
+    disk.write("large", 45)
+    while not (ended := disk.ended()) and disk.free_mib:
+        disk.write("growing", 1)
+    assert ended == ["growing"]
+    assert 0 < disk.free_mib < 16
+
+
+@pytest.mark.parametrize("free_mib", [64, 100, 1000])
+def test_no_task_is_ended_for_files_that_others_wrote(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_mib: int
+) -> None:
+    disk = SmallDisk(tmp_path, monkeypatch, free_mib)
+    disk.write("innocent", 40)
+    assert disk.ended() == []
+    disk.write("innocent", 1)
+    disk.free_mib = 0  # Another task has filled its HOME.
+    assert disk.ended() == []
+    assert disk.ended() == []

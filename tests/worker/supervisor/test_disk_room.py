@@ -1,0 +1,28 @@
+"""How much room the supervisor asks for after a task has failed on a full disk."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from taskd.files.eviction import DiskState
+from taskd.files.left_files import NO_USAGE, DiskUsage
+from taskd.worker.supervisor import disk_room
+from taskd.worker.supervisor.messages import RoomMade, RoomWanted
+
+MIB = 1 << 20
+FULL = DiskState(device=1, total=DiskUsage(200 * MIB), free=NO_USAGE)
+
+
+@pytest.mark.parametrize(("had_mib", "wanted_mib"), [(40, [120]), (60, [160]), (80, [160]), (170, [])])
+def test_a_guessed_need_spares_a_quarter_of_the_other_files(
+    had_mib: int, wanted_mib: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The task has written 40 MiB. Other tasks have filled the rest of the room that it had at its start."""
+    monkeypatch.setattr(disk_room, "measure_disk", lambda path: FULL)
+    requests: list[RoomWanted] = []
+    room = disk_room.DiskRoom(Mock(), "tasks", "cache", requests.append)
+    room.on_answer(RoomMade(call=0, removable=FULL.total))
+    assert room.make_room_for_retry("ann", DiskUsage(had_mib * MIB), FULL, since=0.0, own=DiskUsage(40 * MIB))
+    assert [request.need.size_bytes // MIB for request in requests] == wanted_mib

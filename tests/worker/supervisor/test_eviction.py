@@ -1,0 +1,136 @@
+"""How directories are measured, and what the supervisor lists and removes for an eviction."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+import pytest
+
+from taskd.files.directory_query import DirectoryId
+from taskd.files.eviction import Rank
+from taskd.files.left_files import RECORD, DiskUsage, KnownFiles, survey
+from taskd.files.staging import Staging
+from taskd.worker.supervisor.messages import TaskNeeds
+from taskd.worker.supervisor.private_directories import PrivateDirectories, name_of
+from taskd.worker.supervisor.users import TaskIdentity
+from taskd.worker.supervisor.workdirs import Workdirs
+
+
+def test_an_archive_that_is_named_many_times_needs_its_space_once(tmp_path: Path) -> None:
+    disk = os.statvfs(tmp_path)
+    staging = Staging(cast(Any, None), str(tmp_path), {}, lambda size: None)
+    with open(tmp_path / "archive", "wb") as archive:
+        archive.truncate(disk.f_bavail * disk.f_frsize // 10)
+        staging.require_space([archive.fileno()] * 17)
+    assert staging.free_bytes_needed == 0
+
+
+def test_a_file_with_many_names_takes_its_space_once(tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(os.urandom(100_000))
+    os.link(tmp_path / "file", tmp_path / "link")
+    assert survey(str(tmp_path), KnownFiles()).usage.size_bytes < 200_000
+
+
+def test_the_end_of_a_command_opens_its_directories_to_their_owner_only(tmp_path: Path) -> None:
+    (hidden := tmp_path / "work/hidden").mkdir(parents=True)
+    (hidden / "file").write_text("1")
+    hidden.chmod(0)
+    tmp_path.chmod(0o777)
+    assert survey(str(tmp_path), KnownFiles(), has_ended=True).left == {"hidden/file": 1}
+    assert [path.stat().st_mode & 0o777 for path in (tmp_path, hidden)] == [0o700, 0o500]
+
+
+def test_a_huge_record_is_not_read(tmp_path: Path) -> None:
+    with open(tmp_path / RECORD, "wb") as sparse:
+        sparse.truncate(1 << 40)
+    assert KnownFiles.load(str(tmp_path)) == KnownFiles()
+
+
+def directories_in(parent: Path) -> PrivateDirectories:
+    no_helpers = cast(Any, None)  # Empty directories need none.
+    return PrivateDirectories(no_helpers, Workdirs(no_helpers, f"{parent}/tasks"), f"{parent}/tasks")
+
+
+def keep(directories: PrivateDirectories, fence: str, *, is_unsaved: bool = False) -> str:
+    name = name_of(DirectoryId("ann", "scheduler", fence))
+    directories.make(name, TaskIdentity.own())
+    directories.keep(name, DiskUsage(5, 1), 1.0, is_unsaved=is_unsaved)
+    return name
+
+
+def test_a_new_supervisor_knows_the_sizes_and_ranks(tmp_path: Path) -> None:
+    first = directories_in(tmp_path)
+    keep(first, "1")
+    keep(first, "2", is_unsaved=True)
+    first.save()
+    assert [item.rank for item in first.items()] == [Rank.RESULT, Rank.UNSAVED]
+    assert set(directories_in(tmp_path).items()) == set(first.items())
+
+
+def test_the_directory_that_an_assigned_task_needs_is_in_use(tmp_path: Path) -> None:
+    directories = directories_in(tmp_path)
+    keep(directories, "1")
+    keep(directories, "2")
+    needs = [TaskNeeds("ann", "scheduler", "1", ()), TaskNeeds("bob", "scheduler", "2", ())]
+    assert [item.is_in_use for item in directories.items(needs)] == [True, False]
+
+
+def test_a_protected_directory_survives_an_earlier_listing_and_a_restart(tmp_path: Path) -> None:
+    directories = directories_in(tmp_path)
+    name = keep(directories, "1")
+    directories.save()
+    listed = directories.items()
+    directories.protect(name)
+    directories.evict(listed)
+    directories.save()
+    assert [item.rank for item in directories_in(tmp_path).items()] == [Rank.UNSAVED]
+
+
+def test_a_directory_that_was_used_after_the_listing_stays(tmp_path: Path) -> None:
+    directories = directories_in(tmp_path)
+    idle, entered, changed = (keep(directories, fence) for fence in "123")
+    listed = directories.items()
+    directories.acquire(entered)
+    directories.keep(changed, DiskUsage(), 1.0)
+    directories.evict(listed)
+    assert [directories.state(name) for name in (idle, entered, changed)] == ["gone", "in_use", "kept"]
+
+
+@pytest.mark.parametrize("has_other_format", [False, True])
+def test_an_unknown_directory_counts_as_unsaved(tmp_path: Path, has_other_format: bool) -> None:
+    name = keep(directories_in(tmp_path), "1")
+    if has_other_format:
+        index = {"clock_s": 9.0, "kept": {name: ["ann", [5, 1], 1.0, 9.0, True]}}
+        (tmp_path / "tasks.index").write_bytes(msgspec.msgpack.encode(index))
+    assert [item.rank for item in directories_in(tmp_path).items()] == [Rank.UNSAVED]
+
+
+STOPS_FIRST_HELPER = """
+import os, signal
+from taskd.util.ipc.loop import Loop
+from taskd.worker.supervisor.children import ChildProcesses
+from taskd.worker.supervisor.workdirs import Workdirs
+
+def check():
+    workdirs.retry_removals()
+    loop.call_later(0.01, check if workdirs.being_removed else loop.stop)
+
+is_first = True
+os.register_at_fork(after_in_child=lambda: is_first and signal.raise_signal(signal.SIGSTOP))
+loop = Loop()
+workdirs = Workdirs(ChildProcesses(loop), "tasks")
+is_first = False
+check()
+loop.run()
+"""
+
+
+def test_a_removal_ends_although_its_helper_was_stopped(tmp_path: Path) -> None:
+    (tmp_path / "tasks/1/work").mkdir(parents=True)
+    subprocess.run([sys.executable, "-c", STOPS_FIRST_HELPER], cwd=tmp_path, check=True, timeout=30)
+    assert not (tmp_path / "tasks/1").exists()

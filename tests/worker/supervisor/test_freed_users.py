@@ -1,0 +1,28 @@
+"""A user of the pool can be freed between the moment at which it is chosen and the start of its process."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+
+import pytest
+
+from taskd.util.system.user_pool import Lease, Leases
+from taskd.worker.supervisor.users import TaskIdentity
+
+NOBODY = 65534
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_no_process_starts_after_its_lease_has_ended() -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        os.chmod(directory, 0o755)
+        leases = Leases(directory)
+        lease = Lease("bert", "scheduler")
+        leases.lend("pooled", NOBODY, NOBODY, lease)
+        user = TaskIdentity("pooled", NOBODY, NOBODY, (), "/", "/bin/sh", (leases, lease))
+        subprocess.run(["true"], preexec_fn=lambda: user.become(10_000), check=True)
+        leases.end("pooled")
+        with pytest.raises(subprocess.SubprocessError):
+            subprocess.run(["true"], preexec_fn=lambda: user.become(10_000), check=True)

@@ -1,0 +1,104 @@
+"""Who tasks run as: never root, and a submitter only where root's unit and the user database agree."""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+import signal
+from collections.abc import Iterator
+
+import pytest
+
+from taskd.errors import ConfigError
+from taskd.util.ipc.loop import Loop
+from taskd.util.system import linux
+from taskd.worker.supervisor import user_lookup
+from taskd.worker.supervisor.children import ChildProcesses
+from taskd.worker.supervisor.user_lookup import UserLookup
+from taskd.worker.supervisor.users import TaskIdentity, check_submitter
+
+NOBODY = pwd.getpwnam("nobody")  # The one user with a high id that each machine has.
+GROUP = grp.getgrgid(NOBODY.pw_gid).gr_name
+
+
+@pytest.fixture
+def loop() -> Iterator[Loop]:
+    """It takes over SIGCHLD, and this process becomes a sub-reaper. Both are undone afterwards."""
+    yield Loop()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.set_wakeup_fd(-1)
+    linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 0)
+
+
+@pytest.fixture
+def members(loop: Loop) -> UserLookup:
+    return UserLookup(ChildProcesses(loop), GROUP)
+
+
+def ask(loop: Loop, members: UserLookup, name: str, times: int = 1) -> list[TaskIdentity | str]:
+    answers: list[TaskIdentity | str] = []
+
+    def on_found(answer: TaskIdentity | str) -> None:
+        answers.append(answer)
+        if len(answers) == times:
+            loop.stop()
+
+    for _ in range(times):
+        members.find(name, on_found)
+    if len(answers) < times:
+        loop.run()
+    return answers
+
+
+@pytest.mark.parametrize(
+    ("name", "group", "reason"),
+    [
+        ("root", "root", "it is root"),
+        ("daemon", "daemon", "below 1000"),
+        ("nobody", "daemon", "not in the group 'daemon'"),
+        ("nobody", "no-such-group", "no group"),
+        ("no-such-user", GROUP, "no such user"),
+        ("nobody\0", GROUP, "no such user"),
+        ("", GROUP, "no such user"),
+    ],
+)
+def test_a_submitter_is_refused_with_the_reason(name: str, group: str, reason: str) -> None:
+    with pytest.raises(ValueError, match=reason):
+        check_submitter(name, group)
+
+
+def test_two_names_of_one_id_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    other = pwd.struct_passwd(("alice", *NOBODY[1:]))
+    monkeypatch.setattr(pwd, "getpwuid", lambda _: other)
+    with pytest.raises(ValueError, match="also belongs to 'alice'"):
+        check_submitter("nobody", GROUP)
+
+
+@pytest.mark.parametrize("name", ["root", "no-such-user"])
+def test_a_task_user_is_neither_root_nor_unknown(name: str) -> None:
+    with pytest.raises(ConfigError, match=f"tasks cannot run as '{name}'"):
+        TaskIdentity.named(name)
+
+
+def test_many_questions_about_one_user_are_one_process(
+    loop: Loop, members: UserLookup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forks, fork = [], os.fork
+    monkeypatch.setattr(os, "fork", lambda: forks.append(1) or fork())
+    assert ask(loop, members, "nobody", 3) == [TaskIdentity.named("nobody")] * 3
+    assert ask(loop, members, "nobody") == [TaskIdentity.named("nobody")]
+    assert len(forks) == 1
+    assert ask(loop, members, "daemon") == ["the user id 1 is below 1000, in the range for system accounts"]
+
+
+def test_a_user_database_that_does_not_answer_blocks_no_other_task(
+    loop: Loop, members: UserLookup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(user_lookup, "check_submitter", lambda *_: signal.pause())
+    monkeypatch.setattr(user_lookup, "ANSWER_S_MAX", 0)
+    children, fork = [], os.fork
+    monkeypatch.setattr(os, "fork", lambda: children.append(fork()) or children[0])
+    assert ask(loop, members, "nobody", 2) == ["this machine did not find the user within 0 s"] * 2
+    with pytest.raises(ChildProcessError):
+        os.waitpid(children[0], os.WNOHANG)

@@ -1,0 +1,47 @@
+"""When a disk is short, a problem names the largest home, and its advice empties that home."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from taskd.util.system.user_pool import NAMES, Lease, Leases
+from taskd.worker.supervisor.children import ChildProcesses
+from taskd.worker.supervisor.largest_home import LargestHome
+
+
+class Helpers:
+    """Runs a helper in this process, and reports its end when the test says so."""
+
+    def ask_helper(self, work: Callable[[], bytes], time_max_s: float, on_answer: Callable[[bytes], None]) -> None:
+        self.end = partial(on_answer, work())
+
+
+def test_the_largest_home_is_named_while_the_disk_is_short(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    leases = Leases(str(tmp_path / "users"))
+    for user, owner, size_mib in zip(NAMES, ("alice", "bob", "carol"), (1, 17, 0), strict=False):
+        leases.lend(user, os.getuid(), os.getgid(), Lease(owner, "scheduler"))
+        cache = Path(leases.home_of(user), ".cache")
+        cache.mkdir()
+        (cache / "model").write_bytes(os.urandom(size_mib << 20))
+        (cache / "link").symlink_to(leases.home_of(NAMES[0]))
+    usage = shutil.disk_usage(tmp_path)._replace(free=1 << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    helpers = Helpers()
+    check = LargestHome(cast("ChildProcesses", helpers), leases)
+    assert check.problems() == []
+    helpers.end()
+    (problem,) = check.problems()
+    assert "that of bob: 17" in problem.text
+    subprocess.run(shlex.split(problem.advice.partition("sudo ")[2]), check=True)
+    assert [os.listdir(leases.home_of(user)) for user in NAMES[:2]] == [[".cache"], []]
+    usage = usage._replace(free=1 << 30)
+    assert check.problems() == []

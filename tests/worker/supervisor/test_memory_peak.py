@@ -1,0 +1,84 @@
+"""The peak of memory without control groups. tests/guest has the same with them, and the kernel's kills."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from taskd.worker.supervisor.shim.memory_meter import MemoryMeter, SteadySize
+from tests.support.stage import Stage
+
+MIB = 1 << 20
+PROGRAMS = {
+    "one process": "kept = b'x' * (200 << 20)",
+    "a spike between two samples": "kept = b'x' * (200 << 20); del kept",
+    "four processes": "os.fork(); os.fork(); kept = b'x' * (50 << 20)",
+    "forks that share pages": "kept = b'x' * (200 << 20); os.fork(); os.fork()",
+    "shared memory": "kept = mmap.mmap(-1, 200 << 20); os.fork(); kept.find(b'x')",
+    "a mapped file": "kept = b'x' * (200 << 20); file = open('large', 'w+b'); file.write(kept); "
+    "mapped = mmap.mmap(file.fileno(), 0); mapped.find(b'y')",
+}
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+async def test_the_peak_is_what_all_processes_need(name: str, directory: Path) -> None:
+    async with Stage(directory) as stage:
+        # The shim samples at intervals, so the program has to stay for a while.
+        ended = await stage.run(sys.executable, "-S", "-c", f"import mmap, os, time; {PROGRAMS[name]}; time.sleep(4)")
+    assert ended.report.memory_peak_bytes == pytest.approx(200 * MIB, rel=0.15)
+
+
+async def test_a_task_without_a_reservation_is_killed_first(directory: Path) -> None:
+    script = "cat /proc/self/oom_score_adj"
+    async with Stage(directory) as stage:
+        assert (await stage.run(shell=script)).stdout == "1000\n"
+        assert int((await stage.run(shell=script, resources={"memory": 1 << 40})).stdout) < 1000
+
+
+async def test_steady_memory_lowers_the_score_of_a_task_and_of_its_new_helpers(directory: Path) -> None:
+    program = """
+import os, pathlib, time
+score = pathlib.Path("/proc/self/oom_score_adj")
+def wait_for_lower_score():
+    while int(score.read_text()) == 1000:
+        time.sleep(0.1)
+kept = b"x" * (os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 100)
+wait_for_lower_score()
+if os.fork():
+    os.wait()
+else:
+    score.write_text("1000")
+    wait_for_lower_score()
+    print(score.read_text())
+"""
+    async with Stage(directory) as stage:
+        assert 980 < int((await stage.run(sys.executable, "-S", "-c", program)).stdout) < 1000
+
+
+@pytest.mark.parametrize(
+    ("sizes", "growth"),
+    [
+        pytest.param([1000], 909, id="new"),
+        pytest.param([1000] * 90, 100, id="for 90 s"),
+        pytest.param([1000] * 3600, 0, id="for an hour"),
+        pytest.param([1000] * 3600 + [1500], 500, id="old, and just grown"),
+        pytest.param(range(7200), 600, id="a leak counts with its last ten minutes"),
+    ],
+)
+def test_growth_is_what_exceeds_the_steady_size(sizes: Sequence[int], growth: int) -> None:
+    steady = SteadySize()
+    for age_s, size in enumerate(sizes, 1):
+        steady.add(size, age_s)
+    assert sizes[-1] - steady.size_bytes == pytest.approx(growth, abs=2)
+
+
+@pytest.mark.parametrize(("size_mib", "kills", "verdict"), [(200, 1, True), (200, 0, False), (1, 1, False)])
+def test_only_a_large_command_is_taken_for_the_kernels_victim(
+    size_mib: int, kills: int, verdict: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counts = iter((7, 7 + kills))
+    monkeypatch.setattr(MemoryMeter, "_count_kills", lambda _: next(counts))
+    assert MemoryMeter("").was_killed(size_mib * MIB, has_failed=True, has_ended_by_kill=True) is verdict

@@ -1,0 +1,70 @@
+"""Each pair of owner and origin borrows one user of the pool. tests/install/test_booted.py has real users."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shutil
+from importlib import resources
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from taskd.api.server import unix_auth
+from taskd.api.service import Caller
+from taskd.errors import Forbidden
+from taskd.util.system import user_pool
+from taskd.util.system.user_pool import NAMES, Lease, Leases
+from taskd.worker.supervisor.owner_users import OwnerUsers
+from taskd.worker.supervisor.users import TaskIdentity
+
+
+@pytest.fixture
+def leases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Leases:
+    def account(name: str) -> pwd.struct_passwd:
+        number = 900 + NAMES.index(name)
+        return pwd.struct_passwd((name, "x", number, number, "", "/", "/bin/false"))
+
+    monkeypatch.setattr(pwd, "getpwnam", account)
+    monkeypatch.setattr(os, "chown", Mock())
+    monkeypatch.setattr(os, "fsync", Mock())
+    return Leases(str(tmp_path / "users"))
+
+
+def name_for(users: OwnerUsers, owner: str, origin: str = "scheduler") -> str:
+    found = users.user_for(Lease(owner, origin))
+    return found.name if isinstance(found, TaskIdentity) else found
+
+
+def test_sysusers_makes_the_pool_without_a_home_that_sshd_would_read() -> None:
+    lines = (resources.files("taskd") / "systemd/sysusers.conf").read_text().splitlines()
+    homes = {line.split()[1]: line.split()[-2] for line in lines if line.startswith("u taskd-task-")}
+    assert homes == dict.fromkeys(NAMES, "/")
+
+
+def test_a_lease_lasts_until_it_is_freed(leases: Leases) -> None:
+    users = OwnerUsers(leases, ())
+    lent = [name_for(users, "ana"), name_for(users, "ana", "worker"), name_for(users, "ben")]
+    assert lent == list(NAMES[:3])
+    assert name_for(OwnerUsers(leases, ()), "ben") == NAMES[2], "also for the next supervisor"
+    leases.end(NAMES[0])
+    assert name_for(users, "chen") == NAMES[3], "its home is still there"
+    shutil.rmtree(leases.directory_of(NAMES[0]))
+    assert [name_for(users, "dora"), name_for(users, "ana")] == [NAMES[0], NAMES[4]]
+
+
+def test_a_worker_key_cannot_use_up_the_pool(leases: Leases) -> None:
+    users = OwnerUsers(leases, ())
+    invented = [name_for(users, f"invented{number}", "worker") for number in range(49)]
+    others = [name_for(users, f"user{number}") for number in range(17)]
+    assert invented[:-1] + others[:-1] == list(NAMES)
+    assert all("taskd service free-user" in refusal for refusal in (invented[-1], others[-1]))
+
+
+def test_on_the_api_a_task_counts_as_its_owner(leases: Leases, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(user_pool, "Leases", lambda: leases)
+    name = name_for(OwnerUsers(leases, ()), "root", "worker")
+    assert unix_auth._owner_of(name) == Caller("root", is_admin=False, origin="worker", is_task=True)
+    with pytest.raises(Forbidden):
+        unix_auth._owner_of(NAMES[1])

@@ -1,0 +1,239 @@
+"""Each copy is one instant of a running program, and the program does not notice the pauses."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd.core.tasks.spec import ResumePlan
+from taskd.errors import TaskdError
+from taskd.files.staging import FileTransfer
+from taskd.util.system import linux
+from taskd.worker.supervisor import process_tree
+from taskd.worker.supervisor.cgroups import Group
+from taskd.worker.supervisor.shim import copier, pause
+from taskd.worker.supervisor.shim.pause import GroupFreezer, Pauses, SignalFreezer
+from taskd.worker.supervisor.shim.task_files import AttemptDirectory
+from tests.support import writers
+from tests.support.cluster import eventually
+from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree, new_control_group
+
+
+class Shim:
+    """Runs a test in a process of its own, which may pause all its descendants."""
+
+    def __init__(self, group: Group | None) -> None:
+        self._group = group
+
+    def run(self, test: Callable[[Pauses], None]) -> None:
+        process = multiprocessing.get_context("fork").Process(target=self._run, args=(test,))
+        process.start()
+        process.join()
+        assert process.exitcode == 0
+
+    def start(self, *argv: str, **options: Any) -> subprocess.Popen[bytes]:
+        joining = () if self._group is None else ("sh", "-c", 'echo 0 >"$0/cgroup.procs"; exec "$@"', self._group.path)
+        return subprocess.Popen([*joining, *argv], stdout=subprocess.PIPE, process_group=0, **options)
+
+    def _run(self, test: Callable[[Pauses], None]) -> None:
+        os.setsid()
+        linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 1)
+        group = self._group
+        try:
+            test(Pauses(GroupFreezer(group.open_freezer() or -1, str(group.path)) if group else SignalFreezer()))
+        finally:
+            with suppress(ChildProcessError):
+                while True:
+                    process_tree.signal_groups(process_tree.descendants(), signal.SIGKILL)
+                    os.wait()
+
+
+@pytest.fixture(params=["signals", "group"])
+def shim(request: pytest.FixtureRequest) -> Iterator[Shim]:
+    if request.param == "signals":
+        yield Shim(None)
+        return
+    with new_control_group() as path:
+        yield Shim(Group(path))
+
+
+@pytest.mark.parametrize(
+    ("seed", "copies"), [(0, 15), *(pytest.param(seed, 100, marks=pytest.mark.slow) for seed in range(1, 6))]
+)
+def test_each_copy_is_a_state_that_the_directory_had(shim: Shim, tmp_path: Path, seed: int, copies: int) -> None:
+    def test(pauses: Pauses) -> None:
+        store = DirectoryStore(tmp_path / "store")
+        top = CopiedTop(Path(home), store)
+        top.begin()
+        program = shim.start(sys.executable, writers.__file__, str(seed), cwd=top.work)
+        assert program.stdout is not None
+        assert program.stdout.readline()
+        for _ in range(copies):
+            top.chunks.review_packs(store)
+            top.capture.read_ahead(store)
+            with pauses.paused():
+                expected = content_of_tree(top.top)
+                top.capture.capture()
+                top.capture.require_unchanged()
+            store.keep_only(copy := top.capture.store(store))
+            restored = CopiedTop(tmp_path / "restored", store)
+            restored.begin(copy.index_name)
+            assert content_of_tree(restored.top) == expected
+            number = writers.check_one_instant(restored.work, seed)
+            shutil.rmtree(tmp_path / "restored")
+        assert number > 1
+
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if seed == 1 else tmp_path) as home:
+        shim.run(test)
+
+
+JOBS = "for i in $(seq 20); do sh -c 'sleep 0.01; echo in' | cat; echo after $?; done"
+IN_TERMINAL = "import pty, sys; pty.spawn(sys.argv[1:])"
+MPI = ("--allow-run-as-root", "--oversubscribe", "-n", "2")
+
+
+@pytest.mark.parametrize(
+    "argv",
+    [
+        pytest.param(("bash", "-c", f"set -m; {JOBS}"), id="job control"),
+        pytest.param((sys.executable, "-c", IN_TERMINAL, "bash", "--norc", "-ic", JOBS), id="terminal"),
+        pytest.param(("mpirun.openmpi", *MPI, "sh", "-c", "sleep 1; echo done"), id="Open MPI", marks=pytest.mark.slow),
+        pytest.param(("mpirun.mpich", "-n", "2", "sh", "-c", "sleep 1; echo done"), id="MPICH", marks=pytest.mark.slow),
+    ],
+)
+def test_programs_do_not_notice_pauses(shim: Shim, argv: tuple[str, ...]) -> None:
+    if not shutil.which(argv[0]):
+        pytest.skip(f"needs {argv[0]}")
+
+    def test(pauses: Pauses) -> None:
+        by_hand = shim.start(*argv, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT).communicate()
+        program = shim.start(*argv, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT)
+        while program.poll() is None:
+            with suppress(TaskdError), pauses.paused():  # The program may join its group during the first pause.
+                time.sleep(0.005)
+            time.sleep(0.01)
+        assert (program.communicate(), program.returncode) == (by_hand, 0)
+
+    shim.run(test)
+
+
+@pytest.mark.parametrize(
+    "argv",
+    [
+        pytest.param(("script", "-qec", "sh job", "/dev/null"), id="script"),
+        pytest.param(("gdb", "-batch", "-ex", "run", "--args", "sh", "job"), id="gdb", marks=pytest.mark.slow),
+    ],
+)
+def test_no_stop_is_sent_below_a_program_that_would_act_on_it(tmp_path: Path, argv: tuple[str, ...]) -> None:
+    if not shutil.which(argv[0]):
+        pytest.skip(f"needs {argv[0]}")
+    shim = Shim(None)
+    (tmp_path / "job").write_text("touch started; read line; echo got $line")
+
+    def test(pauses: Pauses) -> None:
+        program = shim.start(*argv, stdin=subprocess.PIPE, cwd=tmp_path)
+        eventually((tmp_path / "started").exists)
+        with pytest.raises(TaskdError, match=f"`{argv[0]}` cannot be paused"), pauses.paused():
+            pass
+        assert b"got this" in program.communicate(b"this\n")[0]
+
+    shim.run(test)
+
+
+def test_a_process_that_its_user_has_stopped_stays_so(shim: Shim) -> None:
+    def test(pauses: Pauses) -> None:
+        program = shim.start("sh", "-c", "kill -STOP $$")
+        os.waitpid(program.pid, os.WUNTRACED)
+        with pauses.paused():
+            pass
+        eventually(lambda: process_tree.stands_still(program.pid))
+        assert program.poll() is None
+
+    shim.run(test)
+
+
+def test_a_pause_that_is_overdue_ends_and_does_not_count(shim: Shim) -> None:
+    def test(pauses: Pauses) -> None:
+        program = shim.start("sh", "-c", "echo; cat", stdin=subprocess.PIPE)
+        assert program.stdout is not None
+        program.stdout.readline()
+        pause.PAUSE_S_MAX = 0.0
+
+        def hang_in_pause() -> None:
+            with pauses.paused():
+                pauses.end_if_overdue()
+                assert program.communicate(b"alive")[0] == b"alive"
+
+        with pytest.raises(TaskdError, match="pause of one minute"):
+            hang_in_pause()
+
+    shim.run(test)
+
+
+SAVER = """
+import itertools, sys, threading, time
+def log():
+    with open("train.txt", "a", buffering=1) as file:
+        while True:
+            print("a line", file=file)
+            time.sleep(0.01)
+threading.Thread(target=log).start()
+kept_open = open("model", "wb", buffering=0) if sys.argv[1] == "kept open" else None
+for step in itertools.count():
+    file = kept_open or open("model", "wb", buffering=0)
+    file.seek(0)
+    for piece in range(10):
+        file.write(bytes([step % 256]))
+        time.sleep(0.03)
+    kept_open or file.close()
+    print(flush=True)
+    time.sleep(2.7)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["opened for each save", "kept open"])
+def test_copies_rarely_fall_into_a_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+    shim = Shim(None)
+    store = DirectoryStore(tmp_path / "store")
+    monkeypatch.setattr(copier, "CopyUpload", lambda *_: store)
+    for name, value in {"COPY_S": 0.13, "LOOK_S": 0.05, "COPY_SHARE": 1.0, "LOOK_SHARE": 1.0}.items():
+        monkeypatch.setattr(copier, name, value)
+
+    def test(pauses: Pauses) -> None:
+        top = CopiedTop(tmp_path / "first", store)
+        top.begin()
+        program = shim.start(sys.executable, "-c", SAVER, way, cwd=top.work)
+        assert program.stdout is not None
+        program.stdout.readline()
+        transfer = FileTransfer("", "", resume=ResumePlan("", "beginning", ""))
+        copying = copier.Copier(AttemptDirectory(str(tmp_path), str(top.top)), transfer, top.index, {}, pauses, bytes)
+        copying.start()
+        copying.on_command_started()
+        indexes = {}
+        while len(indexes) < 100:
+            copy = eventually(lambda: copying.newest if copying.newest and copying.newest not in indexes else None)
+            indexes[copy] = copy.index
+        copying.join()
+        torn = 0
+        for number, index in enumerate(indexes.values()):
+            restored = CopiedTop(tmp_path / str(number), store)
+            restored.begin(index)
+            model = (restored.work / "model").read_bytes()
+            torn += len(model) < 10 or len(set(model)) > 1
+        print(f"{torn} of {len(indexes)} copies fell into a save")
+        assert torn <= 1
+
+    shim.run(test)

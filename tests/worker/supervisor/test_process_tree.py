@@ -1,0 +1,23 @@
+"""Descendants are found in the kernel's lists of children, and also where a kernel has no such lists."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from taskd.worker.supervisor import process_tree
+from tests.support.stage import child
+
+
+@pytest.mark.parametrize("has_lists", sorted({False, process_tree._HAS_CHILDREN_LISTS}))
+def test_children_and_their_children_are_found(has_lists: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_tree, "_HAS_CHILDREN_LISTS", has_lists)
+    with child("setsid sleep 1000 & echo $!; wait") as parent:
+        assert parent.stdout is not None
+        grandchild = int(parent.stdout.readline())
+        children, descendants = process_tree.children(), process_tree.descendants()
+        os.kill(grandchild, signal.SIGKILL)
+    assert (parent.pid in children, grandchild in children) == (True, False)
+    assert descendants.index(parent.pid) < descendants.index(grandchild)

@@ -1,0 +1,116 @@
+"""After an upgrade, an old supervisor serves a newer worker. With another protocol, it only finishes its tasks."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from itertools import chain, repeat
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.inspect import Field, Type, type_info
+
+from taskd.core.tasks.spec import ErrorInfo, Outcome
+from taskd.worker.runner import supervisor_client
+from taskd.worker.runner.supervisor_client import FROM_BEFORE_UPGRADE
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
+from tests.support.stage import Stage, until
+
+# What a supervisor needs to start a process. After a change of these types, raise PROTOCOL, and write both here.
+STARTING = msg.Configure | msg.StartProcess, msg.CommandLine, msg.ReadRequest
+STARTING_CHECKSUM = {19: 3614052225}
+
+# The messages about tasks that are running, with their fields in order. Only add names at the ends.
+FIELDS = {
+    msg.Connect: "version worker environment user",
+    msg.SignalProcess: "name number target",
+    msg.EnterProcess: "name stream socket key",
+    msg.TerminateProcess: "name",
+    msg.KillProcess: "name",
+    msg.Forget: "names",
+    msg.Welcome: "version pid user no_groups_because held killed submitters protocol code_directory",
+    msg.HeldProcess: "name note started_utc",
+    msg.ProcessBegan: "name started_utc progress copies memory_bytes",
+    msg.ProcessEnded: "name outcome started_utc ended_utc report",
+    msg.News: "began ended",
+}
+
+
+@pytest.mark.parametrize("kind", FIELDS, ids=lambda kind: kind.__name__)
+def test_messages_are_only_extended_at_their_end_by_fields_with_a_default(kind: type) -> None:
+    known = FIELDS[kind].split()
+    fields = msgspec.structs.fields(kind)
+    assert [field.name for field in fields[: len(known)]] == known
+    assert not any(field.required for field in fields[len(known) :])
+
+
+async def test_a_supervisor_serves_a_worker_with_more_fields_and_messages(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    encode = msg.encode
+    async with Stage(directory) as stage:
+        monkeypatch.setattr(msg, "encode", lambda it: encode([*msgspec.msgpack.decode(encode(it)), "a new field"]))
+        assert stage.supervisor._channel is not None
+        stage.supervisor._channel.send(encode(["anewmessage", 1]))
+        assert (await stage.run("echo", "hello")).stdout == "hello\n"
+
+
+def test_the_protocol_changes_with_the_way_to_start_a_process() -> None:
+    """Otherwise an old supervisor would ignore a new option of a task."""
+    checksum = zlib.crc32(" ".join(name for kind in STARTING for name in field_names(type_info(kind))).encode())
+    assert {msg.PROTOCOL: checksum} == STARTING_CHECKSUM
+
+
+def field_names(kind: object) -> Iterator[str]:
+    """The names of all fields of a type, and of the types inside it."""
+    if isinstance(kind, Field):
+        yield kind.name
+    if isinstance(kind, Field | Type):
+        kind = msgspec.structs.astuple(kind)
+    if isinstance(kind, tuple):
+        for part in kind:
+            yield from field_names(part)
+
+
+async def test_a_supervisor_with_another_protocol_finishes_its_tasks_and_is_replaced(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Stage(directory, worker="a" * 32) as before:
+        key = before.start("sh", "-c", f"until test -e {directory}/go; do sleep 0.05; done; echo done")
+        await before.start_of(key)
+        before.keeps_tasks = True
+    with monkeypatch.context() as upgraded:
+        upgraded.setattr(msg, "PROTOCOL", msg.PROTOCOL + 1)
+        stage = await Stage(directory, worker="a" * 32).__aenter__()
+        assert (await stage.run("true")).error == ErrorInfo(MACHINE_ERROR, FROM_BEFORE_UPGRADE)
+        assert stage.supervisor.problem() is not None
+        (directory / "go").touch()
+        assert (await stage.end_of(key)).stdout == "done\n"
+        await until(lambda: stage.supervisor.pid != before.supervisor.pid)
+    try:
+        assert (stage.supervisor.problem(), (await stage.run("true")).outcome) == (None, Outcome.OK)
+    finally:
+        await stage.__aexit__()
+
+
+async def test_a_supervisor_with_another_protocol_is_asked_again_if_it_has_not_left(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Stage(directory, worker="a" * 32) as before:
+        key = before.start("sh", "-c", f"until test -e {directory}/go; do sleep 0.05; done")
+        await before.start_of(key)
+        before.keeps_tasks = True
+    requests = chain([msg.Probe()], repeat(msg.Leave()))  # It ignores the first one, as while a process still exits.
+    with monkeypatch.context() as upgraded:
+        upgraded.setattr(msg, "PROTOCOL", msg.PROTOCOL + 1)
+        upgraded.setattr(msg, "Leave", lambda: next(requests))
+        upgraded.setattr(supervisor_client, "LEAVE_S_MAX", 0.1)
+        upgraded.setattr(supervisor_client, "DISMISS_AGAIN_S", 3.0)
+        stage = await Stage(directory, worker="a" * 32).__aenter__()
+        try:
+            (directory / "go").touch()
+            await until(lambda: stage.supervisor.pid != before.supervisor.pid)
+        finally:
+            await stage.__aexit__()

@@ -1,0 +1,82 @@
+"""A program that saves at TERM can do so below any wrapper."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import FilesSpec, TaskSpec
+from taskd.protocol.messages import AttemptKey
+from tests.support.stage import End, Stage, new_key
+from tests.worker.programs import PYTHON
+
+pytestmark = pytest.mark.asyncio(loop_scope="package")
+
+# It needs its helper process after TERM, as a training needs those of its DataLoader.
+TRAINING = """
+import os, signal, subprocess, sys
+signal.signal(signal.SIGTERM, lambda *_: None)
+helper = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+wakeup, signalled = os.pipe()
+os.set_blocking(signalled, False)
+signal.set_wakeup_fd(signalled)
+print("ready")
+os.read(wakeup, 1)
+state = helper.communicate(b"saved")[0].decode()
+open("ckpt", "w").write(state)
+print(state)
+sys.exit(143)
+"""
+SCRIPT = "trap 'echo saving; echo saved | tee ckpt; exit 143' TERM; sh -c 'echo ready; exec sleep 1000'"
+VARIABLES = {"PYTHON": PYTHON, "TRAINING": TRAINING, "SCRIPT": SCRIPT}
+TRAIN = '$PYTHON -c "$TRAINING"'
+WRAPPER = "$PYTHON -c 'import subprocess, sys; subprocess.run(sys.argv[1:])'"
+
+
+async def started(stage: Stage, script: str, **fields: Any) -> AttemptKey:
+    """Start a task, and wait for its first line."""
+    key = new_key()
+    files = FilesSpec(fetch=("ckpt",))
+    spec = TaskSpec("command", shell=script, env=VARIABLES, files=files, grace_s=1000, **fields)
+    stage.kind.start_with_files(Begin(key, spec), [])
+    follower = stage.follow(key)
+    assert await follower.line() == "ready"
+    await follower.close()
+    return key
+
+
+async def stopped(stage: Stage, script: str, **fields: Any) -> End:
+    key = await started(stage, script, **fields)
+    stage.kind.terminate(key)
+    return await stage.end_of(key)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        f"exec {TRAIN}",
+        f"{TRAIN}; echo next",
+        f"({TRAIN}; echo next) 2>&1 | tee log | cat; echo next",
+        f"for run in 1 2; do {WRAPPER} {TRAIN}; done",
+        f"while sleep 1000; do :; done & setsid -w {TRAIN}",
+        f"timeout 1000 {TRAIN} | timeout 1000 cat",
+        f"{TRAIN} | $PYTHON -c 'import signal, sys; signal.signal(15, sys.exit); sys.stdout.writelines(sys.stdin)'",
+        f"""bash -c '{TRAIN} | tee >(gzip > log.gz)'""",
+        f"""bash -c 'exec > >(tee log); trap "sleep 1.5; echo saved" EXIT; {TRAIN}; echo next'""",
+        'bash -c "$SCRIPT" | tee log | cat; echo next',
+        'bash -c "exec > >(tee log); $SCRIPT"',
+        'echo regular > ckpt; sleep 2; bash -c "$SCRIPT"',
+    ],
+)
+async def test_the_program_saves_and_no_script_goes_on(stage: Stage, script: str) -> None:
+    end = await stopped(stage, script)
+    assert end.stdout.split().count("saved") == 1 + script.count("saved")
+    assert (end.stdout.count("ready"), end.stdout.count("next")) == (1, 0)
+    assert end.report.files is not None
+    assert stage.processes() == []
+
+
+async def test_all_processes_of_a_slurm_job_get_term_at_once(stage: Stage) -> None:
+    assert "saved" not in (await stopped(stage, TRAIN, job_number=1)).stdout
