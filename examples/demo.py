@@ -331,7 +331,7 @@ def main(service_url: str) -> int:
 NEXT = """
 Now try it yourself:
   [bold]. .venv/bin/activate[/]                 finds the program taskd
-  [bold]taskd service install --role scheduler,worker --now[/]  a cluster of one
+  [bold]taskd install --role scheduler,worker --now[/]  a cluster of one
   [bold]taskd node add lab2 lab3[/]  more machines, through ssh
   [bold]taskd run -- hostname[/]     runs where there is room"""
 

@@ -89,7 +89,7 @@ def _fill(tree: Path, program: Path) -> None:
     link.symlink_to("../lib/taskd/current/taskd")  # debian/postinst makes `current`.
     for file in files([PROGRAM], is_package=True):
         _write(tree / file.path, file.text)
-    # debian/postinst copies the settings. They are not a conffile, because `taskd service install` writes them too.
+    # debian/postinst copies the settings. They are not a conffile, because `taskd install` writes them too.
     _write(tree / "usr/share/taskd/taskd.toml", settings_file().text)
     for shell, path in COMPLETIONS.items():
         _write(tree / path, _said(str(program / "taskd"), "completion", shell))

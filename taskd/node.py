@@ -1,8 +1,8 @@
 """One daemon's roles together: handle(event, now), then take_effects(now) once a turn, and next_deadline(now).
 
 The tables ON_EVENT and ON_MESSAGE list how a role handles each event and message. They are at the end of scheduler.py,
-election/leadership.py and worker/state/worker.py. A node that is both scheduler and worker sends the same messages to itself,
-without a network.
+election/leadership.py and worker/state/worker.py. A node that is both scheduler and worker sends the same messages to
+itself, without a network.
 """
 
 from __future__ import annotations

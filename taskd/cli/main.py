@@ -66,7 +66,8 @@ SECTIONS: dict[str, dict[str, LazyCommand]] = {
         "resume": LazyCommand("pause", "resume", "End a pause of this machine."),
         "key": LazyCommand("key", "key", "Show or import the cluster key."),
         "token": LazyCommand("token", "token", "Create, list and revoke tokens for HTTPS."),
-        "service": LazyCommand("service", "service", "Install taskd as a service on this machine."),
+        "install": LazyCommand("install", "install", "Install taskd as a systemd service on this machine."),
+        "uninstall": LazyCommand("install", "uninstall", "Stop and remove the systemd service."),
         "backup": LazyCommand("backup", "backup", "Save the state of a scheduler to a file."),
         "restore": LazyCommand("backup", "restore", "Restore a scheduler from a backup."),
         "store": LazyCommand("store", "store", "Keep tasks in a PostgreSQL database."),
@@ -79,7 +80,7 @@ SECTIONS: dict[str, dict[str, LazyCommand]] = {
 DAILY = (
     *("run", "submit", "exec", "cancel", "retry", "fetch"),
     *("status", "dashboard", "list", "results", "logs", "explain"),
-    *("start", "reload", "node", "key", "service", "doctor"),
+    *("start", "reload", "node", "key", "install", "uninstall", "doctor"),
 )
 # In these commands, a value that is dropped would select or submit other tasks than the user means.
 ABOUT_TASKS = ("run", "submit", "cancel", "retry", "wait", "list")
@@ -90,7 +91,10 @@ LINUX_ONLY = (
     "start",
     "reload",
     "supervisor",
-    "service",
+    "install",
+    "uninstall",
+    "node users",
+    "node free-user",
     "config",
     "key",
     "token",
@@ -120,17 +124,13 @@ INSTEAD = {
     "create": "add",
 }
 _STOP = "press Ctrl-C where `taskd start` runs; the system service: sudo systemctl stop taskd@worker taskd@scheduler"
-_RELOAD = "to read the settings and the handlers again: taskd reload"
 _RESTART = (
     "press Ctrl-C where `taskd start` runs, and start it again; the system service: sudo systemctl restart 'taskd@*'"
 )
 # Commands that people guess, and what to do instead.
 ADVICE = {
     "taskd stop": _STOP,
-    "taskd service stop": _STOP,
-    "taskd service reload": _RELOAD,
     "taskd restart": _RESTART,
-    "taskd service restart": _RESTART,
     "taskd report": "`taskd results ID` shows the results of a sweep, and `taskd usage` who has used how much",
     "taskd shell": "for a shell on a worker: taskd run -t -- bash. For a shell in a running task: taskd exec ID",
     "taskd add": "to add machines: taskd node add HOST",
@@ -181,9 +181,8 @@ class Commands(click.Group):
         if len(args) == 1 and args[0] in ALONE:
             args = [args[0], ALONE[args[0]]]
         _check_command_name(ctx, "taskd", args, (*COMMANDS, *HIDDEN))
-        needs_linux = bool(args) and args[0] in LINUX_ONLY
-        if needs_linux and sys.platform != "linux" and not ctx.resilient_parsing:
-            raise TaskdError(f"`taskd {args[0]}` runs on Linux only: type it on a machine of the cluster")
+        if sys.platform != "linux" and not ctx.resilient_parsing:
+            _reject_linux_only(args)
         name, command, rest = super().resolve_command(ctx, args)
         if isinstance(command, click.Group):
             _check_command_name(ctx, f"taskd {name}", rest, command.commands)
@@ -200,6 +199,13 @@ class Commands(click.Group):
         if not shows_all:
             formatter.write_paragraph()
             formatter.write_text("`taskd --help-all` lists the other commands, such as wait, show and schedule.")
+
+
+def _reject_linux_only(args: list[str]) -> None:
+    for command in LINUX_ONLY:
+        words = command.split()
+        if args[: len(words)] == words:
+            raise TaskdError(f"`taskd {command}` runs on Linux only: type it on a machine of the cluster")
 
 
 def _check_command_name(ctx: click.Context, path: str, args: list[str], commands: Collection[str]) -> None:

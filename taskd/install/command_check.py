@@ -39,7 +39,7 @@ def repair_of_system_command(command: str, program: Sequence[str], roles: Sequen
     """
     if os.path.realpath(command) == os.path.realpath(program[0]) or not version_of(program):
         return f"install {program[0]} again, so that all users can run it"
-    return f"sudo rm {command} && sudo {shlex.join(program)} service install --role {','.join(roles)} --now"
+    return f"sudo rm {command} && sudo {shlex.join(program)} install --role {','.join(roles)} --now"
 
 
 def version_of(command: Sequence[str]) -> str:

@@ -17,7 +17,7 @@ def check_same_cluster(path: Path, keys: Keys) -> None:
         sudo = "sudo " if os.geteuid() == 0 and path.is_relative_to(paths.SYSTEM.state) else ""
         raise ConfigError(
             f"this machine belongs to another cluster, {before.current.fingerprint}. To move it to this one, "
-            f"stop taskd there and delete its key {path}, or type there: {sudo}taskd service remove --purge --role ROLE"
+            f"stop taskd there and delete its key {path}, or type there: {sudo}taskd uninstall --purge --role ROLE"
         )
 
 

@@ -178,7 +178,7 @@ class Readiness:
         return None
 
     def _install_command(self, roles: Sequence[str]) -> str:
-        return f"{self.taskd} service install --role {','.join(roles)} --now"
+        return f"{self.taskd} install --role {','.join(roles)} --now"
 
     def _connect(self, role: str) -> closing[Transport]:
         return closing(Transport(settings.socket_path(self.config.node, [role])))

@@ -1,4 +1,4 @@
-"""What `taskd service` prints at its end: what the machine does now, and what to type next."""
+"""The closing summary of `taskd install` and `taskd uninstall`: the machine's state, and the next step."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def lines_after_install(
     as_owner = f"sudo {taskd}" if is_system else taskd
     enabled = service.enabled_roles()
     lines = [
-        f"the role {role} stays enabled. To remove it: {as_owner} service remove --role {role}"
+        f"the role {role} stays enabled. To remove it: {as_owner} uninstall --role {role}"
         for role in enabled
         if role not in request.roles
     ]

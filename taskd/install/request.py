@@ -10,7 +10,7 @@ from taskd.transport.keyring import Keys
 
 @dataclass(frozen=True)
 class InstallRequest:
-    """The options of `taskd service install`.
+    """The options of `taskd install`.
 
     Attributes:
         roles: The roles that start with the machine.

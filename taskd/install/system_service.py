@@ -84,7 +84,7 @@ class SystemService:
             raise ConfigError(
                 "your own service cannot be taken over: root does not find its key in ~/.config/taskd, or the system "
                 "service exists too. To continue without its tasks, first type without sudo: "
-                f"taskd service remove --role {','.join(user_roles)}"
+                f"taskd uninstall --role {','.join(user_roles)}"
             )
         if missing := [role for role in user_roles if role not in request.roles]:
             raise ConfigError(
@@ -182,7 +182,7 @@ class SystemService:
         """Remove what the installation has replaced. Call this last, because this process may run from such a copy."""
         remove_unused_copies(self._steps, self.programs, request.program[0])
         if self._sudo_user is not None and os.path.isfile(takeover.user_template(takeover.places_of(self._sudo_user))):
-            self._run_as_user(*request.program, "service", "remove", "--role", ",".join(ROLES))
+            self._run_as_user(*request.program, "uninstall", "--role", ",".join(ROLES))
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
         """Remove the service. State, settings and key stay, unless `is_purge`. Raises StepFailed, ConfigError."""
@@ -193,7 +193,7 @@ class SystemService:
         if in_use and is_purge:
             raise ConfigError(
                 f"{unit(in_use[0])} is installed or runs too, and uses the same settings and key: remove it first, "
-                f"with `taskd service remove --role {in_use[0]}`"
+                f"with `taskd uninstall --role {in_use[0]}`"
             )
         roles_with_state = [other for other in other_roles if (steps.root / DAEMON_STATE / other).exists()]
         has_units = (steps.root / _TEMPLATE).exists()

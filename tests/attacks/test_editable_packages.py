@@ -53,7 +53,7 @@ def install(place: Path) -> subprocess.CompletedProcess[str]:
     """Install the service from that environment into `image`, although it is in a directory that units hide."""
     (place / "image").mkdir(exist_ok=True)
     code = "from taskd.install import unit_files; unit_files._HIDDEN = (); from taskd.cli.main import main; main()"
-    return python(place, code, "service", "install", "--role", "worker", "--root", place / "image")
+    return python(place, code, "install", "--role", "worker", "--root", place / "image")
 
 
 def command_of(place: Path, unit: str, key: str = "ExecStart") -> list[str]:

@@ -216,7 +216,6 @@ CASES = {
     "a misspelt command": Case("taskd lst", "did you mean `(.*)`", "ADVICE"),
     "a command of another system": Case("taskd crontab", "did you mean `(.*)`", "ADVICE list"),
     "an unknown command": Case("taskd xyzzy", "`(.*)` lists all", "ADVICE | grep backup"),
-    "a guessed reload": Case("taskd service reload", "again: (.*)", "ADVICE"),
     "a sweep in run": Case(
         "echo true >sim; chmod +x sim; taskd run --grid x",
         "combinations: +taskd submit (.*)",

@@ -24,7 +24,7 @@ PAGES = ("README.md", "docs/tutorials/first-sweep.md", "docs/tutorials/reliable-
 # Commands that this test does not run, and why.
 NOT_RUN = {
     'uv tool install . && export PATH="$HOME/.local/bin:$PATH"': "it needs a package index; see tests/install/deploy",
-    'sudo "$(which taskd)" service install --role scheduler,worker --now': "it needs systemd; see tests/install/deploy",
+    'sudo "$(which taskd)" install --role scheduler,worker --now': "it needs systemd; see tests/install/deploy",
     "make demo": "it starts a cluster of its own, and checks its results itself",
     "make test": "it would run the tests inside a test",
 }
@@ -52,7 +52,7 @@ class Lab:
         if step.command.startswith("cd "):
             self.work /= step.command.removeprefix("cd ")
         elif step.command.startswith(
-            "taskd service install"
+            "taskd install"
         ):  # tests/install/deploy types this and the next on booted machines.
             self._start(step.machine, "scheduler,worker", "lab1 is ready for tasks")
         elif step.command.startswith("taskd node add"):

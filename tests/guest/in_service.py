@@ -60,7 +60,7 @@ def attempts_of(task_id: str) -> list[dict[str, Any]]:
 def client() -> Iterator[Client]:
     Path("/etc/taskd").mkdir()
     Path("/etc/taskd/taskd.toml").write_text(SETTINGS)
-    run("taskd service install --role scheduler,worker --now && useradd -m -G taskd bert && taskd run -- true")
+    run("taskd install --role scheduler,worker --now && useradd -m -G taskd bert && taskd run -- true")
     pids = run(f"systemctl show -p MainPID {UNITS}")
     with Client() as client:
         yield client

@@ -209,10 +209,8 @@ def test_a_task_submits_as_its_owner_and_never_as_an_administrator(machine: Mach
 def test_a_user_that_was_freed_keeps_nothing_of_its_owner(machine: Machine) -> None:
     leave = "for at in $HOME /tmp /dev/shm /run/lock .; do touch $at/secret; done; ipcmk -M 100 >/dev/null; id -un"
     user = machine.run(f"runuser -u carl -- taskd run --shell '{leave}'")
-    assert {"user": user, "owner": "carl", "origin": "scheduler"} in json.loads(
-        machine.run("taskd service users --json")
-    )
-    machine.until(f"taskd service free-user {user}")  # Its shim stays for some seconds.
+    assert {"user": user, "owner": "carl", "origin": "scheduler"} in json.loads(machine.run("taskd node users --json"))
+    machine.until(f"taskd node free-user {user}")  # Its shim stays for some seconds.
     machine.run("useradd --create-home --groups taskd dora")
     assert machine.run(f"find /var/lib/taskd-tasks -user {user}") == ""
     look = "id -un; find $HOME /tmp /dev/shm /run/lock -name secret; tail -n +2 /proc/sysvipc/shm"
@@ -424,7 +422,7 @@ def test_an_installation_keeps_settings_and_secrets(machine: Machine) -> None:
 
 
 def test_the_command_for_installing_finds_all_done(machine: Machine) -> None:
-    said = machine.run("taskd service install --role worker --now --verbose").splitlines()
+    said = machine.run("taskd install --role worker --now --verbose").splitlines()
     assert sum("belongs to the system's package" in line for line in said) == 11
     assert not any(line.startswith(("write", "replace")) for line in said)
 
@@ -442,14 +440,14 @@ def test_without_the_package_a_command_installs_and_removes_the_same(machine: Ma
     taskd = "/opt/taskd/usr/lib/taskd/program/taskd"
     for unit in UNITS:
         role = unit.partition("@")[2]
-        said = machine.run(f"{taskd} service install --role {role} --now --verbose").splitlines()
+        said = machine.run(f"{taskd} install --role {role} --now --verbose").splitlines()
         assert {f"run      systemctl {verb} {unit}.service" for verb in ("start", "restart")} & set(said)
     assert machine.run(f"{taskd} run -- echo installed") == "installed"
-    again = machine.run(f"{taskd} service install --role worker --now --verbose").splitlines()
+    again = machine.run(f"{taskd} install --role worker --now --verbose").splitlines()
     assert {line.split()[0] for line in again} == {"keep", "run", "the", "ready:"}
-    machine.run(f"{taskd} service remove --role worker")
+    machine.run(f"{taskd} uninstall --role worker")
     assert machine.run("systemctl is-active taskd@scheduler") == "active"
-    machine.run(f"{taskd} service remove --role scheduler --purge")
-    machine.run(f"ls /var/lib/taskd/worker && {taskd} service remove --role worker --purge && rm -r /opt/taskd")
+    machine.run(f"{taskd} uninstall --role scheduler --purge")
+    machine.run(f"ls /var/lib/taskd/worker && {taskd} uninstall --role worker --purge && rm -r /opt/taskd")
     assert machine.fails(PROCESSES) == ""
     assert machine.run(TRACES) == ""

@@ -28,7 +28,7 @@ EDITABLE = {
 }
 # The program of the units, read as by taskd/install/deploy/survey.sh.
 TASKD = r"$(sed -n 's/^ExecStart=\(.*\) start --role.*/\1/p' /etc/systemd/system/taskd@.service)"
-INSTALL = "service install --role scheduler,worker"
+INSTALL = "install --role scheduler,worker"
 
 pytestmark = [
     pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()),

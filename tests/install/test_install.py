@@ -1,4 +1,4 @@
-"""`taskd service install|remove` into the image of a machine: what it says and writes, and its undoing."""
+"""`taskd install|uninstall` in the image of a machine: what it says and writes, and its undoing."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ needs_systemd = pytest.mark.skipif(
 def taskd(*words: str, code: int = 0) -> list[str]:
     """The lines that a command prints."""
     done = subprocess.run(
-        [sys.executable, "-m", "taskd", "service", *words], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-m", "taskd", *words], capture_output=True, text=True, timeout=60, check=False
     )
     assert done.returncode == code, done.stdout + done.stderr
     return (done.stdout + done.stderr).splitlines()
@@ -118,19 +118,19 @@ def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Pat
     assert tree(image) == {**installed, "etc/taskd/taskd.toml": mine}
 
     assert any("still" in line or "installed or runs too" in line for line in taskd(
-        "remove", "--role", "worker", "--purge", "--root", str(image), code=1
+        "uninstall", "--role", "worker", "--purge", "--root", str(image), code=1
     ))  # fmt: skip
-    taskd("remove", "--role", "worker", "--root", str(image))
+    taskd("uninstall", "--role", "worker", "--root", str(image))
     assert wanted + "taskd@worker.service" not in tree(image)
     assert "etc/systemd/system/taskd@.service" in tree(image), "the scheduler needs it"
-    taskd("remove", "--role", "scheduler", "--root", str(image))
+    taskd("uninstall", "--role", "scheduler", "--root", str(image))
     assert tree(image).keys() - before.keys() <= {
         "etc/taskd/taskd.toml", "etc/shadow", "etc/gshadow", "etc/.pwd.lock", "etc/passwd-", "etc/group-"
     }  # fmt: skip
-    taskd("remove", "--role", "scheduler", "--purge", "--root", str(image))
+    taskd("uninstall", "--role", "scheduler", "--purge", "--root", str(image))
     assert not any((image / name).exists() for name in ("etc/taskd", "var/lib/taskd"))
     assert (
-        taskd("remove", "--role", "scheduler", "--root", str(image))[0]
+        taskd("uninstall", "--role", "scheduler", "--root", str(image))[0]
         == "keep     nothing: the service is not installed"
     )
 
@@ -145,7 +145,7 @@ def test_both_roles_are_installed_and_removed_together(image: Path) -> None:
     wanted = image / "etc/systemd/system/multi-user.target.wants"
     assert {path.name for path in wanted.iterdir()} == {"taskd@scheduler.service", "taskd@worker.service"}
     subprocess.run(["systemctl", f"--root={image}", "enable", "--quiet", "taskd-forward@shop"], check=True)
-    taskd("remove", *both, "--purge")
+    taskd("uninstall", *both, "--purge")
     assert not any((image / name).exists() for name in ("etc/taskd", "var/lib/taskd"))
     assert not any(path.name.startswith("taskd") for path in image.rglob("*"))
 
@@ -172,12 +172,12 @@ def test_a_purge_of_one_role_keeps_what_the_other_has(image: Path) -> None:
     for role in ("scheduler", "worker"):
         (state / role).mkdir()
     (state / "cluster.key").write_text("key")
-    said = taskd("remove", "--role", "worker", "--purge", "--root", str(image))
+    said = taskd("uninstall", "--role", "worker", "--purge", "--root", str(image))
     assert "remove   /var/lib/taskd/worker" in said
     assert any("with the state of a scheduler: purge that role" in line for line in said)
     assert sorted(path.name for path in state.iterdir()) == ["cluster.key", "scheduler"]
     assert (image / "etc/taskd/taskd.toml").exists()
-    taskd("remove", "--role", "scheduler", "--purge", "--root", str(image))
+    taskd("uninstall", "--role", "scheduler", "--purge", "--root", str(image))
     assert not state.exists()
     assert not (image / "etc/taskd").exists()
 
@@ -192,7 +192,7 @@ def test_a_running_service_that_is_not_enabled_is_not_purged(
     systemctl.write_text(f"#!/bin/sh\necho {state}\n")
     systemctl.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    said = taskd("remove", "--role", "worker", "--purge", "--dry-run", code=1 if is_kept else 0)
+    said = taskd("uninstall", "--role", "worker", "--purge", "--dry-run", code=1 if is_kept else 0)
     assert any("taskd@scheduler.service is installed or runs too" in line for line in said) is is_kept
 
 

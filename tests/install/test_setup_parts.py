@@ -1,4 +1,4 @@
-"""The parts of `service install` and `node add` that need no booted machine. tests/install/deploy has the whole."""
+"""The parts of `taskd install` and `node add` that need no booted machine. tests/install/deploy has the whole."""
 
 from __future__ import annotations
 

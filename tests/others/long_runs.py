@@ -66,7 +66,7 @@ def install_service(lab: Lab) -> None:
     shutil.copytree(SOURCES, lab.shared / "trainings")
     options = ["--system-certs", "--constraints=constraints.txt", "--python-version=3.11", "--link-mode=copy"]
     ran(find_uv(), "pip", "install", *options, "--compile-bytecode", "--target", lab.shared / "packages", "optuna")
-    lab.anna("sudo /mnt/folder/taskd service install --role scheduler,worker --now")
+    lab.anna("sudo /mnt/folder/taskd install --role scheduler,worker --now")
     lab.anna("/mnt/folder/taskd node add lab2")
     lab[1].run("useradd --create-home --shell /bin/bash --groups taskd bert")
 

@@ -30,7 +30,7 @@ def machine_with_service(shared: Path, packages: str = PACKAGES) -> Iterator[Mac
     try:
         machine.run("python3 -m venv --without-pip /opt/taskd && tar -xf /mnt/taskd.tar.gz -o -C /opt/taskd")
         machine.run("python3 -m compileall -q /opt/taskd/lib && install /mnt/taskd /usr/bin")
-        machine.run("taskd service install --role scheduler,worker")
+        machine.run("taskd install --role scheduler,worker")
         machine.run("sed -i 's/^#slots = 0/slots = 8/' /etc/taskd/taskd.toml")
         machine.run("useradd --create-home --groups taskd anna && useradd --create-home --groups taskd bert")
         machine.run("systemctl start taskd@scheduler taskd@worker")

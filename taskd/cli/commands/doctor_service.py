@@ -58,7 +58,7 @@ def _check_shell_command(program: list[str], roles: list[str], *, is_system: boo
     from taskd.install.command_check import fault_of_command, installed_command, repair_of_system_command, version_of
 
     sudo = "sudo " if is_system else ""
-    install = f"service install --role {','.join(roles)} --now"
+    install = f"install --role {','.join(roles)} --now"
     if not program or not version_of(program):
         advice = f"{sudo}{shlex.join(own_command())} {install}"
         return Finding(FAIL, "command", "the program of the service is gone, or does not start", advice)

@@ -9,7 +9,7 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
-from taskd.cli.commands import node_deploy
+from taskd.cli.commands import node_deploy, node_users
 from taskd.cli.output import (
     amount_text,
     amounts_text,
@@ -50,7 +50,7 @@ def node() -> None:
     """List, add, upgrade, drain and remove the machines of the cluster."""
 
 
-for _command in (node_deploy.add, node_deploy.upgrade, node_deploy.remove):
+for _command in (node_deploy.add, node_deploy.upgrade, node_deploy.remove, node_users.users, node_users.free_user):
     node.add_command(_command)
 
 

@@ -56,7 +56,7 @@ class Addition:
         try:
             self._nodes = list_nodes(here)
         except MachineFailed as error:
-            advice = "To start a cluster on this machine: taskd service install --role scheduler,worker --now"
+            advice = "To start a cluster on this machine: taskd install --role scheduler,worker --now"
             if error.details.get("exit_code") != NO_DAEMON_EXIT_CODE:
                 raise
             raise ConfigError(f"no daemon answers on this machine\n{advice}") from None
@@ -131,7 +131,7 @@ class Addition:
         if "scheduler" in machine.roles and self._key_role(machine) != "scheduler":
             raise MachineFailed("it has a scheduler. If it may hold the scheduler key, add --role scheduler,worker")
         for role in set(machine.roles) - set(self._roles):
-            advice = f"To remove it, type there: taskd service remove --role {role}"
+            advice = f"To remove it, type there: taskd uninstall --role {role}"
             self._console.warn(f"{machine.label} keeps its {role}. {advice}")
         machine.check_fit(self._program)
         self._bundles[machine] = machine.bundle_for(self._program)
@@ -278,7 +278,7 @@ class Addition:
                 return
             if machine.program and not had_service:
                 purge = [] if machine.facts.has_data else ["--purge"]
-                machine.taskd("service", "remove", "--role", ",".join(ROLES), *purge)
+                machine.taskd("uninstall", "--role", ",".join(ROLES), *purge)
             elif self._program.name not in ManagedMachine(machine.shell).facts.program:
                 machine.run(shlex.join(["rm", "-rf", f"{machine.programs}/{self._program.name}"]))
             undone.add(machine.label)

@@ -155,10 +155,10 @@ class ManagedMachine:
         return self.program if self.has_own_program else [self.copy(program)]
 
     def install(self, command: list[str], roles: Iterable[str], *options: str, stdin: str = "") -> None:
-        """Run `service install` of the taskd that this command starts."""
+        """Run `taskd install` of the taskd that this command starts."""
         self.program = command
         own_path = ["--program", command[0]] if len(command) == 1 else []
-        self.taskd("service", "install", "--role", ",".join(roles), *own_path, *options, stdin=stdin)
+        self.taskd("install", "--role", ",".join(roles), *own_path, *options, stdin=stdin)
 
     def taskd(self, *words: str, stdin: str = "", timeout_s: float | None = STEP_TIMEOUT_S) -> str:
         """Run a command of taskd as the owner of the service, and return its output."""

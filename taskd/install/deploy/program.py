@@ -200,7 +200,7 @@ def _files_of_packages() -> Iterator[tuple[str, Path]]:
 def _marks_as_editable(path: Path) -> bool:
     """Whether this file marks a package as installed with `pip install -e`.
 
-    A copy must not have it, or `service install` would assume that the copy imports code from the checkout.
+    A copy must not have it, or `taskd install` would assume that the copy imports code from the checkout.
     """
     return path.name == "direct_url.json" and bool(json.loads(path.read_bytes()).get("dir_info", {}).get("editable"))
 

@@ -36,7 +36,7 @@ def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
                 fleet.console.say(f"{machine.label}: waiting for its tasks to end: {worker['running']}")
             here.taskd("node", "drain", str(worker["node_id"]), _REASON, "--wait", timeout_s=None)
         if machine.program:
-            machine.taskd("service", "remove", "--role", ",".join(ROLES), "--purge")
+            machine.taskd("uninstall", "--role", ",".join(ROLES), "--purge")
 
     fleet.each(uninstall)
     for destination, name in names.items():
@@ -64,7 +64,7 @@ def _find(text: str) -> tuple[str, str]:
         if text in (destination, added.name):
             return destination, added.name
     raise ConfigError(
-        f"{text} was not added from here. Type `taskd service remove` on that machine, then `taskd node forget {text}`"
+        f"{text} was not added from here. Type `taskd uninstall` on that machine, then `taskd node forget {text}`"
     )
 
 

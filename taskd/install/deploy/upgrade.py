@@ -30,7 +30,7 @@ def upgrade_machines(fleet: Fleet) -> None:
     """
     here = fleet.here
     if not here.roles:
-        raise ConfigError("taskd is not a service on this machine: taskd service install --role scheduler,worker --now")
+        raise ConfigError("taskd is not a service on this machine: taskd install --role scheduler,worker --now")
     program = Program()
     nodes = wait_for_nodes(here, lambda _: True, timeout_s=0)
     inventory = {destination: added.name for destination, added in read_inventory().items()}

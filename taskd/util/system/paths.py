@@ -192,7 +192,7 @@ def _why_refused(path: str) -> str:
         return f"you may not use {path}: {advice_for(os.geteuid())}"
     return (
         f"{path} belongs to another user's private daemon. To share one, let the machine run it "
-        "(sudo taskd service install); to start your own: taskd start --role scheduler,worker"
+        "(sudo taskd install); to start your own: taskd start --role scheduler,worker"
     )
 
 

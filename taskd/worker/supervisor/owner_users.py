@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from taskd.util.system.user_pool import FROM_WORKERS_MAX, NAMES, Lease, Leases
 from taskd.worker.supervisor.users import TaskIdentity
 
-ADVICE = "root can list them there with `taskd service users`, and free one with `taskd service free-user NAME`"
+ADVICE = "root can list them there with `taskd node users`, and free one with `taskd node free-user NAME`"
 
 
 class OwnerUsers:

@@ -82,7 +82,7 @@ class Installations:
                 self.remove_unused_package()
 
     def install(self, source: str, roles: str, *, is_system: bool) -> None:
-        line = f"{'sudo ' if is_system else ''}{self._provide(source)} service install --now"
+        line = f"{'sudo ' if is_system else ''}{self._provide(source)} install --now"
         said = self._type(f"{line} --role {roles} || echo refused")
         if said.endswith("refused"):  # A service takes over only all roles of an earlier one.
             assert f"use --role {BOTH}" in said
@@ -103,7 +103,7 @@ class Installations:
         """With the same taskd, and with the command that the installation has made. Nothing may change."""
         before = self._lab[1].run(_SNAPSHOT, check=False)
         for taskd in (SOURCES[self._source][0], self._installed_command()):
-            said = self._type(f"{self._sudo}{taskd} service install --now --role {','.join(sorted(self._roles))}")
+            said = self._type(f"{self._sudo}{taskd} install --now --role {','.join(sorted(self._roles))}")
             self._check_last_line(said)
             assert self._lab[1].run(_SNAPSHOT, check=False) == before
         self._check()
@@ -112,7 +112,7 @@ class Installations:
         if self._roles == {role}:
             self.uninstall(is_purge=False)
             return
-        said = self._type(f"{self._sudo}{self._installed_command()} service remove --role {role}")
+        said = self._type(f"{self._sudo}{self._installed_command()} uninstall --role {role}")
         assert f"tasks need a {role} on another machine" in said
         self._roles.remove(role)
         self._check()
@@ -128,7 +128,7 @@ class Installations:
         taskd = self._provide(self._source)
         has_leader = "scheduler" in self._roles
         if self._source in RUN_IN_PLACE or not has_leader:
-            said = self._type(f"{self._sudo}{taskd} service install --now --role {','.join(sorted(self._roles))}")
+            said = self._type(f"{self._sudo}{taskd} install --now --role {','.join(sorted(self._roles))}")
             self._check_last_line(said)
         if has_leader:
             self._type(f"{taskd} node upgrade")
@@ -136,10 +136,10 @@ class Installations:
 
     def uninstall(self, *, is_purge: bool) -> None:
         if self._has_lab2:
-            self._lab.anna(f"sudo taskd service remove --role {BOTH} --purge", number=2)
+            self._lab.anna(f"sudo taskd uninstall --role {BOTH} --purge", number=2)
             self._lab.anna("rm .config/taskd/machines.json")
         purge = " --purge" if is_purge else ""
-        said = self._type(f"{self._sudo}{self._installed_command()} service remove --role {BOTH}{purge}")
+        said = self._type(f"{self._sudo}{self._installed_command()} uninstall --role {BOTH}{purge}")
         assert "lab1 no longer runs taskd as a service" in said
         self._lab[1].until("! grep -lsz '[t]askd' /proc/[0-9]*/cmdline | grep .")
         self._lab[1].fails("test -L /usr/local/bin/taskd || test -e /usr/local/lib/taskd")
@@ -152,9 +152,9 @@ class Installations:
     def remove_unused_package(self) -> None:
         """Even a purge must leave a service alone that runs another program."""
         if self._roles and self._is_system:
-            assert "sudo taskd service install" in self._type("sudo dpkg --purge taskd-cluster")
+            assert "sudo taskd install" in self._type("sudo dpkg --purge taskd-cluster")
             self._check()
-            self._type(f"sudo taskd service install --now --role {','.join(sorted(self._roles))}")
+            self._type(f"sudo taskd install --now --role {','.join(sorted(self._roles))}")
         else:
             self._type("sudo dpkg --remove taskd-cluster")
         del self._source_versions["package"]

@@ -386,11 +386,11 @@ IN_THE_CLUSTER = {
     ),
     # These two come last, because they replace the key and the database.
     "users-and-permissions.md": Story(
-        changes={"taskd-task-07": "$(taskd service users | awk '$2 == \"ben\" { print $1 }')", "-d anna": "-d ben"},
+        changes={"taskd-task-07": "$(taskd node users | awk '$2 == \"ben\" { print $1 }')", "-d anna": "-d ben"},
         before={
             "sudo gpasswd -a anna": f"{ROOT_LOGINS} && sudo useradd ben",
             "sudo gpasswd -a taskd-task": "sudo groupadd lab && sudo mkdir -p /shared/project",
-            "taskd service users": BENS_TASK,
+            "taskd node users": BENS_TASK,
             "sudo gpasswd -d": f"{BENS_TASK} && sudo taskd token create anna-laptop",
         },
         check="""sudo taskd key show --role worker | ssh root@lab2 "taskd key import && systemctl reload 'taskd@*'" """,
@@ -402,11 +402,11 @@ IN_THE_CLUSTER = {
 }
 
 INSTALL = "uv tool install --quiet ~/taskd'[postgres]'"
-SERVICE = 'sudo "$(which taskd)" service install --role scheduler,worker --now'
+SERVICE = 'sudo "$(which taskd)" install --role scheduler,worker --now'
 PACKAGE = "sudo dpkg -i /mnt/dist/*.deb"
 IN_OPT = (
     "sudo apt-get purge -y taskd-cluster && sudo python3 -m venv /opt/taskd && sudo /opt/taskd/bin/pip install ~/taskd"
-    " && sudo /opt/taskd/bin/taskd service install --role scheduler,worker --now"
+    " && sudo /opt/taskd/bin/taskd install --role scheduler,worker --now"
 )
 IN_THE_CHECKOUT = "cp -r /mnt/taskd/. /mnt/dist ."
 REFUSED_TASK = """SELECT taskd_outbox.submit('{"type": "confirm"}')"""
@@ -426,11 +426,11 @@ ON_NEW_MACHINES = {
         },
         before={
             "uv tool install": IN_THE_CHECKOUT,
-            "sudo apt install": "taskd node remove lab2 lab3 && taskd service remove --role scheduler,worker --purge"
+            "sudo apt install": "taskd node remove lab2 lab3 && taskd uninstall --role scheduler,worker --purge"
             " && uv tool uninstall taskd-cluster",
             "scp": "ssh lab2 rm -r taskd",
             "sudo python3 -m venv": "sudo apt-get purge -y taskd-cluster",
-            "sudo systemctl enable": "sudo taskd service remove --role worker --purge"
+            "sudo systemctl enable": "sudo taskd uninstall --role worker --purge"
             f" && {ROOT_LOGINS} && {PACKAGE} && ssh lab2 '{PACKAGE}' && sudo gpasswd -a anna taskd-admin",
             "taskd node drain": until("taskd node list | grep -q 'lab2.*worker'"),
             "taskd start --role scheduler": "for host in lab4 lab5; do ssh $host uv tool install ./taskd; done",
@@ -442,7 +442,7 @@ ON_NEW_MACHINES = {
     ),
     "machines.md": Story(
         changes={"ws{1..18}": "lab{4..5}", "git pull": """sed -i 's/^VERSION = "[^"]*/&.1/' taskd/version.py"""},
-        before={"taskd service install": f"{IN_THE_CHECKOUT} && {INSTALL}"},
+        before={"taskd install": f"{IN_THE_CHECKOUT} && {INSTALL}"},
         answers={"taskd node add lab2 lab3": ("[y/N]", "n")},
         check="taskd doctor",
     ),

@@ -105,7 +105,7 @@ def test_a_copy_without_the_packages_is_refused_and_the_advice_works(lab: Lab, s
     lab[4].run("loginctl enable-linger anna && mkdir -p /srv/shop && cp -rT /mnt/home/shop /srv/shop/current")
     typed("test -d .venv || (python3 -m venv .venv && .venv/bin/pip install --quiet ./taskd six)")
     typed(f"{sudo}install -D -m 644 worker.toml {settings}/taskd.toml")
-    said = lab.anna_fails(f"{sudo}.venv/bin/taskd service install --role scheduler,worker --now", number=4)
+    said = lab.anna_fails(f"{sudo}.venv/bin/taskd install --role scheduler,worker --now", number=4)
     assert "the handlers need six" in said
     programs = "/usr/local/lib/taskd" if sudo else "/home/anna/.local/share/taskd/programs"
     lab[4].fails(f"test -e {programs}")

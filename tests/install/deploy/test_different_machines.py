@@ -175,7 +175,7 @@ def test_a_first_machine_with_uvs_python_needs_no_download_of_it(lab: Lab) -> No
     lab.anna("taskd node remove lab4")
     lab[4].run("cp /mnt/uv /usr/local/bin && mkdir /etc/uv && cp /mnt/mirror/uv.toml /etc/uv")
     lab.anna(". /mnt/mirror.sh && cp -r /mnt/taskd . && /mnt/uv tool install --python 3.11 ./taskd", number=4)
-    said = lab.anna('sudo "$(which taskd)" service install --role scheduler,worker --now', number=4)
+    said = lab.anna('sudo "$(which taskd)" install --role scheduler,worker --now', number=4)
     assert said.startswith("ready: lab4")
     lab.anna("/mnt/uv tool install --reinstall --python 3.11 ./taskd", number=4)  # Root has left nothing in the way.
     assert lab.anna("taskd run -- hostname 2>/dev/null", number=4) == "lab4"

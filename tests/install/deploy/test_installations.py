@@ -1,4 +1,4 @@
-"""`service install` on booted machines, from each form of taskd and in any order. This needs `make binary`."""
+"""`taskd install` on booted machines, from each form of taskd and in any order. This needs `make binary`."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_a_second_installation_changes_nothing_and_mends_the_command(installatio
 
     lab[1].run("ln -sf /usr/bin/python3 /usr/local/bin/taskd")
     assert "/usr/local/bin/taskd does not start taskd" in lab.anna_fails("taskd doctor")
-    said = lab.anna(f'sudo "$(which taskd)" service install --role {BOTH} --now')
+    said = lab.anna(f'sudo "$(which taskd)" install --role {BOTH} --now')
     assert lab.anna(next_step(said)).startswith("ready: ")
     at_login(lab, "bert", "taskd run -- true")
 
@@ -127,7 +127,7 @@ def test_a_machine_goes_from_the_package_to_a_copy_and_back(installations: Insta
 
 
 def test_the_advice_leads_from_a_worker_without_a_key_to_a_second_scheduler(lab: Lab) -> None:
-    install = "sudo /mnt/folder/taskd service install"
+    install = "sudo /mnt/folder/taskd install"
     assert "but no worker takes tasks" in lab.anna(f"{install} --role scheduler --now", number=2)
 
     said = lab.anna(f"{install} --role worker --now")
@@ -138,7 +138,7 @@ def test_the_advice_leads_from_a_worker_without_a_key_to_a_second_scheduler(lab:
     show, store = re.findall("`(.*?)`", lab.anna_fails(f"{install} --role scheduler --now"))
     lab.anna(f"ssh lab2 {show} | {store}")
     said = lab.anna(f"{install} --role scheduler --now")
-    assert "the role worker stays enabled. To remove it: sudo taskd service remove --role worker\nready: " in said
+    assert "the role worker stays enabled. To remove it: sudo taskd uninstall --role worker\nready: " in said
 
     assert " restart " not in lab.anna(f"ssh lab2 {show} | {install} --role {BOTH} --key-from-stdin --now --verbose")
     assert "no such program" in lab.anna_fails(f"{install} --role worker --program /usr/local/bin/tskd")
@@ -156,12 +156,12 @@ def test_a_key_that_root_has_imported_before_the_installation_is_used(lab: Lab, 
     if has_settings:
         lab[1].run("mkdir /etc/taskd && echo '[worker]' > /etc/taskd/taskd.toml")
     lab.anna("/mnt/folder/taskd key create --key-file key && sudo /mnt/folder/taskd key import < key")
-    lab.anna(f"sudo /mnt/folder/taskd service install --role {BOTH} --now")
+    lab.anna(f"sudo /mnt/folder/taskd install --role {BOTH} --now")
     assert lab.anna("sudo taskd key fingerprint") == lab.anna("taskd key fingerprint --key-file key")
 
 
 def test_settings_of_an_earlier_command_apply_and_a_failed_start_gives_its_reason(lab: Lab) -> None:
-    install = f"sudo /mnt/folder/taskd service install --role {BOTH}"
+    install = f"sudo /mnt/folder/taskd install --role {BOTH}"
     lab.anna(f"{install} --now")
     refusal = lab.anna_fails(f"{install} --cluster other")
     assert "belongs to the cluster 'default'" in refusal
@@ -180,7 +180,7 @@ def test_each_damage_is_found_and_its_advice_mends_it(lab: Lab, is_system: bool)
     worker = "taskd@worker" if is_system else "taskd-lab1@worker"
     socket = "/run/taskd/taskd.sock" if is_system else "/run/user/1000/taskd/taskd.sock"
     programs = "/usr/local/lib/taskd" if is_system else ".local/share/taskd/programs"
-    install = f"{sudo}folder/taskd service install --role {BOTH} --now"
+    install = f"{sudo}folder/taskd install --role {BOTH} --now"
     lab.anna("cp -r /mnt/folder .")
     assert lab.anna(f"XDG_RUNTIME_DIR=/run/user/0 {install}").startswith("ready: ")  # as after `su`
 

@@ -62,10 +62,10 @@ def start_by_hand(lab: Lab, taskd: str, number: int) -> None:
 
 
 def test_a_service_of_a_user_takes_over_a_cluster_that_was_started_by_hand(lab: Lab) -> None:
-    assert "taskd service install" in lab.anna_fails("taskd node add lab2")
+    assert "taskd install" in lab.anna_fails("taskd node add lab2")
     start_by_hand(lab, "taskd", 1)
     key = lab.anna("taskd key fingerprint")
-    lab.anna("taskd service install --role scheduler,worker --now")
+    lab.anna("taskd install --role scheduler,worker --now")
     assert ("earlier" in lab.anna("taskd list --all"), lab.anna("taskd key fingerprint")) == (True, key)
     wait_until_up(lab, 2)
 
@@ -137,7 +137,7 @@ def test_the_key_is_in_no_argument_list_and_no_log(lab: Lab) -> None:
     secrets = [lab.anna(f"taskd key show --role {role}")[-40:] for role in ("scheduler", "worker")]
     scripts = re.findall(r"echo ([A-Za-z0-9+/=]+)", lab.anna("cat ssh-calls"))
     decoded = "".join(base64.b64decode(script).decode() for script in scripts)
-    assert "service install" in decoded
+    assert "install" in decoded
     texts = [decoded, *(lab[number].run("journalctl --all") for number in range(1, COUNT + 1))]
     assert not any(secret in text for secret in secrets for text in texts)
 
@@ -207,9 +207,9 @@ def test_a_worker_that_claims_to_be_a_scheduler_does_not_get_that_key(lab: Lab) 
 def test_the_service_of_the_system_takes_over_the_cluster_of_a_user(lab: Lab) -> None:
     start_by_hand(lab, "tools/*/taskd", 3)
     key = lab.anna("tools/*/taskd key fingerprint", number=3)
-    lab.anna("tools/*/taskd service install --role scheduler,worker --now", number=3)
+    lab.anna("tools/*/taskd install --role scheduler,worker --now", number=3)
     lab.anna("until tools/*/taskd run -- true; do sleep 0.2; done", number=3)
-    install = "sudo tools/*/taskd service install --role scheduler,worker --now"
+    install = "sudo tools/*/taskd install --role scheduler,worker --now"
     assert "use --role scheduler,worker" in lab.anna_fails(install.replace("scheduler,", ""), number=3)
     lab.anna(install, number=3)
     assert lab[3].run("/usr/local/bin/taskd key fingerprint") == key

@@ -21,7 +21,7 @@ def test_machines_without_python_get_the_program_of_the_package(tmp_path: Path) 
     with booted_lab([base] * COUNT, tmp_path) as lab:
         ran(sys.executable, "packaging/deb.py", "--program", PROGRAM, "--output", lab.shared, "--compression=none")
         lab.anna("sudo dpkg -i /mnt/*.deb")
-        lab.anna("sudo taskd service install --role scheduler,worker --now")
+        lab.anna("sudo taskd install --role scheduler,worker --now")
         for number in (2, 5):
             lab[number].run("rm /usr/bin/python3*")
         said = lab.anna("taskd node add lab2 lab5")

@@ -59,7 +59,7 @@ def test_a_worker_key_cannot_use_up_the_pool(leases: Leases) -> None:
     invented = [name_for(users, f"invented{number}", "worker") for number in range(49)]
     others = [name_for(users, f"user{number}") for number in range(17)]
     assert invented[:-1] + others[:-1] == list(NAMES)
-    assert all("taskd service free-user" in refusal for refusal in (invented[-1], others[-1]))
+    assert all("taskd node free-user" in refusal for refusal in (invented[-1], others[-1]))
 
 
 def test_on_the_api_a_task_counts_as_its_owner(leases: Leases, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""taskd service: install and remove a daemon as a systemd service."""
+"""taskd install and uninstall: manage taskd's systemd units on this machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from taskd.cli.commands.start import ROLE, Role
-from taskd.cli.output import clean, note, print_json, print_table
+from taskd.cli.output import clean, note
 from taskd.errors import ConfigError
 from taskd.util.system.paths import places
 
@@ -35,25 +35,19 @@ _root = click.option(
 )
 
 
-@click.group("service")
-def service() -> None:
-    """Install or remove taskd as a systemd service on this machine.
-
-    With the Debian package, you only need `systemctl enable --now taskd@worker`.
-    """
-
-
-@service.command(
+@click.command(
     "install",
     epilog="""\b
 Examples:
-  taskd service install --role scheduler,worker --now
-  sudo "$(which taskd)" service install --role scheduler,worker --now
-  taskd service install --role worker --dry-run
+  taskd install --role scheduler,worker --now
+  sudo "$(which taskd)" install --role scheduler,worker --now
+  taskd install --role worker --dry-run
 
 The service takes over the key and the tasks of your user service, or of a daemon that you started by hand.
-You can safely repeat this command. It adds roles, and `taskd service remove` takes one away.
-The last line says "ready", or what is missing and what to type next.""",
+You can safely repeat this command. It adds roles, and `taskd uninstall` takes one away.
+The last line says "ready", or what is missing and what to type next.
+
+With the Debian package, you only need `systemctl enable --now taskd@worker`.""",
 )
 @_roles
 @click.option("--now", "is_now", is_flag=True, help="Start the service now, and wait until it is ready.")
@@ -106,12 +100,12 @@ def install(
         click.echo(clean(line))
 
 
-@service.command("remove")
+@click.command("uninstall")
 @_roles
 @click.option("--purge", "is_purge", is_flag=True, help="Also remove the settings, the key and all state.")
 @_dry
 @_root
-def remove(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) -> None:
+def uninstall(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) -> None:
     """Stop and uninstall the service. Tasks, settings and the key are kept."""
     from taskd.install.report import lines_after_removal
     from taskd.install.steps import Steps
@@ -234,7 +228,7 @@ def _check_handlers(steps: Steps, program: Program, roles: tuple[Role, ...]) -> 
     lost = lost_in_copy(worker.handlers, worker.handler_path, program.modules)
     if not lost:
         return
-    install = f"service install --role {','.join(roles)} --now"
+    install = f"install --role {','.join(roles)} --now"
     if _is_for_system(steps):
         packages = shlex.join(requirements_of(["taskd", *lost]))
         way_out = (
@@ -254,44 +248,3 @@ def _check_for_system(paths: list[str]) -> None:
 
     check_reachable(paths)
     check_trusted(map(Path, paths))
-
-
-@service.command(
-    "users",
-    epilog="""\b
-Examples:
-  taskd service users
-
-The service runs each owner's tasks as a separate system user. Each worker has 64 such users.""",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print the users as JSON.")
-def users(*, as_json: bool) -> None:
-    """List which system user runs whose tasks on this machine."""
-    from taskd.util.system.user_pool import Leases
-
-    leases = Leases().all()
-    if as_json:
-        print_json([{"user": user, **lease._asdict()} for user, lease in leases.items()])
-    elif leases:
-        rows = [[user, clean(lease.owner), clean(lease.origin)] for user, lease in leases.items()]
-        print_table(["USER", "OWNER", "SUBMITTED ON A"], rows, flexible=["OWNER"])
-    else:
-        note("no system user is lent on this machine")
-
-
-@service.command(
-    "free-user",
-    epilog="""\b
-Examples:
-  sudo taskd service free-user taskd-task-07
-
-This deletes the system user's home directory and temporary files. The next
-owner can read any files that this user created elsewhere.""",
-)
-@click.argument("name")
-def free_user(name: str) -> None:
-    """Let a system user run the tasks of another owner."""
-    from taskd.install import task_users
-
-    task_users.free_user(name)
-    click.echo(f"{name} is free")
