@@ -51,7 +51,7 @@ SAMPLE = \
 	tests/install/test_booted.py::test_nothing_runs_before_somebody_starts_it \
 	tests/install/test_booted.py::test_a_service_starts_at_once_and_says_what_it_waits_for \
 	tests/install/test_booted.py::test_a_task_runs_as_an_unprivileged_user \
-	tests/dashboard/test_pages.py::test_the_leader_is_marked_while_all_is_well \
+	tests/dashboard/test_pages.py::test_the_leader_is_marked_while_healthy \
 	tests/dashboard/test_pages.py::test_the_page_is_live_again_after_the_leader_was_killed \
 	tests/packaging/test_binary.py \
 	tests/e2e/test_every_option.py \

@@ -28,7 +28,7 @@ MACHINE_LINES_MIN = 12
 
 Part = tuple[str, str | None]  # a text and its colour
 
-_HEALTH = {"ok": ("● all well", "green"), "degraded": ("▲ degraded", "yellow"), "down": ("✗ down", "red")}
+_HEALTH = {"ok": ("● healthy", "green"), "degraded": ("▲ degraded", "yellow"), "down": ("✗ down", "red")}
 
 
 class _Machine(NamedTuple):

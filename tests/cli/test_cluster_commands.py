@@ -406,7 +406,7 @@ def findings(taskd: Taskd, *options: str) -> tuple[int, dict[str, tuple[str, str
     return ran.code, {item["what"]: (item["level"], item["text"]) for item in json.loads(ran.out)}
 
 
-def test_the_doctor_finds_all_well(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+def test_the_doctor_finds_no_problem(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     # So it gets no test task, which only a real daemon could run.
     daemon.service.change_node(ARM, closed="outside its hours")
     code, found = findings(taskd)

@@ -349,7 +349,7 @@ def test_at_80_columns_everything_has_its_state_and_reason(daemon: FakeDaemon, t
     taskd("submit", "--name", "long " * 30, "--", "exit", "7")
     for words, texts in {
         ("node", "list"): ["lost", "last seen"],
-        ("status",): ["all well", "lost", "failed", "exit 7"],
+        ("status",): ["healthy", "lost", "failed", "exit 7"],
         ("list",): ["failed", "exit 7"],
         ("cluster", "status"): ["leading", "durability"],
     }.items():

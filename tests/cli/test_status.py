@@ -188,11 +188,11 @@ def test_a_terminal_is_drawn_over_and_goes_on_after_a_restart(daemon: FakeDaemon
         shown = shown.partition(word)[2]
 
     wait_for(b"\x1b[?1049h")
-    wait_for(b"all well")
+    wait_for(b"healthy")
     daemon.stop()
     wait_for(b"nobody leads")
     daemon.start()
-    wait_for(b"all well")
+    wait_for(b"healthy")
     process.send_signal(signal.SIGTERM)
     wait_for(b"\x1b[?1049l")
     assert process.wait(20) == 130

@@ -50,7 +50,7 @@ class Visitor:
         if self.has_late_frames:
             page.add_init_script(LATE_FRAMES)
         page.goto(address)
-        page.get_by_role("status").filter(has_text=re.compile("all well|stuck|degraded")).wait_for()
+        page.get_by_role("status").filter(has_text=re.compile("healthy|stuck|degraded")).wait_for()
 
     def _on_console(self, message: Any) -> None:
         if message.type in {"error", "warning"}:

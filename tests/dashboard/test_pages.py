@@ -14,7 +14,7 @@ from tests.support.cluster import eventually
 from tests.support.replicas import Replicas
 
 pytestmark = pytest.mark.browser
-WITHOUT_PROBLEMS = re.compile("all well|stuck")  # Earlier tests leave a stuck task in the lab.
+WITHOUT_PROBLEMS = re.compile("healthy|stuck")  # Earlier tests leave a stuck task in the lab.
 Visit = Callable[..., Visitor]
 HOSTILE = "<img src=x onerror=alert(1)>"
 
@@ -181,7 +181,7 @@ def test_a_problem_is_on_every_page_until_its_cause_is_gone(visit: Visit, lab: R
     assert problems.count() == 0
 
 
-def test_the_leader_is_marked_while_all_is_well(visit: Visit) -> None:
+def test_the_leader_is_marked_while_healthy(visit: Visit) -> None:
     page = visit("/nodes").page
     page.get_by_role("status").filter(has_text=WITHOUT_PROBLEMS).get_by_text("scheduler1 leads").wait_for()
     assert "scheduler1" in page.locator("summary").filter(has_text="leader").inner_text()

@@ -20,7 +20,7 @@ from taskd.client import Client
 from taskd.worker.journal.journal import Journal
 from taskd.worker.supervisor.process_tree import descendants
 from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually, supervisor_pid
-from tests.support.problems import assert_all_well, assert_shown
+from tests.support.problems import assert_healthy, assert_shown
 from tests.support.stage import USER, open_directory
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it mounts and sets limits")
@@ -73,7 +73,7 @@ def wait_until_out_of_order(lab: Cluster, words: str) -> None:
 
 def wait_until_it_returns(lab: Cluster) -> None:
     eventually(lambda: not closed(lab), WAIT_S)
-    assert_all_well(lab.head)
+    assert_healthy(lab.head)
     (task,) = lab.head.submit({"shell": ENTRY, "constraints": [f"node={BROKEN}"]})
     assert lab.head.wait([task])[task]["state"] == "succeeded"
 

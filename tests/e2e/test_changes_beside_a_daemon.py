@@ -20,7 +20,7 @@ from taskd.client import Client
 from taskd.daemon.admin.restore import restore
 from taskd.errors import TaskdError
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
-from tests.support.problems import assert_all_well, assert_in_status, problems_of
+from tests.support.problems import assert_healthy, assert_in_status, problems_of
 from tests.support.replicas import replicas
 
 NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
@@ -62,7 +62,7 @@ def test_settings_that_differ_from_the_file(fresh: Cluster, tmp_path: Path) -> N
     assert [it["text"] for it in problems_of(head, "configuration")] == ["changed settings need a restart: api.read"]
     head.stop()
     head.start()
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 def test_a_scheduler_ignores_the_settings_of_the_worker_beside_it(fresh: Cluster, tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ def test_a_certificate_that_expires_soon(fresh: Cluster, tmp_path: Path, monkeyp
     renewed = issue(15)
     assert reload(head) == (0, "")
     assert served(port) == renewed
-    assert_all_well(head)
+    assert_healthy(head)
     (tmp_path / https.CERTIFICATE_NAME).write_text("half written")
     code, message = reload(head)
     assert (code, "the new certificate cannot be used" in message, served(port)) == (1, True, renewed)
@@ -148,7 +148,7 @@ def test_a_scheduler_without_its_database_is_no_copy(tmp_path: Path, number: int
         assert "was removed or replaced" in victim.log.read_text()
         assert other.ok("POST", "/v1/tasks", {"argv": ["true"]})["durability"] == "local"
         victim.start()
-        assert_all_well(other)
+        assert_healthy(other)
         other.kill()
         assert victim.wait([task])[task]["state"] == "succeeded"
 
@@ -165,7 +165,7 @@ def test_the_only_scheduler_keeps_its_tasks_until_its_database_is_back(fresh: Cl
     assert head.ask("GET", "/readyz")[0] == 503
     assert head.wait([task])[task]["state"] == "succeeded"
     away.rename(database)
-    assert_all_well(head)
+    assert_healthy(head)
     head.submit({"argv": ["true"]})
 
 
@@ -227,4 +227,4 @@ def test_a_file_process_that_fails_for_a_reason_that_no_check_knows(fresh: Clust
         assert_in_status(head, "head: the process that moves files has failed 3 or more requests in a row (uploads)")
         in_the_way.unlink()
         client.files.store(b"now it works")
-    assert_all_well(head)
+    assert_healthy(head)

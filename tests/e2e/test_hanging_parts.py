@@ -18,7 +18,7 @@ from taskd.scheduler.replication.flaps import FLAPPING_LOSSES
 from taskd.worker.supervisor.process_tree import children, command_line_of
 from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.lan import Lan, lan, why_not
-from tests.support.problems import assert_all_well, assert_shown, problems_of
+from tests.support.problems import assert_healthy, assert_shown, problems_of
 from tests.support.replicas import Replicas, leader_at, replicas
 from tests.support.stage import needs_root
 
@@ -55,7 +55,7 @@ def made(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Clu
 def test_a_submission_outlasts_a_file_process_that_hangs(made: Cluster, tmp_path: Path) -> None:
     os.kill(child_of(made.head, FILES), signal.SIGSTOP)
     run_with_a_new_file(made.head, tmp_path)
-    assert_all_well(made.head)
+    assert_healthy(made.head)
 
 
 def test_a_file_process_that_ends_again_and_again_is_a_problem(made: Cluster, tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_removed_sockets_come_back(made: Cluster, tmp_path: Path) -> None:
     eventually(lambda: all(path.exists() for path in sockets) and all(it.is_ready() for it in made.daemons))
     run_with_a_new_file(made.head, tmp_path)
     assert [path.stat().st_mode for path in sockets] == modes
-    assert_all_well(made.head)
+    assert_healthy(made.head)
 
 
 def test_a_socket_that_cannot_come_back_is_a_problem(made: Cluster, tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_a_socket_that_cannot_come_back_is_a_problem(made: Cluster, tmp_path: Pa
     (tmp_path / "data").replace(worker.socket)
     assert_shown(made.head, "socket", "another file has taken its place")
     worker.socket.unlink()
-    assert_all_well(made.head)
+    assert_healthy(made.head)
     assert worker.is_ready()
 
 
@@ -109,7 +109,7 @@ def test_an_upload_does_not_wait_long_for_a_silent_standby(tmp_path: Path) -> No
         client.files.store(b"The standby gets this later.")
         assert "is being replaced" not in standby.log.read_text()
         os.kill(process, signal.SIGCONT)
-        assert_all_well(lab.schedulers[0])
+        assert_healthy(lab.schedulers[0])
 
 
 def test_a_submission_does_not_wait_long_for_a_silent_standby(tmp_path: Path) -> None:
@@ -119,7 +119,7 @@ def test_a_submission_does_not_wait_long_for_a_silent_standby(tmp_path: Path) ->
         client.with_options(send=[tmp_path / "data"]).submit_command(["true"])
         with suppress(ProcessLookupError):  # It may have been replaced by now.
             os.kill(process, signal.SIGCONT)
-        assert_all_well(lab.schedulers[0])
+        assert_healthy(lab.schedulers[0])
 
 
 def test_a_file_process_that_hangs_again_stays_listed(made: Cluster, tmp_path: Path) -> None:
@@ -176,7 +176,7 @@ def test_a_worker_whose_link_keeps_failing_is_a_problem(lab: Replicas, network: 
         network.mend(3)
         lab.wait_for_workers(1)
     assert_shown(leader, "node_lost", "keeps losing its connection")
-    assert_all_well(leader)
+    assert_healthy(leader)
 
 
 @pytest.mark.namespaces

@@ -20,7 +20,7 @@ from taskd.api.server.https import own_certificate
 from taskd.api.server.tokens import TokenFile
 from tests.support.asking import asking_files
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
-from tests.support.problems import assert_all_well, problems_of
+from tests.support.problems import assert_healthy, problems_of
 
 SETTINGS = """
 [network]
@@ -120,7 +120,7 @@ def test_no_daemon_is_lost_and_unrelated_tasks_run(fresh: Cluster, disk: Path) -
         eventually(lambda: unrelated_tasks_run() and listed() == expected and problems_of(head, "software"))
         assert request.result() == 503
         assert "does not answer" in json.dumps(reload.result()["errors"])
-    assert_all_well(head)
+    assert_healthy(head)
     assert head.wait(waiting)[waiting[0]]["state"] == "succeeded"
     assert status_over_https(port, token) == 200
     for daemon in (head, worker):
@@ -142,4 +142,4 @@ def test_a_worker_starts_while_a_directory_in_its_path_hangs(fresh: Cluster, dis
         eventually(lambda: "offers no Python" in json.dumps(problems_of(head, "disk")))
         assert not offers_python()
     eventually(offers_python)
-    assert_all_well(head)
+    assert_healthy(head)

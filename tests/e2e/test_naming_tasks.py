@@ -100,7 +100,7 @@ def test_the_status_gives_one_reason_once(taskd: Taskd) -> None:
     for queue in ("one", "other"):
         taskd(f"submit --name unfit --queue {queue} --constraint host=atlantis --array 1-2 true")
     eventually(lambda: re.search(r"stuck +4 tasks", taskd("status")))
-    assert "all well" not in taskd("status")
+    assert "healthy" not in taskd("status")
     assert "cancelled 2 tasks" in taskd("cancel --name unfit --state queued")
 
 

@@ -210,4 +210,4 @@ def test_the_other_workers_share_the_load_while_a_server_is_down(
         return not broken_services(made)
 
     eventually(is_well_after_more_work, 60)
-    assert "all well" in typed(made, "taskd status | tr '\\n' ' '")
+    assert "healthy" in typed(made, "taskd status | tr '\\n' ' '")

@@ -18,7 +18,7 @@ import pytest
 from taskd.client import Client
 from taskd.transport.tls import SchedulerKey
 from tests.support.cluster import Cluster, Daemon, Events, eventually, free_port
-from tests.support.problems import assert_all_well, assert_leaves, assert_shown, problems_of
+from tests.support.problems import assert_healthy, assert_leaves, assert_shown, problems_of
 from tests.support.replicas import replicas
 
 NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
@@ -58,7 +58,7 @@ def test_a_module_that_cannot_be_imported(fresh: Cluster, tmp_path: Path) -> Non
         (tmp_path / "shop.py").write_text("import taskd\n@taskd.task('confirm')\ndef confirm(): ...")
         worker.start()
         events.wait_for("problem.ended")
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 def test_the_next_leader_knows_the_problems_of_workers(tmp_path: Path) -> None:
@@ -112,7 +112,7 @@ def test_a_lost_worker(fresh: Cluster) -> None:
     worker.kill()
     assert_shown(head, "node_lost", "not connected")
     worker.start()
-    assert_all_well(head)
+    assert_healthy(head)
     worker.stop()
     assert head.ok("GET", "/v1/cluster")["problems"] == [], "a worker that was stopped is not a problem at once"
 
@@ -151,7 +151,7 @@ def test_a_comparison_of_files_that_takes_seconds_is_no_problem(tmp_path: Path) 
         leader, standby = made.schedulers
         with Client(leader.socket) as client:
             client.files.store(b"This starts the file processes.")
-        assert_all_well(leader)
+        assert_healthy(leader)
         standby.stop()
         standby.start(wait=False)
 
@@ -173,7 +173,7 @@ def test_a_configuration_with_which_the_daemon_would_not_start_again(fresh: Clus
     assert_shown(head, "configuration", "slots")
     config.write_text("")
     worker.signal(signal.SIGHUP)
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 def test_a_node_with_another_key(fresh: Cluster, tmp_path: Path) -> None:
@@ -186,7 +186,7 @@ def test_a_node_with_another_key(fresh: Cluster, tmp_path: Path) -> None:
     worker.stop()
     shutil.copy(fresh.key, key)
     worker.start()
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 @pytest.mark.usefixtures("altered")
@@ -199,7 +199,7 @@ def test_a_node_with_another_version(fresh: Cluster, variable: str, words: str) 
     assert_shown(head, "other_version", words)
     worker.stop()
     worker.start()
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 def test_two_schedulers_from_one_disk_image(fresh: Cluster) -> None:
@@ -213,7 +213,7 @@ def test_two_schedulers_from_one_disk_image(fresh: Cluster) -> None:
     for daemon in (head, copy):
         assert_shown(daemon, "same_id", "runs from a copy of this node's disk")
     copy.stop()
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 @pytest.mark.usefixtures("altered")
@@ -233,7 +233,7 @@ def test_a_clock_that_jumps_and_the_schedule_that_it_stops(fresh: Cluster, tmp_p
     assert_leaves(head, "clock_jump")
     assert_shown(head, "schedule", "tick: its last run is in the future")
     head.ok("PUT", "/v1/schedules/tick", schedule)
-    assert_all_well(head)
+    assert_healthy(head)
     eventually(lambda: head.ok("GET", "/v1/schedules/tick")["last"])
 
 
@@ -249,7 +249,7 @@ def test_a_worker_on_which_an_array_fails(fresh: Cluster, tmp_path: Path) -> Non
         ("lab2", "exit code 1: libfoo is missing")
     ]
     head.ok("POST", f"/v1/tasks/{array}/cancel")
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 def test_a_task_that_holds_the_only_slot_and_waits_for_its_own_task(fresh: Cluster) -> None:
@@ -257,7 +257,7 @@ def test_a_task_that_holds_the_only_slot_and_waits_for_its_own_task(fresh: Clust
     head.submit({"shell": f"{sys.executable} -m taskd run -n -- true"})
     assert_shown(head, "deadlock", "hold the slots or resources that they need, on head")
     add_worker(fresh, address).start()
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 @pytest.mark.usefixtures("altered")
@@ -269,7 +269,7 @@ def test_a_task_that_waits_although_a_slot_is_free(fresh: Cluster) -> None:
     assert_shown(head, "no_progress", "does not start, although this worker has a free slot")
     worker.stop()
     worker.start()
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 def test_a_gpu_driver_that_fails(fresh: Cluster, tmp_path: Path) -> None:
@@ -291,7 +291,7 @@ def test_a_worker_of_another_cluster_and_a_cluster_without_workers(fresh: Cluste
     worker.stop()
     (worker.home / "worker/cluster-name").unlink()
     worker.start()
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 @pytest.mark.usefixtures("altered")
@@ -302,7 +302,7 @@ def test_a_worker_whose_clock_is_ahead(fresh: Cluster, tmp_path: Path) -> None:
     assert_shown(head, "clock_offset", "the clock is 2m ahead of that of head")
     worker.stop()
     worker.start()
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 @pytest.mark.usefixtures("altered")
@@ -314,7 +314,7 @@ def test_a_reservation_that_keeps_a_slot_idle(fresh: Cluster) -> None:
     assert_shown(head, "idle_reservation", "a slot stays idle while tasks wait")
     head.ok("POST", f"/v1/tasks/{endless}/cancel")
     head.wait(waiting)
-    assert_all_well(head)
+    assert_healthy(head)
 
 
 def test_a_scheduler_whose_usual_ports_are_taken(fresh: Cluster) -> None:
@@ -326,7 +326,7 @@ def test_a_scheduler_whose_usual_ports_are_taken(fresh: Cluster) -> None:
     terminal, its_end = os.openpty()
     with open(terminal, "rb", buffering=0) as screen, open(its_end, "wb") as errors:
         command = [sys.executable, "-m", "taskd", "status", "--socket", str(head.socket)]
-        assert b"all well" in subprocess.check_output(command, stderr=errors)
+        assert b"healthy" in subprocess.check_output(command, stderr=errors)
         os.set_blocking(terminal, False)
         shown = screen.read(4096) or b""
     assert re.findall(rb"head listens on port \d+, because another program was using (\d+)", shown) == [

@@ -14,7 +14,7 @@ from taskd.protocol.messages import PROTOCOL_VERSION
 from taskd.scheduler.election.election import JOIN_S
 from taskd.scheduler.election.other_versions import REFUSAL_VALID_S
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
-from tests.support.problems import assert_all_well, assert_in_status, assert_shown, problems_of
+from tests.support.problems import assert_healthy, assert_in_status, assert_shown, problems_of
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -44,7 +44,7 @@ def nodes(fresh: Cluster, monkeypatch: pytest.MonkeyPatch) -> dict[str, Daemon]:
     for daemon in nodes.values():
         daemon.start()
     fresh.wait_for_workers(2)
-    assert_all_well(nodes["s1"])
+    assert_healthy(nodes["s1"])
     return nodes
 
 
@@ -107,7 +107,7 @@ def test_no_task_runs_twice_if_the_schedulers_are_upgraded_first(
 
     assert {result["state"] for result in nodes[first].wait(ids, 120).values()} == {"succeeded"}
     assert started(runs) == list(range(100))
-    assert_all_well(nodes["s1"])
+    assert_healthy(nodes["s1"])
 
 
 def test_only_one_version_runs_tasks_while_each_has_a_scheduler_and_a_worker(
@@ -128,7 +128,7 @@ def test_only_one_version_runs_tasks_while_each_has_a_scheduler_and_a_worker(
 
     for name in ("s2", "w2"):
         upgrade(nodes[name])
-    assert_all_well(new)
+    assert_healthy(new)
 
 
 def test_the_new_version_leads_when_the_old_leader_dies_and_the_old_one_then_waits(nodes: dict[str, Daemon]) -> None:

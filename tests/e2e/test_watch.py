@@ -14,7 +14,7 @@ def test_a_watched_status_names_the_next_leader(pair: Replicas) -> None:
     command = [sys.executable, "-m", "taskd", "status", "-w", "--socket", str(pair.workers[0].socket)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as watching:
         assert watching.stdout is not None
-        assert any("all well" in line for line in watching.stdout)
+        assert any("healthy" in line for line in watching.stdout)
         assert any(line.startswith("worker2 ") for line in watching.stdout)
         pair.schedulers[0].kill()
         assert any("scheduler2 leads" in line for line in watching.stdout)

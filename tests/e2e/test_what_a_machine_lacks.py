@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 from tests.support.package_index import fill
-from tests.support.problems import assert_all_well, assert_in_status, problems_of
+from tests.support.problems import assert_healthy, assert_in_status, problems_of
 from tests.support.slurm_users import environment_at
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a mount namespace")
@@ -78,4 +78,4 @@ def test_a_slurm_job_waits_until_its_directory_is_mounted(fresh: Cluster, tmp_pa
     run("nsenter", "--mount", f"--target={bare.process.pid}", "umount", str(tmp_path / "nas"))
     run("taskd", "wait", submitted.stdout.strip())
     assert (project / "answer.txt").read_text() == "42\n"
-    assert_all_well(fresh.head)
+    assert_healthy(fresh.head)

@@ -5,9 +5,9 @@
    files, and one with new files. So the healthy worker cannot hide a fault by doing all the work.
 3. Within LISTED_S, all sweeps must have ended, or a problem must name the faulty machine. Some faults demand the
    problem in any case.
-4. The fault is repaired. Within WELL_S, the status must be "all well".
+4. The fault is repaired. Within HEALTHY_S, the status must be "healthy".
 5. All sweeps must end, and so must a last one on WORKER. Every entry must have succeeded with the right bytes, unless
-   the promises allow it to fail. The status must still be "all well".
+   the promises allow it to fail. The status must still be "healthy".
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.faults.lab import RESTART_S, SLOTS, WORKER, Json, Lab, repeating
 from tests.faults.sweeps import POLL_S, Sweep, Work, install_software, new_inputs
 
 LISTED_S = 90.0
-WELL_S = 60.0
+HEALTHY_S = 60.0
 ENDED_S = 60.0
 KEPT_S = 10.0  # A fault that is listed at once still lasts this long, so that the sweeps meet it.
 CRASH_LIMIT = 3
@@ -50,7 +50,7 @@ class Trial:
             with ExitStack() as repair:
                 self._begin_fault(repair)
                 self._expect_end_or_problem()
-            self._expect_all_well()
+            self._expect_healthy()
             self._expect_end()
         for sweep in self._sweeps:
             self.complaints += self._check_entries(sweep)
@@ -61,8 +61,8 @@ class Trial:
         first = Sweep(lab, "first", known, Work(entries=2 * SLOTS))
         with first.gate_closed():
             self._start(first)
-            assert _within(WELL_S, lambda: len(first.at_gate()) == SLOTS), first.describe()
-            assert _within(WELL_S, self._is_all_well), f"before the fault: {self._status()}"
+            assert _within(HEALTHY_S, lambda: len(first.at_gate()) == SLOTS), first.describe()
+            assert _within(HEALTHY_S, self._is_healthy), f"before the fault: {self._status()}"
             self._interrupted = {(first.name, number) for number in first.at_gate()}
             repair.enter_context(self._fault.active(lab))
         self._start(Sweep(lab, "known files", known, Work(), *ONLY_ON_WORKER))
@@ -70,7 +70,7 @@ class Trial:
         self._start(Sweep(lab, "new files", new_inputs(lab.directory / "new", work.data_bytes), work, *where))
 
     def _expect_end_or_problem(self) -> None:
-        assert _within(WELL_S, self._fault.has_struck), self._unfinished()
+        assert _within(HEALTHY_S, self._fault.has_struck), self._unfinished()
         begun_s = time.monotonic()
         while (passed_s := time.monotonic() - begun_s) < LISTED_S:
             if self._have_ended() and not self._fault.listed_as:
@@ -84,16 +84,16 @@ class Trial:
             time.sleep(POLL_S)
         self.complaints.append(f"not listed after {LISTED_S:.0f} s: {self._status()}; {self._unfinished()}")
 
-    def _expect_all_well(self) -> None:
-        if not _within(WELL_S, self._is_all_well):
-            self.complaints.append(f"not all well {WELL_S:.0f} s after the repair: {self._status()}")
+    def _expect_healthy(self) -> None:
+        if not _within(HEALTHY_S, self._is_healthy):
+            self.complaints.append(f"not healthy {HEALTHY_S:.0f} s after the repair: {self._status()}")
 
     def _expect_end(self) -> None:
         inputs = new_inputs(self._lab.directory / "last", Work().data_bytes)
         self._start(Sweep(self._lab, "last", inputs, Work(), *ONLY_ON_WORKER))
         if not _within(ENDED_S, self._have_ended):
             self.complaints.append(f"stuck after the repair: {self._status()}; {self._unfinished()}")
-        elif not self.complaints and not _within(KEPT_S, self._is_all_well):
+        elif not self.complaints and not _within(KEPT_S, self._is_healthy):
             self.complaints.append(f"a problem has returned after the repair: {self._status()}")
 
     def _check_entries(self, sweep: Sweep) -> Iterator[str]:
@@ -135,7 +135,7 @@ class Trial:
         cluster = self._lab.get("/v1/cluster")
         return None if cluster is None else cluster["problems"]
 
-    def _is_all_well(self) -> bool:
+    def _is_healthy(self) -> bool:
         return self._problems() == []
 
     def _kinds_that_name_the_machine(self) -> list[str]:
@@ -148,7 +148,7 @@ class Trial:
         if problems is None:
             return "the status gets no answer"
         lines = [f"{problem['kind']} of {problem['node'] or 'the cluster'} ({problem['text']})" for problem in problems]
-        return f"the status is {', '.join(lines) or 'all well'}"
+        return f"the status is {', '.join(lines) or 'healthy'}"
 
 
 def _within(seconds: float, check: Callable[[], bool]) -> bool:

@@ -43,7 +43,7 @@ class GpuServer(NamedTuple):
         return self.machine.run(f"timeout 90 runuser -u {user} -- taskd run {options} --shell '{script}'")
 
     def wait_until_well(self) -> None:
-        self.machine.until("taskd status | grep 'all well'")
+        self.machine.until("taskd status | grep 'healthy'")
 
 
 @pytest.fixture(scope="module")
@@ -118,14 +118,14 @@ def become_wsl(server: GpuServer) -> None:
 
 
 STATES = {
-    "healthy": GpuState(lambda _: None, "0,1", "all well"),
+    "healthy": GpuState(lambda _: None, "0,1", "healthy"),
     "late driver": GpuState(start_before_driver, "", "t communicate.*modprobe nvidia", LOAD_DRIVER),
     "driver unloaded": GpuState(unload_driver, "", "t communicate.*modprobe nvidia", LOAD_DRIVER),
     "version mismatch": GpuState(lambda it: it.smi.before(said.MISMATCH), "", "library version mismatch.*restart"),
     "off the bus": GpuState(lambda it: it.smi.before(said.ONE_OFF_THE_BUS), "", "device handle.*restart"),
     "needs a reset": GpuState(lambda it: it.smi.gpus(said.RTX, said.NEEDS_RESET), "", "requires reset.*gpu-reset"),
     "hanging nvidia-smi": GpuState(lambda it: it.smi.before("sleep 600"), "0,1", "does not answer within 10 s"),
-    "desktop": GpuState(open_desktop, "0,1", "all well"),
+    "desktop": GpuState(open_desktop, "0,1", "healthy"),
     "foreign training": GpuState(lambda it: it.smi.processes((0, 1, 9000, "python")), "1", "GPU 0: in use outside"),
     "no device file": GpuState(
         lambda it: it.machine.run("rm /usr/bin/nvidia-modprobe /dev/nvidia-uvm"),
@@ -140,7 +140,7 @@ STATES = {
         "chgrp render /dev/nvidiactl",
     ),
     "MIG": GpuState(lambda it: it.smi.gpus(said.A100_IN_MIG_MODE, said.RTX), "1", "GPU 0 is in MIG mode"),
-    "WSL": GpuState(become_wsl, "0,1", "all well"),
+    "WSL": GpuState(become_wsl, "0,1", "healthy"),
 }
 
 

@@ -69,7 +69,7 @@ def machine(shared: Path) -> Iterator[Machine]:
 def assert_works(machine: Machine, taskd: str) -> None:
     """`taskd` is the start of the command line."""
     assert machine.run(f"{taskd} --version") == f"taskd {VERSION}"
-    machine.until(f"{taskd} status | grep 'all well'")
+    machine.until(f"{taskd} status | grep 'healthy'")
     assert machine.run(f"{taskd} run -- expr 6 + 36") == "42"
 
 

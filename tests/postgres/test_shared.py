@@ -22,7 +22,7 @@ from taskd.store.postgres import connection_watch
 from taskd.store.postgres.store import PostgresStore
 from tests.support.cluster import Daemon, cluster, eventually
 from tests.support.postgres_server import ADMIN, Server
-from tests.support.problems import assert_all_well, problems_of
+from tests.support.problems import assert_healthy, problems_of
 from tests.support.replicas import Replicas, replicas
 from tests.support.usage_story import WORKER, check_sums_across_a_change_of_leaders
 from tests.support.wrong_clock import check_deletion_with_a_wrong_clock
@@ -108,7 +108,7 @@ def test_tasks_are_accepted_again_after_a_failover_from_a_frozen_primary(
             print(f"accepted again {time.monotonic() - frozen_at:.1f} s after the primary froze")
             assert {it["state"] for it in leader.wait(ids).values()} == {"succeeded"}
             assert synchronous_copy.psql("SELECT count(*) FROM taskd.tasks") == "51"
-            assert_all_well(leader)
+            assert_healthy(leader)
             leader.kill()
             made.wait_leader(2)  # The standby has found the new primary too.
             standby.wait(eventually(lambda: submit_one(standby)))
@@ -118,7 +118,7 @@ def test_a_frozen_database_is_a_problem_of_each_scheduler_also_without_tasks(sha
     leader = shared.schedulers[0]
     with durable.frozen():
         eventually(lambda: {it["node"] for it in problems_of(leader, "database")} >= {"scheduler1", "scheduler2"})
-    assert_all_well(leader)
+    assert_healthy(leader)
 
 
 async def test_only_a_commit_for_which_the_server_does_not_work_is_given_up(

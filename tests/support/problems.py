@@ -25,7 +25,7 @@ def assert_shown(daemon: Daemon, kind: str, words: str) -> None:
     eventually(lambda: words in json.dumps(problems_of(daemon, kind)), APPEARS_S)
     eventually(lambda: words in json.dumps(_dashboard_data(daemon)["problems"]), APPEARS_S)
     status = _taskd(daemon, "status")
-    assert "all well" not in status.stdout
+    assert "healthy" not in status.stdout
     assert words in " ".join(status.stdout.split())
     assert f'taskd_problems{{kind="{kind}"' in daemon.ok("GET", "/metrics")
     # This comes last, because it runs a task on each worker, and the end of a task can hide a problem for a moment.
@@ -44,14 +44,14 @@ def assert_leaves(daemon: Daemon, kind: str) -> None:
     eventually(lambda: not problems_of(daemon, kind), LEAVES_S)
 
 
-def assert_all_well(daemon: Daemon) -> None:
+def assert_healthy(daemon: Daemon) -> None:
     """Wait until no problem is left."""
     try:
         eventually(lambda: not daemon.ok("GET", "/v1/cluster")["problems"], LEAVES_S)
     except BaseException as error:  # also the time limit of the test
         error.add_note(f"The log of the daemon names the problems:\n{daemon.log.read_text()[-LOG_CHARS_MAX:]}")
         raise
-    eventually(lambda: "all well" in _taskd(daemon, "status").stdout)
+    eventually(lambda: "healthy" in _taskd(daemon, "status").stdout)
 
 
 def _dashboard_data(daemon: Daemon) -> dict[str, Any]:

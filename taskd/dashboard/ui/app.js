@@ -59,7 +59,7 @@ function health() {
   if (live.state !== "live") return stateOf("retrying", live.state);
   const { health: state, cluster, leader, waits } = live.digest;
   const stuck = waits.filter((wait) => wait.never).reduce((sum, wait) => sum + wait.count, 0);
-  const withoutProblems = stuck ? stateOf("degraded", `${many(stuck, "task")} stuck`) : stateOf("ok", "all well");
+  const withoutProblems = stuck ? stateOf("degraded", `${many(stuck, "task")} stuck`) : stateOf("ok", "healthy");
   return html`<b>${state === "ok" ? withoutProblems : stateOf(state)}</b>
     ${cluster === "default" ? "" : html`<span>cluster ${short(cluster, 24)}</span>`}
     ${leader ? html`<span>${short(leader, 24)} leads</span>` : ""}`;

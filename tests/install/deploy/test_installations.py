@@ -96,7 +96,7 @@ def test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped(
     (lab.shared / "greet.py").write_text(GREETER)
     lab[1].run("systemd-run python3 /mnt/greet.py")
     lab.anna(f"echo {shlex.quote(settings)} > .config/taskd/taskd.toml && taskd reload")
-    lab.anna_until("taskd status | grep 'all well.*lab2 leads'")
+    lab.anna_until("taskd status | grep 'healthy.*lab2 leads'")
     assert "Hello, Anna" in lab.anna(call_service, number=2)
 
     lab.anna(stop, number=2)

@@ -121,7 +121,7 @@ def test_one_command_makes_a_cluster_that_returns_after_a_reboot(lab: Lab) -> No
     for number in range(1, COUNT + 1):
         lab.boot(number)
     wait_until_up(lab, COUNT + 2)
-    lab.anna_until("taskd status | grep 'all well'")
+    lab.anna_until("taskd status | grep 'healthy'")
 
 
 def test_a_task_makes_itself_neither_a_login_nor_a_service(lab: Lab) -> None:
