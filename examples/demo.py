@@ -231,7 +231,9 @@ def work(demo: Demo, client: Client) -> Checked:
     files = library_files()
     packed = demo.directory / "packed"
     packed.mkdir()
-    sweep = client.array(LINES_COMMAND, each=files, at_once=4)  # So few that it is open while the leader changes.
+    sweep = client.array(
+        LINES_COMMAND, each=files, max_concurrent=4
+    )  # So few that it is open while the leader changes.
     report = client.submit("total", after=[sweep])
     hashes = [client.submit_command(sha256_command(path), name=f"sha256 {path.name}") for path in files]
     compressed = [

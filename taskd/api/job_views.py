@@ -66,8 +66,8 @@ class JobViews:
             return []
         state = int(QUEUED) if array.state == OPEN else array.state
         view = self._view(replace(array, state=state), spec, decode_record(array.record))
-        view = replace(view, array_number=view.number, indexes=indexes, at_once=spec.array.at_once)
-        is_held_by_array = state == QUEUED and view.at_once and view.wait_reason != "NoMatchingNode"
+        view = replace(view, array_number=view.number, indexes=indexes, max_concurrent=spec.array.max_concurrent)
+        is_held_by_array = state == QUEUED and view.max_concurrent and view.wait_reason != "NoMatchingNode"
         return [replace(view, wait_reason="Entries") if is_held_by_array else view]
 
     def _view(self, row: TaskRow, spec: TaskSpec, record: Record) -> JobView:
@@ -85,7 +85,7 @@ class JobViews:
             number=spec.job_number,
             array_number=entry.array_job_number if entry is not None else None,
             indexes=[(entry.number, entry.number)] if entry is not None else [],
-            at_once=0,
+            max_concurrent=0,
             name=row.name,
             queue=row.queue,
             owner=row.owner,

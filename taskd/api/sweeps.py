@@ -256,7 +256,7 @@ def _has_had_entries(part: SweepPart) -> bool:
         return True
     if not part.has_opened:
         return False  # It waited for other tasks.
-    may_have_awaited_its_turn = part.spec.retry_of and part.array.at_once
+    may_have_awaited_its_turn = part.spec.retry_of and part.array.max_concurrent
     return not may_have_awaited_its_turn
 
 

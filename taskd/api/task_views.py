@@ -328,7 +328,7 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
 def _array_spec(array: ArraySpec) -> dict[str, str | int | None]:
     numbers = ",".join(f"{first}-{last}" if last > first else str(first) for first, last in array.numbers)
     names = {"names": ",".join(array.names)} if array.names else {}
-    return {"numbers": numbers, "at_once": array.at_once, "max_failures": array.max_failures, **names}
+    return {"numbers": numbers, "max_concurrent": array.max_concurrent, "max_failures": array.max_failures, **names}
 
 
 def _http_view(http: HttpCall) -> HttpTarget:

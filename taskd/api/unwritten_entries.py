@@ -96,8 +96,8 @@ async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:
         before = sum(min(last, number - 1) - first + 1 for first, last in spec.array.numbers if first < number)
         ahead = max(0, before - count["succeeded"] - count["failed"] - count["cancelled"])
         text = f"{ahead:,} tasks of its sweep are ahead of it"
-        if spec.array.at_once:
-            text += f"; at most {spec.array.at_once:,} run at the same time"
+        if spec.array.max_concurrent:
+            text += f"; at most {spec.array.max_concurrent:,} run at the same time"
         return Explanation(id_text(entry), "queued", "Entries", text, position=ahead, until=None, nodes=[])
     return None
 

@@ -1,4 +1,4 @@
-"""The options of submit that make an array: --each, --array, --each-line, --at-once, --max-failures."""
+"""The options of submit that make an array: --each, --array, --each-line, --max-concurrent, --max-failures."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ def array_of(task: TaskDraft, work: WorkOptions, *, is_scheduled: bool = False) 
         raise click.UsageError("--null requires --each-line and a command")
     if numbers is None and each_line is None:
         if limits:
-            raise click.UsageError("--at-once and --max-failures require --each, --array or --each-line")
+            raise click.UsageError("--max-concurrent and --max-failures require --each, --array or --each-line")
         return None
     if work.from_json or work.from_toml:
         raise click.UsageError("--array and --each-line are for one command; a task in a file has a field `array`")
     if numbers and each_line:
         raise click.UsageError("--array and --each-line cannot be combined: {#} is the number of a line")
     if numbers and "%" in numbers:
-        raise click.UsageError(f"--array {numbers}: write --array {numbers.replace('%', ' --at-once ')}")
+        raise click.UsageError(f"--array {numbers}: write --array {numbers.replace('%', ' --max-concurrent ')}")
     _warn_of_mistake(_likely_mistake(task, numbers))
     if each_line is None:
         return ArrayField(numbers=numbers or "") | limits
@@ -79,10 +79,10 @@ def _array_of_lines(task: TaskDraft, each_line: str, *, is_null_separated: bool)
 
 
 def _limits(work: WorkOptions) -> ArrayField:
-    """The part of the field `array` that --at-once and --max-failures set. Empty if neither is given."""
+    """The part of the field `array` that --max-concurrent and --max-failures set. Empty if neither is given."""
     limits = ArrayField()
-    if work.at_once is not None:
-        limits["at_once"] = work.at_once
+    if work.max_concurrent is not None:
+        limits["max_concurrent"] = work.max_concurrent
     if work.max_failures is not None:
         limits["max_failures"] = work.max_failures
     return limits

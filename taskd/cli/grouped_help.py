@@ -13,7 +13,7 @@ import click
 ELSEWHERE = {
     "--array": "submit the tasks, then look at them:  taskd submit --array 1-300 --wait -- ./sim {} && taskd logs last",
     "--dependency": "name the task to wait for:  --after ID, or --after any:ID even if it fails",
-    "--jobs": "limit how many tasks run at the same time:  taskd submit --at-once 8 --each-line FILE -- ./sim {}",
+    "--jobs": "limit how many tasks run concurrently:  taskd submit --max-concurrent 8 --each-line FILE -- ./sim {}",
     "--ntasks": "for several CPUs:  --cpus 4; for several tasks:  taskd submit --array 1-4 -- ./sim {}",
     "--on": "choose a machine by its name:  --constraint node=NAME",
     "--exclude": "to send fewer files, list them in .taskdignore; to avoid a machine:  --constraint 'node!=NAME'",
@@ -40,7 +40,7 @@ for _pair in (
     "--partition --queue",
     "--countdown --delay",
     "--eta --at",
-    "-j --at-once",
+    "-j --max-concurrent",
     "-d --after",
 ):
     ELSEWHERE[_pair.split()[0]] = f"write {_pair.split()[1]}"
@@ -68,7 +68,7 @@ class GroupedCommand(click.Command):
     GROUPS: ClassVar[Mapping[str, tuple[str, ...]]] = {
         "What to run": ("shell", "type", "params", "http", "http_method", "http_header", "from_json", "from_toml"),
         "Interactive": ("tty", "port"),
-        "Many times": ("each", "array", "each_line", "null", "at_once", "max_failures"),
+        "Many times": ("each", "array", "each_line", "null", "max_concurrent", "max_failures"),
         "Files and variables": ("to", "no_input"),
         "Where": (),
         "When": (),

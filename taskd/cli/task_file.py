@@ -20,7 +20,7 @@ from taskd.client.submission import OPTION_NAMES
 from taskd.util.formats.values import in_local_zone
 
 # TOML also accepts these dotted names for the fields of `array`.
-ARRAY_FIELDS = {"array.numbers", "array.items", "array.at_once", "array.max_failures"}
+ARRAY_FIELDS = {"array.numbers", "array.items", "array.max_concurrent", "array.max_failures"}
 FIELDS = OPTION_NAMES | {"argv", "shell", "type", "params", "http", "array", "each"} | ARRAY_FIELDS
 # The fields that this machine reads before the daemon can validate them.
 _FIELD_TYPES: dict[str, type] = {

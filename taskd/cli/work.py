@@ -63,7 +63,7 @@ class WorkOptions(NamedTuple):
     numbers: str | None = None
     each_line: str | None = None
     null: bool = False
-    at_once: int | None = None
+    max_concurrent: int | None = None
     max_failures: int | None = None
 
     @property
@@ -204,7 +204,7 @@ _FLAGS = {
     "array.numbers": "--array",
     "array.names": "--each",
     "array.packed": "--each or --each-line",
-    "array.at_once": "--at-once",
+    "array.max_concurrent": "--max-concurrent",
     "array.max_failures": "--max-failures",
     "input_file": "--input",
     "send_each": "--send",

@@ -241,11 +241,11 @@ class AsyncClient(AnyClient[AsyncTransport]):
         """Submit a job array: one task with one handle, which runs a handler or a command many times.
 
         Example:
-            sweep = await client.array("simulate", each=({"seed": n} for n in range(300)), at_once=50)
+            sweep = await client.array("simulate", each=({"seed": n} for n in range(300)), max_concurrent=50)
 
         Args:
             task: A handler as for `submit`, or a program and its arguments as a list.
-            **options: `each` or `numbers`, and `params`, `at_once`, `max_failures` and `after`. See
+            **options: `each` or `numbers`, and `params`, `max_concurrent`, `max_failures` and `after`. See
                 `taskd.client.ArrayOptions`. Use `with_options` for the options of the entries.
 
         Returns:
@@ -484,13 +484,13 @@ class AsyncClient(AnyClient[AsyncTransport]):
         name: str,
         /,
         *,
-        at_once: int | UnsetType | None = UNSET,
+        max_concurrent: int | UnsetType | None = UNSET,
         rate: float | str | UnsetType | None = UNSET,
         paused: bool | UnsetType = UNSET,
         priority: int | UnsetType = UNSET,
     ) -> QueueView:
         """See `Client.set_queue`."""
-        changes = QueueRequest(at_once, rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority)
+        changes = QueueRequest(max_concurrent, rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority)
         return answers.decode_queue(await self.transport.request(endpoints.set_queue(name, to_builtins(changes))))
 
     async def cluster(self) -> ClusterView:

@@ -529,11 +529,11 @@ class Client(AnyClient[Transport]):
         """Submit a job array: one task with one handle, which runs a handler or a command many times.
 
         Example:
-            sweep = client.array("simulate", each=({"seed": n} for n in range(300)), at_once=50)
+            sweep = client.array("simulate", each=({"seed": n} for n in range(300)), max_concurrent=50)
 
         Args:
             task: A handler as for `submit`, or a program and its arguments as a list.
-            **options: `each` or `numbers`, and `params`, `at_once`, `max_failures` and `after`. See
+            **options: `each` or `numbers`, and `params`, `max_concurrent`, `max_failures` and `after`. See
                 `taskd.client.ArrayOptions`. Use `with_options` for the options of the entries.
 
         Returns:
@@ -853,7 +853,7 @@ class Client(AnyClient[Transport]):
         name: str,
         /,
         *,
-        at_once: int | UnsetType | None = UNSET,
+        max_concurrent: int | UnsetType | None = UNSET,
         rate: float | str | UnsetType | None = UNSET,
         paused: bool | UnsetType = UNSET,
         priority: int | UnsetType = UNSET,
@@ -862,7 +862,7 @@ class Client(AnyClient[Transport]):
 
         Args:
             name: The name of the queue.
-            at_once: The most tasks of this queue that run at the same time. None means no limit.
+            max_concurrent: The most tasks of this queue that run at the same time. None means no limit.
             rate: The most tasks that start in a second, or text such as "10/m". None means no limit.
             paused: Start no tasks of this queue.
             priority: Queues with a higher priority go first.
@@ -875,7 +875,7 @@ class Client(AnyClient[Transport]):
             ApiError: The user is not an administrator (status 403), or a setting is not valid.
             NoDaemon: No daemon answers.
         """
-        changes = QueueRequest(at_once, rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority)
+        changes = QueueRequest(max_concurrent, rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority)
         return answers.decode_queue(self.transport.request(endpoints.set_queue(name, to_builtins(changes))))
 
     def cluster(self) -> ClusterView:

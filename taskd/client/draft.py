@@ -25,7 +25,7 @@ class ArrayField(TypedDict, total=False):
     names: Sequence[str]
     items: Sequence[object]
     packed: Sequence[str]
-    at_once: int
+    max_concurrent: int
     max_failures: int
 
 

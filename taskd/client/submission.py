@@ -140,7 +140,7 @@ class ArrayOptions(TypedDict, total=False):
             or a dict whose values replace "{name}" as text. All dicts must have the same keys.
         numbers: The numbers of the entries, such as "1-300,512". The number replaces "{}" in params and arguments.
         params: The params that all entries of a handler share.
-        at_once: The most entries that run at the same time. The default, 0, means no limit.
+        max_concurrent: The most entries that run at the same time. The default, 0, means no limit.
         max_failures: If more entries than this fail, the remaining entries are cancelled. The default is no limit.
         after: Handles or ids of tasks that must succeed before the first entry starts.
     """
@@ -148,7 +148,7 @@ class ArrayOptions(TypedDict, total=False):
     each: Iterable[Any]
     numbers: str
     params: Mapping[str, Any]
-    at_once: int
+    max_concurrent: int
     max_failures: int
     after: Sequence[object]
 

@@ -229,11 +229,11 @@ class ClusterView(Answer, frozen=True):
 
 
 class QueueRequest(RequestBody, frozen=True):
-    """Changes to the settings of a queue; a missing field keeps its value. `at_once`: how many of the queue's tasks may
-    run at the same time; null: as many as fit. Queues with a higher `priority` go first. `rate`: how many tasks may
-    start in a second, at even intervals; null: no limit."""
+    """Changes to the settings of a queue; a missing field keeps its value. `max_concurrent`: how many of the queue's
+    tasks may run at the same time; null: as many as fit. Queues with a higher `priority` go first. `rate`: how many
+    tasks may start in a second, at even intervals; null: no limit."""
 
-    at_once: Annotated[int, Meta(ge=1, le=LIMIT_MAX)] | UnsetType | None = UNSET
+    max_concurrent: Annotated[int, Meta(ge=1, le=LIMIT_MAX)] | UnsetType | None = UNSET
     rate: Annotated[float, Meta(ge=1 / 86400, le=1000)] | UnsetType | None = UNSET
     paused: bool | UnsetType = UNSET
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] | UnsetType = UNSET
@@ -243,7 +243,7 @@ class QueueView(Answer, frozen=True):
     """The settings of a queue, and how many of its unfinished tasks are at workers (`running`) or not."""
 
     name: str
-    at_once: int | None
+    max_concurrent: int | None
     paused: bool
     priority: int
     running: int

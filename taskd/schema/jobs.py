@@ -34,7 +34,7 @@ class JobView(Answer, frozen=True):
     number: int
     array_number: int | None
     indexes: Sequence[Sequence[int]]  # the entry numbers, as pairs of a first and a last one; empty outside of arrays
-    at_once: int  # for entries that have not been created: the array's limit, or 0
+    max_concurrent: int  # for entries that have not been created: the array's limit, or 0
     name: str
     queue: str
     owner: str

@@ -18,7 +18,7 @@ from taskd.util.formats import placeholders
 from taskd.util.formats.limits import (
     AMOUNT_MAX,
     ARCHIVE_NAME_PATTERN,
-    AT_ONCE_MAX,
+    ARRAY_CONCURRENCY_MAX,
     DEPENDENCIES_MAX,
     DURATION_S_MAX,
     ENTRIES_MAX,
@@ -85,7 +85,7 @@ class ArrayRequest(RequestBody, frozen=True):
     names: Annotated[tuple[ParameterName, ...], Meta(max_length=placeholders.NAMES_MAX)] = ()
     items: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
     packed: tuple[bytes, ...] = ()
-    at_once: Annotated[int, Meta(ge=0, le=AT_ONCE_MAX)] = 0  # limit on unfinished entries; 0: no limit
+    max_concurrent: Annotated[int, Meta(ge=0, le=ARRAY_CONCURRENCY_MAX)] = 0  # limit on unfinished entries; 0: no limit
     max_failures: Annotated[int, Meta(ge=0, le=ENTRIES_MAX)] | None = None  # more failures cancel the other entries
 
 
@@ -486,7 +486,7 @@ class TaskDetail(TaskView, frozen=True):
     result: Any = None
     attempts: list[AttemptView] = []
     after: list[str] = []  # the tasks that this task waits for: "ID", "any:ID" or "failed:ID"
-    array_spec: dict[str, str | int | None] | None = None  # numbers, at_once, max_failures, and any names with commas
+    array_spec: dict[str, str | int | None] | None = None  # numbers, max_concurrent, max_failures, names (with commas)
     parameters: dict[str, str] = {}  # for an entry of an array with `names`: its values
     item: str | None = None  # for an entry of an array: the entry's item
     send: list[str] = []  # only the owner and administrators see the names of the archives

@@ -48,7 +48,7 @@ plausible = {
             "numbers": texts | st.just("1-9"),
             "items": values,
             "packed": st.lists(texts),
-            "at_once": st.integers(),
+            "max_concurrent": st.integers(),
         },
     ),
     "memory": texts | st.integers(0, 1 << 60),

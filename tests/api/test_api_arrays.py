@@ -40,7 +40,9 @@ async def entries_of(service: FakeService, *numbers: int, **task: Any) -> list[T
 
 
 async def test_an_array_of_numbers(service: FakeService) -> None:
-    spec = await spec_of(service, argv=["sim", "{}"], array={"numbers": "7, 1-5", "at_once": 2, "max_failures": 0})
+    spec = await spec_of(
+        service, argv=["sim", "{}"], array={"numbers": "7, 1-5", "max_concurrent": 2, "max_failures": 0}
+    )
     assert spec.array == ArraySpec(((1, 5), (7, 7)), 2, 0)
     assert is_array(service.submissions[0][0].id)
 
@@ -109,7 +111,7 @@ BOMB = b64encode(zlib.compress(b"[" + b"0," * (8 << 20) + b"0]")).decode()
         ({"array": {"numbers": "9" * 5000}}, "array.numbers", "not a range"),
         ({"array": {"numbers": "0-1000000"}}, "array.numbers", "at most 1000000 tasks"),
         ({"array": {"numbers": "1," * 1_000_000}}, "array.numbers", "at most 30000 ranges"),
-        ({"array": {"numbers": "1", "at_once": 10_001}}, "array.at_once", "at most 10,000"),
+        ({"array": {"numbers": "1", "max_concurrent": 10_001}}, "array.max_concurrent", "at most 10,000"),
         ({"array": {"items": []}}, "array.items", "no items"),
         ({"array": {"items": {"a": 1}}}, None, "must be a list"),
         ({"array": {"numbers": "1-5,3"}}, "array.numbers", "appears twice"),
@@ -256,7 +258,7 @@ async def test_a_deleted_entry_of_an_old_array_is_not_called_cancelled(service: 
 
 
 async def test_why_an_entry_waits_that_is_not_written(service: FakeService) -> None:
-    array = await service.add({"argv": ["a"], "array": {"numbers": "5-9,20-30", "at_once": 2}})
+    array = await service.add({"argv": ["a"], "array": {"numbers": "5-9,20-30", "max_concurrent": 2}})
     service.counts[raw_id(array)] = COUNT
     status, answer = await service.ask("GET", f"/v1/tasks/{array}.21/explain")
     text = "3 tasks of its sweep are ahead of it; at most 2 run at the same time"
@@ -367,7 +369,7 @@ async def test_a_stream_shows_how_far_an_array_is(service: FakeService, monkeypa
 
 async def test_a_retried_array_has_the_tasks_that_did_not_succeed(service: FakeService) -> None:
     items = [str(number) for number in range(1, 3001)]
-    array = await service.add({"argv": ["a", "{}"], "array": {"items": items, "at_once": 7}})
+    array = await service.add({"argv": ["a", "{}"], "array": {"items": items, "max_concurrent": 7}})
     entries = service.write(array, *range(1, 2999))
     for place, entry in enumerate(entries):
         service.end(entry, state=TaskState.FAILED if place in (4, 5, 8) else TaskState.SUCCEEDED)
@@ -378,7 +380,7 @@ async def test_a_retried_array_has_the_tasks_that_did_not_succeed(service: FakeS
     rest = await retried(service, array)
     spec = decode_spec(service.stored[raw_id(rest)].spec)
     assert spec.array is not None
-    assert (spec.array.numbers, spec.array.at_once, spec.retry_of) == (((5, 6), (2999, 3000)), 7, raw_id(one))
+    assert (spec.array.numbers, spec.array.max_concurrent, spec.retry_of) == (((5, 6), (2999, 3000)), 7, raw_id(one))
     assert [bool(block) for block in spec.array.items] == [True, False, True]
     assert Entries(raw_id(rest), spec).spec(3000).argv == ("a", "3000")
 

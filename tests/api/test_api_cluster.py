@@ -101,21 +101,23 @@ async def test_both_nodes_of_a_machine_are_forgotten_by_its_name(service: FakeSe
 async def test_a_queue_keeps_the_settings_that_a_request_does_not_name(service: FakeService) -> None:
     gpu = "/v1/queues/gpu%2Fbig"
     assert (await service.ask("GET", gpu))[0] == 404
-    assert (await service.ask("PUT", gpu, {"at_once": 8}, ALICE))[0] == 403
-    status, answer = await service.ask("PUT", gpu, {"at_once": 8, "priority": 1}, ROOT)
-    assert (status, answer["name"], answer["at_once"], answer["priority"]) == (200, "gpu/big", 8, 1)
-    assert service.audited[-1][1].did == 'set queue gpu/big {"at_once":8,"priority":1}'
+    assert (await service.ask("PUT", gpu, {"max_concurrent": 8}, ALICE))[0] == 403
+    status, answer = await service.ask("PUT", gpu, {"max_concurrent": 8, "priority": 1}, ROOT)
+    assert (status, answer["name"], answer["max_concurrent"], answer["priority"]) == (200, "gpu/big", 8, 1)
+    assert service.audited[-1][1].did == 'set queue gpu/big {"max_concurrent":8,"priority":1}'
     status, answer = await service.ask("PUT", gpu, {"paused": True}, ROOT)
-    assert (answer["at_once"], answer["paused"], answer["priority"]) == (8, True, 1)
-    status, answer = await service.ask("PUT", gpu, {"at_once": None, "paused": False}, ROOT)
-    assert (answer["at_once"], answer["paused"], answer["priority"]) == (None, False, 1)
+    assert (answer["max_concurrent"], answer["paused"], answer["priority"]) == (8, True, 1)
+    status, answer = await service.ask("PUT", gpu, {"max_concurrent": None, "paused": False}, ROOT)
+    assert (answer["max_concurrent"], answer["paused"], answer["priority"]) == (None, False, 1)
     assert (await service.ask("GET", "/v1/queues"))[1]["queues"] == [answer]
     assert (await service.ask("DELETE", gpu, None, ALICE))[0] == 403
     assert await service.ask("DELETE", gpu, None, ROOT) == (200, answer)
     assert (await service.ask("DELETE", gpu, None, ROOT))[0] == 404
 
 
-@pytest.mark.parametrize("body", [{"at_once": 0}, {"at_once": "8"}, {"pause": True}, {"priority": 1e9}, []])
+@pytest.mark.parametrize(
+    "body", [{"max_concurrent": 0}, {"max_concurrent": "8"}, {"pause": True}, {"priority": 1e9}, []]
+)
 async def test_wrong_settings_of_queues_are_refused(service: FakeService, body: object) -> None:
     assert (await service.ask("PUT", "/v1/queues/gpu", body, ROOT))[0] == 400
     assert (await service.ask("PUT", "/v1/queues/a,b", {}, ROOT))[0] == 400

@@ -51,6 +51,21 @@ async def test_users_have_their_own_and_administrators_all(service: FakeService)
     assert [row.owner for row in service.stored.values()] == ["bob"]
 
 
+@pytest.mark.parametrize("is_list", [False, True])
+async def test_a_schedule_stored_with_at_once_keeps_its_limit(service: FakeService, is_list: bool) -> None:
+    sweep = {"argv": ["echo", "{}"], "env": {"at_once": "1"}, "array": {"numbers": "1-9", "max_concurrent": 2}}
+    tasks = [TASK, sweep] if is_list else sweep
+    await service.ask("PUT", PATH, {**NIGHTLY, "tasks": tasks})
+    stored = service.get("schedule", "alice", "nightly").value.replace(b"max_concurrent", b"at_once")
+    await service.set_metadata("schedule", "alice", "nightly", stored)
+
+    assert (await service.ask("GET", PATH))[1]["tasks"] == tasks
+    assert await start_run(due(service, NOW_UTC), service) is None
+    (row,) = (row for row in service.stored.values() if decode_spec(row.spec).array)
+    assert decode_spec(row.spec).array.max_concurrent == 2
+    assert b"\xa7at_once\x02" in bytes(row.spec), "task rows keep the key under which 0.11 stored the limit"
+
+
 async def test_the_same_request_again_changes_nothing(service: FakeService) -> None:
     hourly = {"tasks": TASK, "every": "1h"}
     first = await service.ask("PUT", PATH, hourly)

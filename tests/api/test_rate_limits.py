@@ -7,8 +7,8 @@ from taskd.api.server.rate_limits import BURST_S, USERS_KEPT, UserLimits
 
 def test_a_user_who_asks_too_often_waits_and_others_do_not() -> None:
     user_limits = UserLimits(10)
-    at_once = sum(user_limits.take("ana", 100.0) for _ in range(100))
-    assert at_once == 10 * BURST_S
+    max_concurrent = sum(user_limits.take("ana", 100.0) for _ in range(100))
+    assert max_concurrent == 10 * BURST_S
     assert user_limits.take("eva", 100.0)
     assert not user_limits.take("ana", 100.05)
     assert user_limits.take("ana", 100.2)

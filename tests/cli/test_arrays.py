@@ -39,9 +39,9 @@ def items(body: dict[str, Any]) -> list[Any]:
 
 
 def test_a_task_for_each_number(taskd: Taskd, daemon: FakeDaemon) -> None:
-    ran = taskd("submit", "--array", "1-3,7", "--at-once", "2", "--max-failures", "0", "--", "exit", "{}")
+    ran = taskd("submit", "--array", "1-3,7", "--max-concurrent", "2", "--max-failures", "0", "--", "exit", "{}")
     assert (ran.code, len(ran.out.split()), ran.err) == (0, 1, "")
-    assert daemon.bodies[0]["array"] == {"numbers": "1-3,7", "at_once": 2, "max_failures": 0}
+    assert daemon.bodies[0]["array"] == {"numbers": "1-3,7", "max_concurrent": 2, "max_failures": 0}
     assert daemon.bodies[0]["argv"] == ["exit", "{}"]
 
 
@@ -77,9 +77,9 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
 @pytest.mark.parametrize(
     ("args", "text", "answer"),
     [
-        (("--array=1-300%50", "--", "x", "{}"), b"", "write --array 1-300 --at-once 50"),
+        (("--array=1-300%50", "--", "x", "{}"), b"", "write --array 1-300 --max-concurrent 50"),
         (("--array", "1-3", "--each-line", "-", "--", "x", "{}"), b"a", "cannot be combined"),
-        (("--at-once", "3", "--", "x"), b"", "require --each, --array or --each-line"),
+        (("--max-concurrent", "3", "--", "x"), b"", "require --each, --array or --each-line"),
         (("--each-line", "-", "--", "x", "{}"), b"", "there are no items"),
         (
             ("--each-line", "-", "--", "x", "{}"),
@@ -281,7 +281,7 @@ def test_paths_in_a_task_file_are_relative_to_that_file(taskd: Taskd, daemon: Fa
         ("name = 'x'", "begin each task with a line such as [task.fetch]"),
         ("[tasks.a]\nargv = ['x']", "there is no 'tasks' here; did you mean task?"),
         ("[task.a]\nargs = ['x']", "[task.a]: there is no 'args' here; did you mean argv?"),
-        ("[task.a]\nat_once = 8", "did you mean array.at_once?"),
+        ("[task.a]\nmax_concurrent = 8", "did you mean array.max_concurrent?"),
         ("[task.a]\narray = { numbrs = '1-5' }", "did you mean array.numbers?"),
         ("[task.a]\nafter = ['fetsh']\n[task.fetch]", "[task.a] after: there is no 'fetsh' here; did you mean fetch?"),
         ("[task.a]\nafter = ['b']\n[task.b]\nafter = ['any:a']", "these tasks wait for each other: "),

@@ -50,7 +50,7 @@ def stdin(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 
 def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert (
-        taskd("queue", "set", "gpu", "--at-once", "8").out
+        taskd("queue", "set", "gpu", "--max-concurrent", "8").out
         == "gpu: at most 8 at once; no unfinished task uses this queue\n"
     )
     assert taskd("queue", "pause", "gup").out == "gup: paused; no unfinished task uses this queue; did you mean gpu?\n"
@@ -61,12 +61,12 @@ def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: Fak
     assert lines[0].split("  ")[0] == "QUEUE"
     assert lines[1].split() == ["gpu", "1", "2", "8", "-", "3", "paused"]
     assert lines[-1].split() == ["matlab", "5", "alice,", "bob"]
-    assert taskd("queue", "set", "gpu", "--at-once", "0").code == 0
+    assert taskd("queue", "set", "gpu", "--max-concurrent", "0").code == 0
     taskd("queue", "resume", "gpu")
-    assert (daemon.service.queues()[0].at_once, daemon.service.queues()[0].paused) == (None, False)
+    assert (daemon.service.queues()[0].max_concurrent, daemon.service.queues()[0].paused) == (None, False)
     assert taskd("queue", "remove", "gpu").out == "gpu has no settings any more\n"
     ran = taskd("queue", "set", "gpu")
-    assert (ran.code, "--at-once 8" in ran.err) == (2, True)
+    assert (ran.code, "--max-concurrent 8" in ran.err) == (2, True)
 
 
 def test_a_rate_is_set_kept_and_removed(taskd: Taskd, daemon: FakeDaemon) -> None:

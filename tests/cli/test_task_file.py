@@ -13,9 +13,9 @@ from tests.support.fake_daemon import FakeDaemon
 
 def test_the_short_form_of_an_array_can_be_a_default(tmp_path: Path) -> None:
     file = tmp_path / "tasks.toml"
-    file.write_text('[defaults]\narray = "1-3"\n[task.a]\nshell = "true"\narray.at_once = 2\n')
+    file.write_text('[defaults]\narray = "1-3"\n[task.a]\nshell = "true"\narray.max_concurrent = 2\n')
     (step,) = read_pipeline(str(file), TaskDraft()).steps
-    assert step.task.array == {"numbers": "1-3", "at_once": 2}
+    assert step.task.array == {"numbers": "1-3", "max_concurrent": 2}
 
 
 @pytest.mark.parametrize("table", ["defaults", "task.b"])

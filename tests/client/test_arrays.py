@@ -17,12 +17,16 @@ from tests.support.fake_daemon import FakeDaemon
 
 def test_an_array_has_one_handle(daemon: FakeDaemon) -> None:
     with Client(daemon.path) as client:
-        sweep = client.array("echo", each=({"value": n} for n in range(1500)), params={"more": 1}, at_once=50)
+        sweep = client.array("echo", each=({"value": n} for n in range(1500)), params={"more": 1}, max_concurrent=50)
         assert sweep.result(timeout=20) is None
         assert [entry.result for entry in sweep.results()] == list(range(1500))
         assert list(sweep.failed()) == []
         (asked,) = (body for body in daemon.bodies if body and "array" in body)
-        assert (asked["params"], asked["array"]["at_once"], len(asked["array"]["packed"])) == ({"more": 1}, 50, 2)
+        assert (asked["params"], asked["array"]["max_concurrent"], len(asked["array"]["packed"])) == (
+            {"more": 1},
+            50,
+            2,
+        )
 
         client.submit("echo", after=[sweep, sweep.ended], value=2)
         assert daemon.bodies[-1]["after"] == [sweep.id, f"any:{sweep.id}"]

@@ -456,9 +456,9 @@ def test_schedules(client: Client, daemon: FakeDaemon, monkeypatch: pytest.Monke
 
 
 def test_queues(client: Client, daemon: FakeDaemon) -> None:
-    assert client.set_queue("gpu", at_once=8).at_once == 8
-    assert client.set_queue("gpu", priority=2).at_once == 8
-    assert client.set_queue("gpu", at_once=None).at_once is None
+    assert client.set_queue("gpu", max_concurrent=8).max_concurrent == 8
+    assert client.set_queue("gpu", priority=2).max_concurrent == 8
+    assert client.set_queue("gpu", max_concurrent=None).max_concurrent is None
     assert [(queue.name, queue.priority, queue.waiting) for queue in client.queues()] == [("gpu", 2, 2)]
 
 

@@ -75,7 +75,7 @@ def test_tasks_of_an_array_wait_before_they_are_written() -> None:
     world.submit(array=ArraySpec(((1, 5000),)))
     assert [(it.count, it.reason) for it in waits(world)] == [(4998, "Resources")]
     world = World().cluster(offer=offer(2))
-    world.submit(array=ArraySpec(((1, 5000),), at_once=1))
+    world.submit(array=ArraySpec(((1, 5000),), max_concurrent=1))
     assert [(it.count, it.reason) for it in waits(world)] == [(4999, "Entries")]
     assert seen(world).owners[0].waiting == 4999
 

@@ -76,7 +76,9 @@ class LabYear:
         for task in world.submit(3, "http", owner="cleo"):
             world.end(task)
         if day == SWEEP.start:
-            self._array = world.submit_array(len(SWEEP), at_once=1, owner="cleo", files=FilesSpec(fetch=("out",)))
+            self._array = world.submit_array(
+                len(SWEEP), max_concurrent=1, owner="cleo", files=FilesSpec(fetch=("out",))
+            )
         if day in SWEEP:
             entry = entry_id(self._array, SWEEP.index(day) + 1)
             self._safe_until[await self.lab.finish(entry, self._random.randbytes(90 * KIB))] = SWEEP[-1] + 6

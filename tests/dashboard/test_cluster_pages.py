@@ -21,7 +21,7 @@ LONG_NAME = "a-queue-with-a-name-that-is-much-too-long-for-the-screen"
 @pytest.fixture(scope="module", autouse=True)
 def _queues_and_schedules(lab: Replicas) -> Iterator[None]:
     head = lab.head
-    queues = {"mail": {"rate": 10 / 60, "at_once": 2, "priority": 5}, LONG_NAME: {"paused": True}}
+    queues = {"mail": {"rate": 10 / 60, "max_concurrent": 2, "priority": 5}, LONG_NAME: {"paused": True}}
     schedules = {
         "nightly": {"cron": "30 2 * * *", "zone": "Europe/Berlin", "tasks": {"shell": "echo '<img src=x>' backup"}},
         "sync": {"every": "90m", "paused": True, "tasks": [{"argv": ["true"]}, {"type": "noop"}]},

@@ -134,7 +134,7 @@ def test_only_unfinished_entries_are_read_again(visit: Visit, lab: Replicas, tmp
 
 
 def test_entries_that_never_started_are_cancelled_with_their_array(visit: Visit, lab: Replicas) -> None:
-    [array] = lab.head.submit({"argv": ["sleep", "600"], "array": {"numbers": "1-300", "at_once": 1}})
+    [array] = lab.head.submit({"argv": ["sleep", "600"], "array": {"numbers": "1-300", "max_concurrent": 1}})
     page = visit(f"/task/{array}").page
     page.get_by_text("No task has succeeded yet").wait_for()
     page.get_by_role("button", name="cancel the rest").click()

@@ -146,7 +146,7 @@ CASES = {
         "ADVICE && taskd show last.2 | grep cancelled",
     ),
     "the tasks of an array that are not queued yet": Case(
-        "taskd submit --at-once 1 --array 1-3 -- sleep 60{}; taskd cancel --in last --state queued",
+        "taskd submit --max-concurrent 1 --array 1-3 -- sleep 60{}; taskd cancel --in last --state queued",
         "whole sweep: (.*)",
         "ADVICE && ! taskd wait last",
     ),

@@ -168,7 +168,7 @@ def test_a_repair_is_copied_at_once_and_no_option_leaves_it_behind(fresh: Cluste
 def test_a_repair_counts_for_an_entry_whose_last_retry_ended_before_its_turn(fresh: Cluster) -> None:
     fresh.start(1)
     with Client(resume=True, queue="long") as client:
-        sweep = client.array(["sh", "-c", "touch state lock; exit 1"], numbers="1-3", at_once=1)
+        sweep = client.array(["sh", "-c", "touch state lock; exit 1"], numbers="1-3", max_concurrent=1)
         sweep.wait()
         last = entry_id(sweep.id, 3)
         assert taskd(["queue", "pause", "long"]) == 0

@@ -87,7 +87,7 @@ def test_no_entry_replaces_the_file_of_the_user(taskd: Taskd, size: int) -> None
 
 
 def test_a_half_finished_sweep_leaves_no_checkpoint_behind(taskd: Taskd) -> None:
-    taskd("submit --each s=0,600,601 --at-once 1 --fetch model --shell 'sleep $s; touch model'")
+    taskd("submit --each s=0,600,601 --max-concurrent 1 --fetch model --shell 'sleep $s; touch model'")
     taskd("wait last.1")
     _, said = taskd("fetch last")
     taskd("cancel last")

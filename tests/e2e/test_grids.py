@@ -140,7 +140,9 @@ def test_the_id_of_a_retry_means_its_sweep(taskd: Taskd) -> None:
 
 
 def test_a_wait_sees_the_whole_of_a_very_large_retry(taskd: Taskd) -> None:
-    sweep = taskd("submit", "-q", "--name", "vast", "--array", "1-10005", "--at-once", "1", "--", "true").stdout.strip()
+    sweep = taskd(
+        "submit", "-q", "--name", "vast", "--array", "1-10005", "--max-concurrent", "1", "--", "true"
+    ).stdout.strip()
     for command in (["cancel", sweep], ["wait", sweep], ["retry", sweep], ["cancel", sweep], ["wait", sweep]):
         taskd(*command)
     assert taskd("retry", f"{sweep}.10005", "--wait").returncode == 0
@@ -148,7 +150,7 @@ def test_a_wait_sees_the_whole_of_a_very_large_retry(taskd: Taskd) -> None:
 
 
 def test_a_retry_never_exceeds_at_once(taskd: Taskd) -> None:
-    sweep = _overlapping(taskd, "limited", "--at-once", "1")
+    sweep = _overlapping(taskd, "limited", "--max-concurrent", "1")
     assert taskd("retry", "limited.1").returncode == 0
     assert "1 to come" in taskd("list", "--in", "limited").stdout
     Path("go").touch()

@@ -403,7 +403,7 @@ def test_an_owner_who_leaves_more_than_the_disk_holds_harms_nobody(small: Cluste
     with Client(access=access_of(small.head)) as ana:
         own = ana.submit_command(MODEL, fetch=["out"])
         own.result()
-        said = taskd("submit --array 1-40 --at-once 2 --fetch none --wait --shell", line).stderr
+        said = taskd("submit --array 1-40 --max-concurrent 2 --fetch none --wait --shell", line).stderr
         assert re.search("are no longer on hand; .* are still on hand", said), said
         assert own.left_files().keys() == {"model.pt", "debug.log"}
     assert not small.head.ok("GET", "/v1/cluster")["problems"]

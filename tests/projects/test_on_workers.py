@@ -163,7 +163,7 @@ def test_a_failed_build_is_made_once_and_shown_once(root: Path, index: Index, ta
     index.hidden_from_workers.add("private")
     fill(root, {"requirements.txt": "private"})
     options = ("--project", "--constraint", "node=worker1")
-    ran = taskd("submit", *options, "--array", "1-6", "--at-once", "2", "--wait", "--", "true")
+    ran = taskd("submit", *options, "--array", "1-6", "--max-concurrent", "2", "--wait", "--", "true")
     assert (ran.returncode, (ran.stdout + ran.stderr).count("private was not found")) == (1, 1), ran.stderr
     assert index.worker_requests["private"] <= 2  # The second try has an empty cache.
     index.hidden_from_workers.clear()

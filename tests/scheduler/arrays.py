@@ -11,12 +11,12 @@ from tests.support.core_world import World
 
 
 def submit(
-    world: World, count: int, at_once: int = 0, max_failures: int | None = None, **options: Any
+    world: World, count: int, max_concurrent: int = 0, max_failures: int | None = None, **options: Any
 ) -> bytes:  # fmt: skip
     """An array with the numbers from 1 to `count`."""
     spec = TaskSpec(
         "command", argv=("run", "{}"), submitted_s=world.utc,
-        array=ArraySpec(((1, count),), at_once, max_failures), **options,
+        array=ArraySpec(((1, count),), max_concurrent, max_failures), **options,
     )  # fmt: skip
     array = array_id(world.fresh_id(), world.fresh_id())
     world.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))

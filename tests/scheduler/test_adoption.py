@@ -80,7 +80,7 @@ def test_a_paused_queue_and_a_drain_let_the_command_go_on() -> None:
     assert goes_on(world, task)
 
 
-@pytest.mark.parametrize("why", ["cancelled", "runs elsewhere", "ran elsewhere", "limit", "at_once"])
+@pytest.mark.parametrize("why", ["cancelled", "runs elsewhere", "ran elsewhere", "limit", "max_concurrent"])
 def test_a_command_whose_task_has_moved_on_is_ended(why: str) -> None:
     world = World().cluster()
     options: dict[str, Any] = {"limits": {"licence": 1}} if why == "limit" else {}
@@ -88,7 +88,7 @@ def test_a_command_whose_task_has_moved_on_is_ended(why: str) -> None:
     give_up(world, task)
     if why == "cancelled":
         world.cancel(task)
-    if why == "at_once":
+    if why == "max_concurrent":
         world.set_queue("default", b'{"at_once":1}')
     world.submit(priority=1, **options)
     world.add(12, "worker")

@@ -63,7 +63,7 @@ def test_entries_are_written_a_window_ahead_of_the_workers(monkeypatch):
 
 def test_no_more_run_at_once_than_wanted():
     world = World().cluster(offer=offer(8))
-    array = submit(world, 5, at_once=2)
+    array = submit(world, 5, max_concurrent=2)
     world.run(1.0)
     assert entries(world) == dict.fromkeys([1, 2], TaskState.RUNNING)
     world.end(entry_id(array, 1))
@@ -157,7 +157,7 @@ def test_entries_to_come_can_be_cancelled(monkeypatch):
 def test_too_many_failures_end_an_array():
     world = World().cluster(offer=offer(1))
     world.work = lambda begin: Outcome.EXIT_NONZERO if int(begin.spec.argv[1]) % 2 else None
-    array = submit(world, 9, at_once=1, max_failures=1)
+    array = submit(world, 9, max_concurrent=1, max_failures=1)
     world.run(1.0)
     world.end(entry_id(array, 2))
     world.run(1.0)

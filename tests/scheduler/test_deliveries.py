@@ -25,9 +25,9 @@ class FileLab(Lab):
     def deliver(self, task_id: bytes, *, is_store_full: bool = False) -> None:
         self.report(task_id, AttemptProgress(None, "sends", "sending_results", is_store_full=is_store_full))
 
-    def sweep(self, count: int, at_once: int = 0) -> list[bytes]:
+    def sweep(self, count: int, max_concurrent: int = 0) -> list[bytes]:
         archives = {f"{number:064x}": {str(number): 0} for number in range(1, count + 1)}
-        entries = ArraySpec(((1, count),), at_once, send=("{#}",), archives=archives)
+        entries = ArraySpec(((1, count),), max_concurrent, send=("{#}",), archives=archives)
         spec = TaskSpec("command", owner="ann", argv=("true",), submitted_s=self.utc, array=entries, files=FETCH)
         array = array_id(self.fresh_id(), bytes(range(16)))
         self.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
@@ -51,7 +51,7 @@ def test_limits_and_dependencies_wait_until_the_files_are_stored() -> None:
     lab = FileLab(1, slots=4)
     first, _ = lab.submit(2, files=FETCH, limits={"licence": 1})
     lab.submit(after=(Condition(first),))
-    entry, _ = lab.sweep(2, at_once=1)
+    entry, _ = lab.sweep(2, max_concurrent=1)
     lab.deliver(first)
     lab.deliver(entry)
     assert lab.running(11) == [first, entry]

@@ -93,7 +93,7 @@ def test_an_array_can_wait_too_and_its_entries_with_it(world: World) -> None:
 
 
 def test_an_entry_that_was_never_created_ends_its_dependents(world: World) -> None:
-    array = submit(world, 100, at_once=1)
+    array = submit(world, 100, max_concurrent=1)
     (task,) = world.submit(after=after(entry_id(array, 50)))
     world.cancel(array)
     assert world.state(task) is TaskState.WAITING

@@ -169,7 +169,7 @@ def test_an_array_has_the_reason_of_its_first_entry_that_waits(world: World) -> 
 
 def test_an_array_that_only_waits_for_its_own_entries(world: World) -> None:
     world.cluster()
-    array = submit_array(world, 3, at_once=1)
+    array = submit_array(world, 3, max_concurrent=1)
     assert why(world, array) == WaitReason("Entries", "1 of its tasks are running, 2 are waiting")
 
 

@@ -118,7 +118,7 @@ def test_tasks_without_files_do_not_displace_a_result(world: World) -> None:
 
 
 def test_a_cancelled_sweep_counts_with_the_rows_that_it_has(world: World) -> None:
-    array = world.submit_array(1000, at_once=1)
+    array = world.submit_array(1000, max_concurrent=1)
     world.end(entry_id(array, 1), report=RETURNED)
     world.cancel(array)
     world.end(entry_id(array, 2), Outcome.SIGNAL)

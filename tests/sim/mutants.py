@@ -1163,7 +1163,7 @@ def purges_a_part_of_a_sweep(patch: Patch) -> None:
 
 @mutant
 def limits_each_array_alone(patch: Patch) -> None:
-    """A retry runs beside as many entries as `at_once` allows."""
+    """A retry runs beside as many entries as `max_concurrent` allows."""
     patch.set(ArrayCounts, "sharing_limit", lambda counts, tally: [tally])
 
 

@@ -116,10 +116,10 @@ def new_tasks(
     return tasks
 
 
-def submit_array(world: World, hosts: Sequence[Host], plans: Sequence[Plan], at_once: int) -> list[bytes]:
+def submit_array(world: World, hosts: Sequence[Host], plans: Sequence[Plan], max_concurrent: int) -> list[bytes]:
     """Submit an array with entries from 1 on; returns its id and theirs, when it is on the disks of all hosts."""
     spec = TaskSpec("command", submitted_s=world.utc_s)
-    new = new_array(world, spec, ArraySpec(((1, len(plans)),), at_once))
+    new = new_array(world, spec, ArraySpec(((1, len(plans)),), max_concurrent))
     entries = [entry_id(new.id, number) for number in range(1, len(plans) + 1)]
     world.plans.update(zip(entries, plans, strict=True))
     world.clients.submit_as([new], hosts[0])

@@ -630,7 +630,7 @@ def _go_back(world: World, plans: list[Plan]) -> tuple[Host, Host, list[bytes]]:
     s1.start()
     worker.start()
     wait_for_lead(world, s1)
-    ids = submit_array(world, [s1], plans, at_once=2)
+    ids = submit_array(world, [s1], plans, max_concurrent=2)
     wait_for_state(world, s1, ids[1:3], TaskState.RUNNING)
     copy = s1.database.copy()
     wait_for_state(world, s1, ids[1:4], TaskState.SUCCEEDED)
@@ -666,7 +666,7 @@ def purges_entries_of_open_arrays(world: World) -> None:
     s1.start()
     world.add(11, "worker").start()
     wait_for_lead(world, s1)
-    ids = submit_array(world, [s1], [Plan((2.0,))] * 8, at_once=1)
+    ids = submit_array(world, [s1], [Plan((2.0,))] * 8, max_concurrent=1)
     wait_for_state(world, s1, ids[:1], TaskState.SUCCEEDED)
 
 
@@ -680,7 +680,7 @@ def misses_ends_that_come_by_merge(world: World) -> None:
     wait_for_lead(world, s2)
     s1.start()
     wait_for_copies(world, s2, s1)
-    ids = submit_array(world, [s2, s1], [Plan((0.1,)), Plan((8.0,))], at_once=2)
+    ids = submit_array(world, [s2, s1], [Plan((0.1,)), Plan((8.0,))], max_concurrent=2)
     until(world, lambda: all(task_id in s1.database.rows for task_id in ids), "both have the entries")
     cut(world, s1, s2, worker)
     wait_for_lead(world, s1)
@@ -1389,16 +1389,16 @@ def overlooks_conditions_of_queued_tasks(world: World) -> None:
 # -- Sweeps ------------------------------------------------------------------------------------------------------------
 
 
-def _retry_beside(world: World, other_s: float, *, at_once: int = 0) -> tuple[Host, bytes]:
+def _retry_beside(world: World, other_s: float, *, max_concurrent: int = 0) -> tuple[Host, bytes]:
     """Retry the first entry of a sweep whose second entry takes `other_s`. Returns the leader and the retry."""
     s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
     lead_and_follow(world, s1)
     for node_id in (11, 12, 13):
         world.add(node_id, "worker").start()
-    array, first, _ = submit_array(world, [s1], [Plan(), Plan((other_s,))], at_once)
+    array, first, _ = submit_array(world, [s1], [Plan(), Plan((other_s,))], max_concurrent)
     wait_for_state(world, s1, [first], TaskState.SUCCEEDED)
     spec = TaskSpec("command", submitted_s=world.utc_s, retry_of=array)
-    retry = new_array(world, spec, ArraySpec(((1, 1),), at_once, sweep=array))
+    retry = new_array(world, spec, ArraySpec(((1, 1),), max_concurrent, sweep=array))
     world.plans[entry_id(retry.id, 1)] = Plan()
     world.clients.submit_as([retry], s1)
     wait_for_state(world, s1, [retry.id], TaskState.SUCCEEDED)
@@ -1427,7 +1427,7 @@ def purges_a_part_of_a_sweep(world: World) -> None:
 @scripted_case("16")
 def limits_each_array_alone(world: World) -> None:
     """An entry is retried while the only one that may run is running."""
-    _retry_beside(world, 10.0, at_once=1)
+    _retry_beside(world, 10.0, max_concurrent=1)
 
 
 # -- Sizes -------------------------------------------------------------------------------------------------------------

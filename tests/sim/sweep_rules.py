@@ -205,9 +205,11 @@ class SweepRules:
         for row in new:
             if not any(first <= number_of(row.id) <= last for first, last in spec.numbers):
                 raise Violation("14", f"{host.name} writes {short(row.id)}, which its array does not have")
-        most = spec.at_once or arrays_module.WINDOW
+        most = spec.max_concurrent or arrays_module.WINDOW
         count = len(new)
-        sharing = [row for row in arrays_of_sweep(array_id, find) if spec.at_once and row.state == TaskState.OPEN]
+        sharing = [
+            row for row in arrays_of_sweep(array_id, find) if spec.max_concurrent and row.state == TaskState.OPEN
+        ]
         families = {family, *(array_prefix_of(row.id) for row in sharing)}
         for task_id in host.database.rows:
             if is_entry(task_id) and array_prefix_of(task_id) in families:

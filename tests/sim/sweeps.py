@@ -87,7 +87,7 @@ def _draw_array(world: World) -> ArraySpec:
     items = [f"item {number}" for number in range(1, first + count)]
     return ArraySpec(
         numbers,
-        at_once=random.choice((0, 0, 1, 2, 5)),
+        max_concurrent=random.choice((0, 0, 1, 2, 5)),
         max_failures=random.choice((None, None, None, 0, 2)),
         items=(zlib.compress(json.dumps(items).encode()),) if random.random() < 0.3 else (),
     )

@@ -12,9 +12,10 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.core import effects as fx
+from taskd.core.tasks.queue_settings import QueueSettings
 from taskd.core.tasks.spec import NOTIFY, TaskSpec
 from taskd.protocol.messages import AttemptKey, CommitId, TaskRow, Term
-from taskd.scheduler.leader.policy import NORMAL, QueueSettings
+from taskd.scheduler.leader.policy import NORMAL
 from tests.sim.rows import key_of, record_of, spec_of, token_of
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
@@ -133,7 +134,7 @@ class Tenants:
         if settings.paused:
             raise Violation("21", f"{host.name} begins {short(row.id)} of {spec.queue}, which is paused")
         others = sum(1 for other in begun if spec_of(other.spec).queue == spec.queue)
-        if settings.at_once is not None and counts["queue", spec.queue] + others > settings.at_once:
+        if settings.max_concurrent is not None and counts["queue", spec.queue] + others > settings.max_concurrent:
             raise Violation("20", f"{host.name} begins {short(row.id)} beyond what {spec.queue} may run at once")
 
     def _check_place(self, host: Host, row: TaskRow, waiting: Counter[int]) -> None:

@@ -472,9 +472,9 @@ class World:
         self.ask(lambda call: ev.Submitted(call, tasks))
         return ids
 
-    def submit_array(self, count: int, at_once: int = 0, **options: object) -> bytes:
+    def submit_array(self, count: int, max_concurrent: int = 0, **options: object) -> bytes:
         """Submit an array of commands with the numbers from 1 on; returns its id."""
-        array = ArraySpec(((1, count),), at_once)
+        array = ArraySpec(((1, count),), max_concurrent)
         spec = TaskSpec("command", argv=("true",), submitted_s=self.utc, array=array, **options)  # type: ignore[arg-type]
         self._ids += 1 << 80  # The first bytes of an id are its time.
         task = ev.NewTask(self.fresh_id()[:6] + b"\x80" + bytes(9), spec, encode(spec))

@@ -32,6 +32,7 @@ from taskd.core.events import NewTask
 from taskd.core.tasks.archives import AbsentArchives
 from taskd.core.tasks.arrays import Entries, array_prefix_of, entry_id, is_array, is_entry
 from taskd.core.tasks.checkpoints import record_copies
+from taskd.core.tasks.queue_settings import decode_queue_settings
 from taskd.core.tasks.schedule import Access, ScheduledRun, watermark_name
 from taskd.core.tasks.spec import (
     Attempt,
@@ -531,8 +532,10 @@ class FakeService:
         return {row.name: row.value for row in self.named_rows.values() if row.kind == "queue"}
 
     def queues(self) -> list[QueueView]:
-        plain = QueueView("", at_once=None, paused=False, priority=0, running=1, waiting=2)
-        return [replace(plain, name=name, **msgspec.json.decode(fields)) for name, fields in self.settings.items()]
+        plain = QueueView("", max_concurrent=None, paused=False, priority=0, running=1, waiting=2)
+        return [
+            replace(plain, name=name, **asdict(decode_queue_settings(fields))) for name, fields in self.settings.items()
+        ]
 
     def limits(self) -> list[LimitView]:
         return [LimitView("matlab", 5, {"alice": 2, "bob": 3})]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from taskd.api.bodies import answer, decode, encode
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.submit.names import check_name
+from taskd.core.tasks.queue_settings import QueueSettings, decode_queue_settings
 from taskd.errors import NotFound
 from taskd.schema.cluster import Limits, QueueRequest, Queues, QueueView
 
@@ -29,9 +31,10 @@ async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
     changes = msgspec.to_builtins(decode(_queue_request, request.body))
     check_name(name, "id")
     row = service.cluster.metadata.get("queue", "", name)
-    settings = encode((msgspec.json.decode(row.value) if row is not None else {}) | changes)
+    before = decode_queue_settings(row.value) if row is not None else QueueSettings()
+    settings = encode(replace(before, **changes))
     await service.cluster.set_metadata("queue", "", name, settings, may_use_reserve=request.may_use_reserve)
-    return answer(_find_queue(name, service), did=f"set queue {name} {settings.decode()}")
+    return answer(_find_queue(name, service), did=f"set queue {name} {encode(changes).decode()}")
 
 
 async def remove_queue(request: ApiRequest, service: Service) -> ApiResponse:

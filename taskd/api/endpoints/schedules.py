@@ -14,7 +14,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer, decode, encode, split_list
+from taskd.api.bodies import answer, decode, encode, has_list, split_list
 from taskd.api.ids import RequestIds, run_ids
 from taskd.api.parameters import TextLine, parsed
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
@@ -39,6 +39,7 @@ OWNER = TextLine("owner", "Whose schedule it is, for administrators", 255)
 _NAME = re.compile(r"\w[\w.@-]{0,62}")
 _request = msgspec.json.Decoder(ScheduleRequest)
 _decode_submission = msgspec.json.Decoder(Submission).decode
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw] | None).decode
 _log = logging.getLogger("taskd.api")
 
 
@@ -71,7 +72,7 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     asked = decode(_request, request.body)
     schedule = await _validated_schedule(asked, owner, request, service)
     row = service.cluster.metadata.get("schedule", owner, name)
-    before = decode_schedule(row.value) if row is not None else None
+    before = _stored_schedule(row) if row is not None else None
     if owner != request.caller.user:
         schedule = _with_tasks_of_owner(schedule, before, owner)
     if before is not None and asked.paused is msgspec.UNSET:
@@ -115,7 +116,7 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     tasks."""
     row = _find_schedule(request, service)
     RequestIds(request.first_id, service.node.now_utc())  # Rejects an id from a clock that is far ahead.
-    schedule = decode_schedule(row.value)
+    schedule = _stored_schedule(row)
     if reason := schedule.paused_because or await _why_access_ended(schedule.access, service):
         if not schedule.paused_because:
             await _pause(row, reason, service)
@@ -154,6 +155,25 @@ def _find_schedule(request: ApiRequest, service: Service) -> MetadataRow:
     if others:
         hint = f"{' and '.join(others)} {'has' if len(others) == 1 else 'have'} one: add --owner {others[0]}"
     raise NotFound(f"{who} no schedule {name}; {hint}")
+
+
+def _stored_schedule(row: MetadataRow) -> Schedule:
+    """Decode a schedule, and migrate its request body: up to 0.11, `array.max_concurrent` was `array.at_once`."""
+    schedule = decode_schedule(row.value)
+    body = bytes(schedule.tasks)
+    if b'"at_once"' not in body:
+        return schedule
+    tasks = [_migrated_task(task) for task in split_list(body)]
+    return replace(schedule, tasks=msgspec.Raw(encode(tasks)) if has_list(body) else tasks[0])
+
+
+def _migrated_task(task: msgspec.Raw) -> msgspec.Raw:
+    fields = _decode_fields(task) or {}  # The values stay raw, so that the user's params keep their exact text.
+    array = _decode_fields(fields.get("array", b"null"))
+    if array is None or "at_once" not in array:
+        return task
+    array["max_concurrent"] = array.pop("at_once")
+    return msgspec.Raw(encode({**fields, "array": array}))
 
 
 async def _validated_schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, service: Service) -> Schedule:
@@ -240,7 +260,7 @@ def _least_trusted(origin: Role, other: Role) -> Role:
 
 async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     """A schedule as users see it, with its next run, the state of its last run, and any run skipped since then."""
-    schedule = decode_schedule(row.value)
+    schedule = _stored_schedule(row)
     dealt_utc = max(service.cluster.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_utc)
     last_utc = _last_run_utc(row, schedule, service)
     states = await _states_of_run(row, schedule, last_utc, service) if last_utc else {}
@@ -289,7 +309,7 @@ async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
     if row is None or row.commit_id != run.commit_id:
         return None
     try:
-        schedule = decode_schedule(row.value)
+        schedule = _stored_schedule(row)
         if reason := await _why_access_ended(schedule.access, service):
             await _pause(row, reason, service)
             return None
@@ -326,7 +346,7 @@ async def _pause(row: MetadataRow, reason: str, service: Service) -> None:
     """Pause a schedule, unless it was changed in the meantime. Raises TaskdError."""
     if service.cluster.metadata.get("schedule", row.owner, row.name) != row:
         return
-    schedule = decode_schedule(row.value)
+    schedule = _stored_schedule(row)
     paused = replace(schedule, paused=True, paused_because=reason, ran_utc=_last_run_utc(row, schedule, service))
     await service.cluster.set_metadata("schedule", row.owner, row.name, encode(paused), may_use_reserve=True)
     _log.warning("a schedule was paused", extra={"fields": {"name": row.name, "owner": row.owner, "reason": reason}})
@@ -334,7 +354,7 @@ async def _pause(row: MetadataRow, reason: str, service: Service) -> None:
 
 async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin: Role) -> Accepted:
     """Submit the tasks of a run. `origin` is the origin of the request that starts the run. Raises TaskdError."""
-    schedule = decode_schedule(row.value)
+    schedule = _stored_schedule(row)
     request = _submit_request(bytes(schedule.tasks), run.owner, _least_trusted(origin, schedule.origin))
     plain_tasks = await new_tasks(request, service, _id_makers(row, run.at_utc, service)[0])
     tasks = await service.time_slicer.each(_marked_as_scheduled, plain_tasks)

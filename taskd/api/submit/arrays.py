@@ -72,7 +72,7 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
         _check_items_are_not_code(spec, asked)
     copies = _count_placeholders(spec, submission)
     array = await (_read_numbers(asked.numbers, service) if asked.numbers else _read_items(asked, spec, copies))
-    array = replace(array, at_once=asked.at_once, max_failures=asked.max_failures, names=asked.names)
+    array = replace(array, max_concurrent=asked.max_concurrent, max_failures=asked.max_failures, names=asked.names)
     if submission.send_each:
         array = entry_files.with_archives(replace(array, send=submission.send_each), submission.entry_archives)
     spec = replace(spec, array=array)

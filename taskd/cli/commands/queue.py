@@ -42,7 +42,7 @@ def list_queues(session: Session, as_json: bool) -> None:
     if not queues:
         note("no queue has settings or unfinished tasks")
     else:
-        columns = ["QUEUE", "RUNNING", "WAITING", "AT ONCE", "RATE", "PRIORITY", "NOTE"]
+        columns = ["QUEUE", "RUNNING", "WAITING", "MAX CONCURRENT", "RATE", "PRIORITY", "NOTE"]
         print_table(columns, [_row(found) for found in queues], flexible=["QUEUE"])
     if limits:
         click.echo()
@@ -51,10 +51,10 @@ def list_queues(session: Session, as_json: bool) -> None:
 
 
 def _row(found: QueueView) -> list[str]:
-    at_once = found.at_once
+    max_concurrent = found.max_concurrent
     paused = click.style("paused", fg="yellow") if found.paused else ""
     rate = format_rate(found.rate) if found.rate else "-"
-    numbers = [found.running, found.waiting, "-" if at_once is None else at_once, rate, found.priority]
+    numbers = [found.running, found.waiting, "-" if max_concurrent is None else max_concurrent, rate, found.priority]
     return [clean(found.name), *map(str, numbers), paused]
 
 
@@ -64,9 +64,12 @@ def _rate(text: str) -> float:
 
 
 @queue.command(
-    "set", epilog="\b\nExamples:\n  taskd queue set gpu --at-once 8 --priority 10\n  taskd queue set mail --rate 10/m"
+    "set",
+    epilog="\b\nExamples:\n  taskd queue set gpu --max-concurrent 8 --priority 10\n  taskd queue set mail --rate 10/m",
 )
-@click.option("--at-once", type=count(LIMIT_MAX), metavar="N", help="Run at most N of its tasks at once. 0: no limit.")
+@click.option(
+    "--max-concurrent", type=count(LIMIT_MAX), metavar="N", help="Run at most N of its tasks at once. 0: no limit."
+)
 @click.option(
     "--rate",
     type=Parsed("rate", _rate),
@@ -76,16 +79,16 @@ def _rate(text: str) -> float:
 @click.option("--priority", type=int, metavar="N", help="Queues with a higher priority go first; default 0.")
 @_queue_options
 def set_queue(
-    session: Session, name: str, *, at_once: int | None, rate: float | None, priority: int | None, as_json: bool
+    session: Session, name: str, *, max_concurrent: int | None, rate: float | None, priority: int | None, as_json: bool
 ) -> None:
     """Change settings of a queue. Only for administrators."""
-    changes: Json = {"at_once": at_once or None} if at_once is not None else {}
+    changes: Json = {"max_concurrent": max_concurrent or None} if max_concurrent is not None else {}
     if rate is not None:
         changes["rate"] = rate or None
     if priority is not None:
         changes["priority"] = priority
     if not changes:
-        raise click.UsageError(f"Nothing to change. Example: taskd queue set {shlex.quote(name)} --at-once 8")
+        raise click.UsageError(f"Nothing to change. Example: taskd queue set {shlex.quote(name)} --max-concurrent 8")
     _change(session, name, changes, as_json)
 
 
@@ -127,8 +130,8 @@ def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
     if as_json:
         print_json(after)
         return
-    at_once = after.at_once
-    limit_text = f"at most {at_once} at once" if at_once else "as many at once as fit"
+    max_concurrent = after.max_concurrent
+    limit_text = f"at most {max_concurrent} at once" if max_concurrent else "as many at once as fit"
     parts = ["paused" if after.paused else limit_text]
     parts += [f"rate {format_rate(after.rate)}"] if after.rate else []
     parts += [f"priority {after.priority}"] if after.priority else []

@@ -37,7 +37,7 @@ from taskd.client.draft import HttpField, TaskDraft
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.errors import TaskdError
-from taskd.util.formats.limits import AT_ONCE_MAX, ENTRIES_MAX
+from taskd.util.formats.limits import ARRAY_CONCURRENCY_MAX, ENTRIES_MAX
 
 if TYPE_CHECKING:
     from taskd.client.files.fetched_files import FetchedFiles
@@ -70,7 +70,10 @@ _WORK = (
     click.option("--each-line", metavar="FILE", help="Submit a task for each line, which replaces {}; - for a pipe."),
     click.option("-0", "--null", is_flag=True, help="Split --each-line at NUL characters, for find -print0."),
     click.option(
-        "--at-once", type=count(AT_ONCE_MAX, 1), metavar="N", help="Run at most N tasks of the sweep at the same time."
+        "--max-concurrent",
+        type=count(ARRAY_CONCURRENCY_MAX, 1),
+        metavar="N",
+        help="Run at most N tasks of the sweep at the same time.",
     ),
     click.option(
         "--max-failures",

@@ -230,7 +230,8 @@ class ArraySpec(Struct, frozen=True, omit_defaults=True, gc=False):
     """Many tasks of one kind. What differs between them is in tasks/arrays.py."""
 
     numbers: tuple[tuple[int, int], ...]  # the entry numbers, as ascending ranges that include both ends
-    at_once: int = 0  # the most unfinished entries of the whole sweep; 0: no limit
+    # The most unfinished entries of the whole sweep; 0: no limit. `name` is the key in stored rows.
+    max_concurrent: int = msgspec.field(default=0, name="at_once")
     max_failures: int | None = None  # more failed entries than this end the array
     # The entries' items, from number 1 on, in blocks. Each block is a compressed JSON list of up to 1,000 items.
     items: tuple[bytes, ...] = ()

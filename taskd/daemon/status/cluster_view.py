@@ -352,7 +352,7 @@ class ClusterViews:
             views.append(
                 QueueView(
                     name,
-                    queue_settings.at_once,
+                    queue_settings.max_concurrent,
                     queue_settings.paused,
                     queue_settings.priority,
                     running,

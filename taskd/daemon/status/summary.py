@@ -165,7 +165,7 @@ def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
         progress = scheduler.progress(array.id)
         spec = array.spec
         # If an array limits how many entries run at once, its later entries wait for that limit instead.
-        if progress is not None and progress.to_come and spec.array is not None and not spec.array.at_once:
+        if progress is not None and progress.to_come and spec.array is not None and not spec.array.max_concurrent:
             found[spec.type, spec.queue, spec.owner] += progress.to_come
     return found
 

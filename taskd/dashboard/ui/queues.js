@@ -25,19 +25,19 @@ function queueTable(all) {
     return html`<p class="empty">No queue has settings or unfinished tasks. A queue exists as soon as a task names it:
       <code>taskd submit --queue NAME</code></p>`;
   }
-  const heads = ["queue", "running", "waiting", "at once", "rate", "priority", "state"];
+  const heads = ["queue", "running", "waiting", "max concurrent", "rate", "priority", "state"];
   return html`<div class="tools"><b>${many(all.length, "queue")}</b></div>${figureTable(heads, all.map(queueRow))}`;
 }
 
 function queueRow(queue) {
-  const { name, running, waiting, at_once: atOnce, rate, priority, paused } = queue;
+  const { name, running, waiting, max_concurrent: maxConcurrent, rate, priority, paused } = queue;
   const word = paused ? "resume" : "pause";
   const button = html`<button aria-label="${word} ${name}" @click=${() => setPaused(queue, !paused)}>${word}</button>`;
   return [
     html`<a href=${listOf({ queue: name })}>${short(name)}</a>`,
     html`<a href=${listOf({ queue: name, state: "assigned,running,cancelling" })}>${number(running)}</a>`,
     html`<a href=${listOf({ queue: name, state: PENDING.join() })}>${number(waiting)}</a>`,
-    atOnce === null ? "no limit" : number(atOnce),
+    maxConcurrent === null ? "no limit" : number(maxConcurrent),
     rate ? rateText(rate) : "no limit",
     number(priority),
     html`${paused ? stateOf("drained", "paused") : stateOf("up", "open")}

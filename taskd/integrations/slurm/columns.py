@@ -67,7 +67,7 @@ def array_number(job: Job) -> str:
 
 def array_index(job: Job) -> str:
     """The index of an entry, or the indexes of several pending entries with their limit, such as 8-300%20."""
-    limit = f"%{job.at_once}" if job.at_once else ""
+    limit = f"%{job.max_concurrent}" if job.max_concurrent else ""
     return values.ranges_text(job.indexes) + limit if job.indexes else NOT_AVAILABLE
 
 

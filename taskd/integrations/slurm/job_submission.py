@@ -25,7 +25,7 @@ from taskd.integrations.slurm.job_input import JobInput
 from taskd.integrations.slurm.parser import GivenOptions
 from taskd.integrations.slurm.resources import ResourceRequest, resources_of
 from taskd.integrations.slurm.table import printable
-from taskd.util.formats.limits import AT_ONCE_MAX, DEPENDENCIES_MAX, PRIORITY_MAX
+from taskd.util.formats.limits import ARRAY_CONCURRENCY_MAX, DEPENDENCIES_MAX, PRIORITY_MAX
 from taskd.util.system.running_task import parent_field
 
 GRACE_S = 30  # The time between TERM and KILL, as Slurm's KillWait.
@@ -76,7 +76,7 @@ def task_of(options: GivenOptions, name: str, argv: Sequence[str]) -> Json:
         task["labels"] = {"slurm": "job", "account": account}
     if array := options.get(opt.ARRAY):
         numbers = values.ranges_text(values.ranges_of(array.indexes))
-        task["array"] = {"numbers": numbers, "at_once": min(array.at_once, AT_ONCE_MAX)}
+        task["array"] = {"numbers": numbers, "max_concurrent": min(array.max_concurrent, ARRAY_CONCURRENCY_MAX)}
     return task
 
 

@@ -71,7 +71,7 @@ class Job(NamedTuple):
     number: int
     array_number: int | None
     indexes: list[tuple[int, int]]
-    at_once: int
+    max_concurrent: int
     name: str
     queue: str
     owner: str
@@ -263,14 +263,14 @@ def _named_entries(jobs: Iterable[Job], ids: Sequence[JobId]) -> Iterator[Job]:
         if job.number in whole or job.array_number in whole:
             yield job
         elif named := indexes.get(job.array_number, set()).intersection(job.all_indexes()):
-            yield job._replace(indexes=values.ranges_of(named), at_once=0)
+            yield job._replace(indexes=values.ranges_of(named), max_concurrent=0)
 
 
 def each_entry(jobs: Iterable[Job]) -> Iterator[Job]:
     """The same jobs, with one item for each entry of an array."""
     for job in jobs:
         if job.is_unwritten:
-            yield from (job._replace(indexes=[(index, index)], at_once=0) for index in job.all_indexes())
+            yield from (job._replace(indexes=[(index, index)], max_concurrent=0) for index in job.all_indexes())
         else:
             yield job
 
@@ -286,7 +286,9 @@ def with_pending_entries_joined(jobs: Iterable[Job]) -> list[Job]:
         joined += [entry for entry in entries if entry.slurm_state is not PENDING]
         if len(pending) > 1:
             indexes = values.joined_ranges(indexes for entry in pending for indexes in entry.indexes)
-            at_once = max(entry.at_once for entry in pending)
-            pending = [pending[0]._replace(number=pending[0].array_number or 0, indexes=indexes, at_once=at_once)]
+            max_concurrent = max(entry.max_concurrent for entry in pending)
+            pending = [
+                pending[0]._replace(number=pending[0].array_number or 0, indexes=indexes, max_concurrent=max_concurrent)
+            ]
         joined += pending
     return joined

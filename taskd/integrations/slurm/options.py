@@ -259,7 +259,7 @@ _OF_BOTH: list[Option[Any]] = [
     CONTAINER,
     text_option("gpus-per-socket", refusal="write --gpus=N"),
     flag("hold", "H", refusal="write --begin=TIME, or pause a queue with: taskd queue pause NAME"),
-    text_option("licenses", "L", refusal="write --partition=NAME, after: taskd queue set NAME --at-once N"),
+    text_option("licenses", "L", refusal="write --partition=NAME, after: taskd queue set NAME --max-concurrent N"),
     text_option("nodefile", "F", refusal="write the machines as --nodes=1 --nodelist=lab[1-4]"),
     flag("reboot", refusal="jobs do not reboot machines, so remove the option"),
     RESERVATION,

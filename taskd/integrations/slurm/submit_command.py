@@ -80,7 +80,7 @@ class SubmitCommand:
         single = {
             "name": task["name"],
             "array": array.get("numbers"),
-            "at-once": array.get("at_once"),
+            "max-concurrent": array.get("max_concurrent"),
             "cpus": task["cpus"],
             "gpus": task["gpus"],
             "memory": f"{task['memory'] >> 20}MiB" if task["memory"] else None,

@@ -131,11 +131,11 @@ def warning_signal(text: str) -> WarningSignal:
 
 
 class ArrayIndexes(NamedTuple):
-    """The entries of an array. `at_once` is 0 if any number of them may run at the same time."""
+    """The entries of an array. `max_concurrent` is 0 if any number of them may run at the same time."""
 
     indexes: list[int]
     step: int
-    at_once: int
+    max_concurrent: int
 
 
 def array_indexes(text: str) -> ArrayIndexes:
@@ -143,7 +143,7 @@ def array_indexes(text: str) -> ArrayIndexes:
     found = re.fullmatch(r"\[?([-0-9,: ]+)\]?(?:%([0-9]+))?\]?", text.strip())
     if found is None:
         raise ValueError(_ARRAY_ADVICE)
-    listed, at_once = found.groups(default="0")
+    listed, max_concurrent = found.groups(default="0")
     parts = words(listed)
     indexes: set[int] = set()
     step = 1
@@ -156,7 +156,7 @@ def array_indexes(text: str) -> ArrayIndexes:
             step = numbers.step
     if not indexes:
         raise ValueError(_ARRAY_ADVICE)
-    return ArrayIndexes(sorted(indexes), step, int(at_once))
+    return ArrayIndexes(sorted(indexes), step, int(max_concurrent))
 
 
 def _index_range(text: str) -> range:

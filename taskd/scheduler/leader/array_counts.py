@@ -24,7 +24,7 @@ class ArrayCount(Struct, eq=False):
     unfinished: set[int] = set()  # the numbers of unfinished entries
     array: Task | None = None  # the array's own task, while the array is open
     entries: Entries | None = None  # makes the specs of new entries
-    limited_sweep: bytes = b""  # the id of the sweep, if its arrays share an `at_once`
+    limited_sweep: bytes = b""  # the id of the sweep, if its arrays share a `max_concurrent`
     # The numbers that still need a row; None until they are known.
     numbers: Iterator[int] | None = None
     _next_number: int | None = None  # the next value of `numbers`
@@ -73,7 +73,7 @@ class ArrayCounts:
         return [(tally, tally.array) for tally in self._by_prefix.values() if tally.array is not None]
 
     def sharing_limit(self, tally: ArrayCount) -> list[ArrayCount]:
-        """`tally`, and the counts of the other open arrays that share its sweep's `at_once` limit; newest first."""
+        """`tally`, and the counts of the other open arrays that share its sweep's `max_concurrent`; newest first."""
         sharing = {tally, *self._by_limited_sweep.get(tally.limited_sweep, ())}
         return sorted(sharing, key=lambda other: other.prefix, reverse=True)
 
@@ -92,12 +92,12 @@ class ArrayCounts:
         tally = self.mark_dirty(array_prefix_of(array.id))
         tally.array = array
         tally.entries = Entries(array.id, array.spec)
-        if array.spec.array is not None and array.spec.array.at_once:
+        if array.spec.array is not None and array.spec.array.max_concurrent:
             tally.limited_sweep = array.spec.array.sweep or array.id
             self._by_limited_sweep.setdefault(tally.limited_sweep, {})[tally] = None
 
     def close(self, array: Task) -> None:
-        """Detach an array that is no longer open from its counts, and from the `at_once` limit of its sweep."""
+        """Detach an array that is no longer open from its counts, and from the `max_concurrent` limit of its sweep."""
         tally = self.mark_dirty(array_prefix_of(array.id))
         tally.array = None
         tally.entries = None

@@ -175,8 +175,8 @@ class Arrays:
             self._read_entry_counts(tally, array, self._restore_progress)
             return 0
         unfinished = sum(len(other.unfinished) for other in self._array_counts.sharing_limit(tally))
-        room = (array_spec.at_once or WINDOW) - unfinished
-        if room < BATCH and tally.unfinished and not array_spec.at_once:
+        room = (array_spec.max_concurrent or WINDOW) - unfinished
+        if room < BATCH and tally.unfinished and not array_spec.max_concurrent:
             room = 0  # Wait until a whole batch can be written.
         written = 0
         while written < min(room, count_max):

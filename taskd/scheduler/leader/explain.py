@@ -495,7 +495,10 @@ def _explain_cap(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRe
                 "QueuePaused",
                 f"its queue {name} is paused, until somebody resumes it: taskd queue resume {shlex.quote(name)}",
             )
-        return "QueueFull", f"its queue {name} runs at most {settings.at_once} at once, and that limit is reached"
+        return (
+            "QueueFull",
+            f"its queue {name} runs at most {settings.max_concurrent} at once, and that limit is reached",
+        )
     return "Limit", _limit_text(name, scheduling_class, registry)
 
 

@@ -13,10 +13,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from math import inf
 
-import msgspec
-from msgspec import Struct
-
 from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.queue_settings import QueueSettings, decode_queue_settings
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, TaskSpec, to_thousandths
 from taskd.core.tasks.task import Task
@@ -24,22 +22,7 @@ from taskd.errors import InvalidRequest
 from taskd.protocol.messages import MetadataRow
 from taskd.scheduler.leader.queue_rates import RateLimits
 
-
-class QueueSettings(Struct, frozen=True, omit_defaults=True):
-    """What administrators have set for a queue."""
-
-    at_once: int | None = None  # the most tasks that run at the same time; None: no limit
-    paused: bool = False
-    priority: int = 0  # higher first, before everything else
-    rate: float | None = None  # the most tasks that are handed out in a second; None: no limit
-
-    @property
-    def may_stop_tasks(self) -> bool:
-        return self.paused or self.at_once is not None or self.rate is not None
-
-
 NORMAL = QueueSettings()
-_decode = msgspec.json.Decoder(QueueSettings).decode
 
 
 class SchedulingPolicy:
@@ -69,7 +52,7 @@ class SchedulingPolicy:
 
     def load(self, rows: Iterable[MetadataRow], now: float) -> None:
         """Replace the settings of all queues."""
-        self.queues = {row.name: _decode(row.value) for row in rows}
+        self.queues = {row.name: decode_queue_settings(row.value) for row in rows}
         self.rates.set_rates({name: queue.rate for name, queue in self.queues.items() if queue.rate}, now)
 
     # -- What is in use ------------------------------------------------------------------------------------------------
@@ -180,7 +163,7 @@ class SchedulingPolicy:
             return None
         settings = self.queues.get(scheduling_class.queue, NORMAL)
         cap = ("queue", scheduling_class.queue)
-        if settings.paused or (settings.at_once is not None and self.in_use[cap] >= settings.at_once):
+        if settings.paused or (settings.max_concurrent is not None and self.in_use[cap] >= settings.max_concurrent):
             return cap
         if self.rates.is_stopped(scheduling_class.queue):
             return ("rate", scheduling_class.queue)
@@ -191,9 +174,9 @@ class SchedulingPolicy:
         )
 
     def is_at_limit(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether one more such task would exceed one of its limits, or the `at_once` of its queue."""
-        at_once = self.queues.get(scheduling_class.queue, NORMAL).at_once
-        is_queue_full = at_once is not None and self.in_use["queue", scheduling_class.queue] >= at_once
+        """Whether one more such task would exceed one of its limits, or the `max_concurrent` of its queue."""
+        max_concurrent = self.queues.get(scheduling_class.queue, NORMAL).max_concurrent
+        is_queue_full = max_concurrent is not None and self.in_use["queue", scheduling_class.queue] >= max_concurrent
         return is_queue_full or any(self.in_use["limit", name] >= most for name, most in scheduling_class.limits)
 
     def beyond_user_max(self, scheduling_class: SchedulingClass, *, even_alone: bool = False) -> str:

@@ -26,7 +26,7 @@ ARCHIVE_NAME_PATTERN = "[0-9a-f]{64}"  # SHA-256
 
 ENTRIES_MAX = 1_000_000
 ITEMS_BYTES_MAX = 8 << 20  # The compressed items of one array.
-AT_ONCE_MAX = 10_000
+ARRAY_CONCURRENCY_MAX = 10_000
 KEPT_PER_WORKER_MAX = 10_000  # A worker keeps so many directories of ended commands, and as many long outputs.
 
 # -- Handlers ----------------------------------------------------------------------------------------------------------

@@ -271,7 +271,7 @@ SWEEPS = {
         SIM + "taskd run --array 1-3 ./sim", "at them: +(.*)", """line='ADVICE'; eval "${line/300/3}" | grep 'ran 3'"""
     ),
     "the jobs of parallel": Case(
-        SIM + "echo a >FILE; taskd submit --jobs 8 ./sim", "same time: +(.*)", "ADVICE && taskd wait last"
+        SIM + "echo a >FILE; taskd submit --jobs 8 ./sim", "concurrently: +(.*)", "ADVICE && taskd wait last"
     ),
     "the tasks of Slurm": Case(
         SIM + "taskd run --ntasks 4 ./sim",

@@ -98,9 +98,11 @@ REMEDIES = {
             "-a 3-1",
             r"such as (\S+), (\S+),",
             "-a ADVICE",
-            [{"numbers": "1-300", "at_once": 0}, {"numbers": "1,5,8", "at_once": 0}],
+            [{"numbers": "1-300", "max_concurrent": 0}, {"numbers": "1,5,8", "max_concurrent": 0}],
         ),
-        "a limit without numbers": Remedy("-a %x", r"or (\S+)$", "-a ADVICE", [{"numbers": "1-300", "at_once": 20}]),
+        "a limit without numbers": Remedy(
+            "-a %x", r"or (\S+)$", "-a ADVICE", [{"numbers": "1-300", "max_concurrent": 20}]
+        ),
     },
     "exclusive": {
         "exclusive for a user": Remedy("--exclusive=user", r"write (\S+)", "ADVICE", [True]),

@@ -39,7 +39,7 @@ def job_for(words: str, header: str = "", environ: Mapping[str, str] | None = No
         ("--gpus-per-task=1 --gpus=2", {"gpus": 2, "cpus": 2}),
         ("--ntasks-per-gpu=2 -n 4", {"gpus": 2, "cpus": 4}),
         ("--exclusive --mem-per-cpu=1G", {"exclusive": True, "memory": 0}),
-        ("-a 1-5:2,6%4", {"array": {"numbers": "1,3,5-6", "at_once": 4}}),
+        ("-a 1-5:2,6%4", {"array": {"numbers": "1,3,5-6", "max_concurrent": 4}}),
         (
             "-N1 -C ssd&(a|b) -x n[1-2] -w lab8,big",
             {"constraints": ["ssd", "a|b", "node in lab8,big", "node not in n1,n2"]},

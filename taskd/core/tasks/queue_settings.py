@@ -1,0 +1,23 @@
+"""The settings of a named queue, stored as JSON in a metadata row."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec import Struct
+
+
+class QueueSettings(Struct, frozen=True, omit_defaults=True):
+    """What administrators have set for a queue."""
+
+    # None: no limit. `name` is the key in stored rows.
+    max_concurrent: int | None = msgspec.field(default=None, name="at_once")
+    paused: bool = False
+    priority: int = 0  # higher first, before everything else
+    rate: float | None = None  # the most tasks that are handed out in a second; None: no limit
+
+    @property
+    def may_stop_tasks(self) -> bool:
+        return self.paused or self.max_concurrent is not None or self.rate is not None
+
+
+decode_queue_settings = msgspec.json.Decoder(QueueSettings).decode
