@@ -14,6 +14,10 @@ SEED ?= 0
 SEEDS ?= 100
 N ?= 50000
 NAME =
+ifneq ($(filter-out 1,$(STRICT) $(WEEKLY)),)
+$(error STRICT and WEEKLY must be 1 or empty)
+endif
+GATE = $(PYTHON) tests/suites.py $(if $(STRICT),--strict) $(if $(WEEKLY),--weekly)
 BIN := $(VENV)/bin
 MARKDOWN := $(wildcard *.md) docs examples
 WEB := packaging/web
@@ -29,7 +33,7 @@ PYTEST_IN_PARALLEL = $(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-load
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help executables check test format docs demo sim venv clean test-all coverage test-sample test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
+.PHONY: help executables check test format docs demo sim venv clean test-all test-weekly list-suites coverage test-sample test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
 
 # Extra prerequisites of individual benchmarks and soak tests.
 NEEDS_celery := $(VENV)/.applications
@@ -40,7 +44,7 @@ NEEDS_executor := $(VENV)/.others
 NEEDS_release := $(VENV)/.applications $(VENV)/.benches
 NEEDS_real := executables
 
-# What `make test-all` runs. The executables come early, because several suites skip tests without them.
+# What `make test-all` runs. Each suite builds what it needs, because hosted CI runs them on separate machines.
 SUITES = check docs executables test demo sim fuzz test-slow test-postgres test-applications test-web test-faults \
 	test-deploy test-guest test-pythons test-container test-windows test-others test-workflows test-trainings
 
@@ -66,6 +70,8 @@ help:
 		"PYTHON=$(PYTHON)" "The Python that creates $(VENV)" \
 		"JOBS=$(JOBS)" "How many CPUs the tests may use" \
 		"ARGS=" "Extra arguments for pytest, the demo or a benchmark" \
+		"STRICT=1" "Fail instead of skipping a test for a missing tool" \
+		"WEEKLY=1" "Run exhaustive matrices instead of their samples" \
 		"SEED=$(SEED) SEEDS=$(SEEDS)" "The first seed, and how many clusters to simulate" \
 		"N=$(N)" "How many frames the fuzzer sends"
 
@@ -82,7 +88,8 @@ check: $(VENV)/.develops ## Lint, and check formatting, types and generated file
 	$(BIN)/pytest tests/test_layers.py tests/test_messages.py tests/test_names.py \
 		tests/test_docs.py::test_generated_pages_are_not_stale tests/interface tests/scenarios
 	@PATH="$$PATH:$(CURDIR)/build/tools/bin"; \
-		if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; else echo "actionlint is not installed: skipped"; fi
+		if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; \
+		else echo "actionlint is not installed: skipped"; [ -z "$(STRICT)" ]; fi
 
 # The tests that need no daemon, the simulator, and the main path on a real cluster.
 test: $(VENV)/.develops ## Run the main test suite (3 min)
@@ -122,15 +129,22 @@ clean: ## Remove build output, caches and the virtual environment
 test-sample: executables | $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites (3 min)
 	$(PYTEST_IN_PARALLEL) -m slow $(SAMPLE) $(ARGS)
 
-# Continues after a failure, and prints a summary at the end.
-test-all: ## Every suite, or those in SUITES="…" (several hours)
-	@$(PYTHON) tests/suites.py $(SUITES)
+# Continues after a failure, and skips the suites that have already passed on this commit.
+test-all: ## The release gate: every suite, or those in SUITES="…"
+	@$(GATE) $(SUITES)
+
+test-weekly: ## The release gate, with exhaustive matrices instead of samples
+	@$(GATE) --weekly $(SUITES)
+
+# For the matrix of hosted CI.
+list-suites:
+	@echo $(SUITES)
 
 coverage: $(VENV)/.develops ## Run test-all, and list untested lines (Python 3.13)
-	$(BIN)/python -m tests.line_coverage $(PYTHON) tests/suites.py $(SUITES)
+	$(BIN)/python -m tests.line_coverage $(GATE) --fresh $(SUITES)
 
 # Includes projects and the installed service.
-test-slow: $(VENV)/.develops ## Real daemons, attacks and all mutants (over an hour)
+test-slow: $(VENV)/.develops executables ## Real daemons, attacks and all mutants (over an hour)
 	$(PYTEST_IN_PARALLEL) -m 'slow and not browser' tests $(ARGS)
 
 # Skipped without PostgreSQL.
@@ -151,11 +165,11 @@ test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a browser (2 
 
 # Skipped without QEMU (exit code 77).
 test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (20 min; QEMU)
-	@$(BIN)/python -m tests.guest $(ARGS); code=$$?; [ $$code = 77 ] || exit $$code
+	@$(BIN)/python -m tests.guest $(ARGS); code=$$?; [ $$code = 77 ] && [ -z "$(STRICT)" ] || exit $$code
 
 # Also adds, upgrades and removes nodes, and rotates the key, on booted machines with sshd.
 test-deploy: executables | $(VENV)/.develops ## The guides and installations (1 hour; root, micromamba)
-	$(BIN)/pytest -r sEf -x tests/install/deploy $(ARGS)
+	$(BIN)/pytest -r sEf tests/install/deploy $(ARGS)
 
 # Uses the Pythons of conda-forge, and Debian's own.
 test-pythons: $(VENV)/.develops ## Workers on Python 3.11 to 3.14 (30 min; root, micromamba)
@@ -199,7 +213,8 @@ deb: executables | $(VENV)/.runs ## Build the Debian package in dist/
 	@$(BIN)/python packaging/deb.py --program dist/taskd-folder --output dist
 
 # Builds the wheel, source archive, Debian package, executables and checksums, and tries them on a clean Debian.
-release: executables | $(VENV)/.develops ## Build and test all packages in dist/release (needs root)
+release: executables | $(VENV)/.develops ## Pass the strict gate, then build and test dist/release (root)
+	@$(GATE) --strict $(SUITES)
 	@rm -rf build/release dist/release
 	$(BIN)/python packaging/release.py --executable dist/taskd --folder dist/taskd-folder --output build/release
 	$(BIN)/pytest --verbose --durations=5 tests/packaging/release.py

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import settings
 
 from taskd.util.system import hangs
+from tests.support import gate
 from tests.support.cluster import Daemon
 from tests.support.cpu_table import CpuTable
 
@@ -21,6 +22,7 @@ settings.load_profile("taskd")
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(CpuTable())
+    config.pluginmanager.register(gate)
     Daemon.is_forked = True
     # Most tests move no files, and a file process costs more than the rest of a forked daemon.
     os.environ["ALTERED_LATE_FILE_PROCESS"] = "1"

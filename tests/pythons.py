@@ -13,6 +13,7 @@ from pathlib import Path
 
 from taskd.util.system.uv_program import find_uv, uv_variables
 from tests.support.conda import conda_python, why_no_conda
+from tests.support.gate import IS_STRICT
 from tests.support.pins import UV_PINS
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14", "debian")
@@ -36,7 +37,7 @@ def passes(name: str, arguments: list[str]) -> bool:
         subprocess.run([find_uv(), "--quiet", *command], env={**uv_variables(), **os.environ}, check=True)
     print(f"== {name}: {python}", flush=True)
     activated = {**os.environ, "PATH": f"{venv / 'bin'}{os.pathsep}{os.environ['PATH']}"}
-    return subprocess.run([venv / "bin/pytest", "-q", *arguments], env=activated, check=False).returncode == 0
+    return subprocess.run([venv / "bin/pytest", "-r", "sEf", *arguments], env=activated, check=False).returncode == 0
 
 
 def main() -> None:
@@ -46,6 +47,8 @@ def main() -> None:
     parser.add_argument("tests", nargs="*", default=TESTS)
     options = parser.parse_args()
     if why := why_no_conda():
+        if IS_STRICT:
+            sys.exit(f"conda-forge's Pythons are missing: {why}")
         print(f"conda-forge's Pythons are skipped: {why}")
     names = [name for name in options.python or PYTHONS if name == "debian" or not why]
     arguments = ["-n", options.jobs, "--dist", "loadfile", *options.tests]

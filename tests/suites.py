@@ -1,12 +1,16 @@
-"""`make test-all`: runs make targets in turn, goes on after a failure, and ends with a table.
+"""The release gate, `make test-all`: runs make targets in turn, and reports every failure.
 
-    python3 tests/suites.py check test test-slow
+Each result is recorded in build/suites/COMMIT as soon as it is known. A later run on the same commit skips the suites
+that have passed, so an interrupted run resumes. Results for a work tree with uncommitted changes are never reused.
 
-The output of each target goes to build/suites, and is printed if the target fails. Then the exit code is 1.
+This file needs only the standard library, because it runs before the virtual environment exists.
 """
 
 from __future__ import annotations
 
+import argparse
+import json
+import os
 import re
 import signal
 import subprocess
@@ -15,48 +19,137 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-LOGS = Path("build/suites")
+RESULTS = Path("build/suites")
 SUITE_TIMEOUT = "2h"  # A suite that hangs must not keep the others from running.
+INTERRUPTED = 130
 _PYTEST_COUNTS = re.compile(r"^(\d+ [a-z]+(?:, \d+ [a-z]+)*) in [\d.]+s", re.MULTILINE)
+_PYTEST_FAILURES = re.compile(r"^(?:FAILED|ERROR) \S+\.py\b.*", re.MULTILINE)
 
 
 class SuiteResult(NamedTuple):
-    """`summary` has pytest's counts, or else the last line of the output. It shows whether tests were skipped."""
+    """One completed run of a suite. `summary` has pytest's counts, or else the last line of the output."""
 
-    target: str
-    has_failed: bool
+    has_passed: bool
     duration_s: float
     summary: str
+    failed_tests: list[str]
+    log: str
+    options: dict[str, str]
 
 
 def main() -> int:
-    LOGS.mkdir(parents=True, exist_ok=True)
-    results = [run_suite(target) for target in sys.argv[1:]]
-    print(f"\n{'SUITE':<20}{'EXIT':<8}{'TIME':>8}  SUMMARY")
-    for result in results:
-        verdict = "FAILED" if result.has_failed else "ok"
-        print(f"{result.target:<20}{verdict:<8}{result.duration_s:>6.0f} s  {result.summary}")
-    print(f"The logs are in {LOGS}.")
-    return 1 if any(result.has_failed for result in results) else 0
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--strict", action="store_true", help="require a clean work tree, and fail instead of skipping")
+    parser.add_argument("--weekly", action="store_true", help="run exhaustive matrices instead of their samples")
+    parser.add_argument("--fresh", action="store_true", help="also run the suites that have passed on this commit")
+    parser.add_argument("suites", nargs="+")
+    arguments = parser.parse_args()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.default_int_handler)
+
+    commit = clean_commit()
+    if commit is None and arguments.strict:
+        sys.exit("the strict gate needs a git checkout without uncommitted changes; see `git status`")
+    directory = RESULTS / (commit or time.strftime("uncommitted-%Y%m%d-%H%M%S"))
+    directory.mkdir(parents=True, exist_ok=True)
+    options = options_of(arguments)
+    may_resume = commit is not None and not arguments.fresh
+
+    completed: dict[str, list[SuiteResult]] = {}
+    try:
+        for suite in arguments.suites:
+            record = directory / f"{suite}.json"
+            history = load(record)
+            if may_resume and history and history[-1].has_passed and history[-1].options == options:
+                print(f"{suite} has already passed on this commit", flush=True)
+            else:
+                history.append(run_suite(suite, directory / f"{suite}.{len(history) + 1}.log", options))
+                if commit is not None and clean_commit() != commit:
+                    sys.exit(f"the checkout changed during {suite}, so its result is discarded; see `git status`")
+                save(record, history)
+            completed[suite] = history
+    except KeyboardInterrupt:
+        return INTERRUPTED
+    finally:
+        print_report(arguments.suites, completed, directory)
+    return 0 if all(history[-1].has_passed for history in completed.values()) else 1
 
 
-def run_suite(target: str) -> SuiteResult:
-    log = LOGS / f"{target}.log"
-    print(f"make {target} > {log}", flush=True)
-    command = ["timeout", "--verbose", "--kill-after=1m", SUITE_TIMEOUT, "make", "--no-print-directory", target]
+def clean_commit() -> str | None:
+    """The hash of HEAD, or None if the work tree differs from it or is not a git checkout."""
+    try:
+        if subprocess.check_output(["git", "status", "--porcelain"], stderr=subprocess.DEVNULL):
+            return None
+        return subprocess.check_output(["git", "rev-parse", "--short=12", "HEAD"], text=True).strip()
+    except (OSError, subprocess.CalledProcessError):
+        return None
+
+
+def options_of(arguments: argparse.Namespace) -> dict[str, str]:
+    """The environment variables that decide what a suite tests. A result is reused only for the same values."""
+    inherited = ("ARGS", "N", "PYTEST_ADDOPTS", "PYTHON", "SEED", "SEEDS", "VENV")
+    return {
+        "STRICT": "1" if arguments.strict else "",
+        "WEEKLY": "1" if arguments.weekly else "",
+        **{name: os.environ[name] for name in inherited if name in os.environ},
+    }
+
+
+def load(record: Path) -> list[SuiteResult]:
+    if not record.exists():
+        return []
+    return [SuiteResult(**fields) for fields in json.loads(record.read_text())]
+
+
+def save(record: Path, history: list[SuiteResult]) -> None:
+    partial = record.with_suffix(".partial")
+    with partial.open("w") as file:
+        json.dump([result._asdict() for result in history], file, indent=2)
+        file.flush()
+        os.fsync(file.fileno())
+    partial.replace(record)
+
+
+def run_suite(suite: str, log: Path, options: dict[str, str]) -> SuiteResult:
+    print(f"make {suite} > {log}", flush=True)
+    command = ["timeout", "--verbose", "--kill-after=1m", SUITE_TIMEOUT, "make", "--no-print-directory", suite]
+    environment = {**os.environ, **options}
     began = time.monotonic()
-    # A file, because a pipe would stay open as long as any process lives that a failed test has left behind.
-    with log.open("wb") as file, subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file) as suite:
-        try:
-            has_failed = suite.wait() != 0
-        except KeyboardInterrupt:
-            suite.send_signal(signal.SIGINT)  # `timeout` has a process group of its own, which Ctrl-C does not reach.
-            raise
+    # A file, because a process leaked by a failed test would keep a pipe open.
+    with log.open("wb") as file:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment)
+    try:
+        has_passed = process.wait() == 0
+    except KeyboardInterrupt:
+        process.send_signal(signal.SIGINT)  # `timeout` has its own process group, which Ctrl-C does not reach.
+        process.wait()
+        raise
     output = log.read_text(errors="replace").strip()
-    if has_failed:
-        print(output, flush=True)
     summary = "; ".join(_PYTEST_COUNTS.findall(output)) or output.rpartition("\n")[2]
-    return SuiteResult(target, has_failed, time.monotonic() - began, summary)
+    print(f"  ok: {summary}" if has_passed else output, flush=True)
+    failed_tests = _PYTEST_FAILURES.findall(output)
+    return SuiteResult(has_passed, time.monotonic() - began, summary, failed_tests, str(log), options)
+
+
+def print_report(suites: list[str], completed: dict[str, list[SuiteResult]], directory: Path) -> None:
+    print(f"\n{'SUITE':<20}{'RESULT':<8}{'TIME':>8}  SUMMARY")
+    for suite in suites:
+        if suite not in completed:
+            print(f"{suite:<20}not run")
+            continue
+        result = completed[suite][-1]
+        verdict = "ok" if result.has_passed else "FAILED"
+        print(f"{suite:<20}{verdict:<8}{result.duration_s:>6.0f} s  {result.summary}")
+    total_s = sum(history[-1].duration_s for history in completed.values())
+    print(f"{total_s / 60:.0f} minutes in total. The results and logs are in {directory}.")
+
+    # Earlier failures stay in the report, so that running the gate again cannot hide a flaky test.
+    for suite, history in completed.items():
+        for number, result in enumerate(history, 1):
+            if not result.has_passed:
+                print(f"\n{suite} failed in run {number} of {len(history)}: {result.log}")
+                for line in result.failed_tests:
+                    print(f"  {line}")
 
 
 if __name__ == "__main__":

@@ -1,25 +1,131 @@
-"""`make test-all` leaves no suite out, and a failure hides no other."""
+"""The release gate: it runs every suite, reports every failure, and reuses only results that still hold."""
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[1]
+MAKEFILE = """
+good:
+\t@echo "STRICT=$$STRICT" >> build/runs; echo '2 passed, 1 skipped in 0.1s'
+bad:
+\t@test -e build/fixed || { echo the cause; echo 'FAILED a.py::one'; echo 'ERROR a.py::two'; false; }
+hangs:
+\t@test -e build/fixed || exec cat build/pipe
+edits:
+\t@touch new
+"""
 
 
-def test_all_targets_run_and_the_table_tells_each_end(tmp_path: Path) -> None:
-    (tmp_path / "Makefile").write_text("bad:\n\t@echo the cause; false\ngood:\n\t@echo '2 passed, 1 skipped in 0.1s'\n")
-    command = [sys.executable, ROOT / "tests/suites.py", "bad", "good"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+@pytest.fixture
+def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for inherited in ("MAKEFLAGS", "STRICT", "WEEKLY", "PYTEST_ADDOPTS"):
+        monkeypatch.delenv(inherited, raising=False)
+    Path("Makefile").write_text(MAKEFILE)
+    Path(".gitignore").write_text("build\n")
+    Path("build").mkdir()
+    assert run("git", "init").returncode == 0
+    commit()
+
+
+def run(*command: str | Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+def commit() -> None:
+    run("git", "add", ".")
+    author = ("-c", "user.name=test", "-c", "user.email=test@example.org")
+    assert run("git", *author, "commit", "--no-gpg-sign", "--allow-empty", "--message=Change").returncode == 0
+
+
+def gate(*arguments: str) -> subprocess.CompletedProcess[str]:
+    return run(sys.executable, ROOT / "tests/suites.py", *arguments)
+
+
+def runs() -> list[str]:
+    return Path("build/runs").read_text().split()
+
+
+def test_a_failure_hides_neither_other_suites_nor_other_failures(checkout: None) -> None:
+    done = gate("bad", "good")
     assert done.returncode == 1
     assert re.search(r"the cause\n.*\nbad +FAILED .*\ngood +ok +\d+ s  2 passed, 1 skipped\n", done.stdout, re.DOTALL)
+    assert done.stdout.endswith("  FAILED a.py::one\n  ERROR a.py::two\n")
+
+
+def test_a_second_run_repeats_only_the_failed_suite_and_still_reports_its_failure(checkout: None) -> None:
+    gate("bad", "good")
+    Path("build/fixed").touch()
+    done = gate("bad", "good")
+    assert (done.returncode, len(runs())) == (0, 1)
+    (log,) = re.findall("bad failed in run 1 of 2: (.*)", done.stdout)
+    assert "the cause" in Path(log).read_text()
+
+
+def test_an_interrupted_run_resumes(checkout: None) -> None:
+    os.mkfifo("build/pipe")
+    command = [sys.executable, ROOT / "tests/suites.py", "good", "hangs"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as first, open("build/pipe", "w"):
+        first.terminate()
+        assert re.search("good +ok .*\nhangs +not run", first.communicate(timeout=60)[0])
+    assert first.returncode == 130
+    Path("build/fixed").touch()
+    assert (gate("good", "hangs").returncode, len(runs())) == (0, 1)
+
+
+def test_a_result_counts_only_for_its_commit_and_options(checkout: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ARGS", "-k one")
+    gate("good")
+    monkeypatch.delenv("ARGS")
+    gate("good")
+    gate("--strict", "good")
+    commit()
+    gate("--strict", "good")
+    gate("--strict", "--fresh", "good")
+    assert runs() == ["STRICT="] * 2 + ["STRICT=1"] * 3
+
+
+def test_uncommitted_changes_never_count_for_a_commit(checkout: None) -> None:
+    assert "its result is discarded" in gate("good", "edits").stderr
+    assert "uncommitted changes" in gate("--strict", "good").stderr
+    gate("good")
+    gate("good")
+    assert len(runs()) == 3
+
+
+@pytest.mark.parametrize(
+    ("mode", "counts"),
+    [
+        ("STRICT=", "4 skipped, 1 deselected"),
+        ("STRICT=1", "1 failed, 1 skipped, 1 deselected, 2 errors"),
+        ("WEEKLY=1", "1 passed, 4 skipped"),
+    ],
+)
+def test_the_mode_decides_about_skipped_and_weekly_tests(checkout: None, mode: str, counts: str) -> None:
+    Path("pytest.ini").write_text("[pytest]\nmarkers = weekly\naddopts = -q --continue-on-collection-errors")
+    Path("test_module.py").write_text("import pytest\npytest.importorskip('missing')")
+    Path("test_cases.py").write_text(
+        "import pytest\n"
+        "def test_call(): pytest.skip('no tool')\n"
+        "def test_root(): pytest.skip('not applicable: root')\n"
+        "@pytest.mark.skip(reason='no tool')\ndef test_mark(): ...\n"
+        "@pytest.mark.weekly\ndef test_matrix(): ...\n"
+    )
+    variables = (mode, f"PYTHONPATH={ROOT}", "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1")
+    assert (
+        f"\n{counts} in " in run("env", *variables, sys.executable, "-m", "pytest", "-p", "tests.support.gate").stdout
+    )
 
 
 def test_the_makefile_lists_every_suite() -> None:
     makefile = (ROOT / "Makefile").read_text().replace("\\\n", "")
     (listed,) = re.findall(r"^SUITES = (.*)", makefile, re.MULTILINE)
     targets = set(re.findall(r"^(test[a-z-]*):", makefile, re.MULTILINE))
-    assert targets - set(listed.split()) == {"test-all", "test-sample"}
+    assert targets - set(listed.split()) == {"test-all", "test-sample", "test-weekly"}

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import eventually
+from tests.support.gate import NOT_APPLICABLE
 from tests.support.lan import Lan, lan, why_not
 
 REASON = why_not()
@@ -63,7 +64,7 @@ def configure(network: Lan, host: int, commands: list[str]) -> None:
     ip = ["ip", "-n", network.host(host), "-batch", "-"]
     done = subprocess.run(ip, input="\n".join(commands), capture_output=True, text=True, check=False)
     if "Unknown device type" in done.stderr:
-        pytest.skip("this kernel lacks the type of interface")
+        pytest.skip(NOT_APPLICABLE + "this kernel lacks the type of interface")
     assert done.returncode == 0, done.stderr
 
 

@@ -20,6 +20,7 @@ from taskd.client import Client
 from taskd.worker.journal.journal import Journal
 from taskd.worker.supervisor.process_tree import descendants
 from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually, supervisor_pid
+from tests.support.gate import NOT_APPLICABLE
 from tests.support.problems import assert_healthy, assert_shown
 from tests.support.stage import USER, open_directory
 
@@ -240,7 +241,7 @@ def without_new_processes(pid: int) -> Iterator[None]:
     try:
         group.mkdir()
     except OSError:
-        pytest.skip("needs the controller `pids` of control groups version 1")
+        pytest.skip(NOT_APPLICABLE + "needs the controller `pids` of control groups version 1")
     try:
         (group / "cgroup.procs").write_text(str(pid))
         (group / "pids.max").write_text("1")

@@ -24,6 +24,7 @@ from taskd.files.copies.tree import digest_of
 from taskd.files.staging import FileTransfer, Staging
 from taskd.util.system import mounts
 from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree
+from tests.support.gate import NOT_APPLICABLE
 
 NAMES = ("a", "b", ".hidden", "caf\udce9", "new\nline")
 
@@ -92,7 +93,7 @@ def test_each_attempt_finds_what_the_one_before_has_left(tmp_path: Path, store: 
 
 def test_what_has_not_changed_is_neither_read_nor_sent_again(tmp_path: Path, first: CopiedTop) -> None:
     if mounts.type_of(tmp_path.stat().st_dev) == "tmpfs":
-        pytest.skip("there, all files are read again")
+        pytest.skip(NOT_APPLICABLE + "on tmpfs, all files are read again")
     (first.sent / "sent").write_bytes(os.urandom(CHUNK_BYTES))
     first.begin()
     (first.work / "data").write_bytes(os.urandom(3 * CHUNK_BYTES))

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.gate import NOT_APPLICABLE
 from tests.support.installed import as_user, machine_with_service
 from tests.support.machine import PACKAGES, Machine
 from tests.support.package_index import fill
@@ -80,14 +81,14 @@ def test_a_tool_works_as_by_hand(machine: Machine, tool: str) -> None:
     script = f"exec 2>&1; {command}; true"
     by_hand = machine.run(as_user("anna", script))
     if "perf_event_paranoid setting is" in by_hand:
-        pytest.skip("this kernel permits perf only to root")
+        pytest.skip(NOT_APPLICABLE + "this kernel permits perf only to root")
     assert expected in by_hand
     assert expected in machine.run(as_user("anna", f"taskd run --shell {shlex.quote(script)}"))
 
 
 def test_gdb_attaches_to_a_running_task(machine: Machine) -> None:
     if "ptrace" not in ways_by_hand(machine):
-        pytest.skip("this kernel lets a debugger trace only its own children")
+        pytest.skip(NOT_APPLICABLE + "this kernel lets a debugger trace only its own children")
     pid = start_sleeper(machine, "anna", "stuck")
     assert "#0 " in machine.run(as_user("anna", f"taskd exec stuck -- gdb -batch -ex backtrace -p {pid}"))
     machine.run(as_user("anna", "taskd cancel stuck"))

@@ -16,6 +16,7 @@ from taskd.install.request import InstallRequest
 from taskd.install.steps import Steps
 from taskd.install.system_service import SystemService
 from taskd.install.unit_files import File
+from tests.support.gate import NOT_APPLICABLE
 
 PROGRAM = "/opt/taskd/bin/taskd"
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="installing takes root")
@@ -249,7 +250,7 @@ def test_without_a_running_systemd_nothing_is_written(tmp_path: Path, monkeypatc
         SystemService(Steps(Path("/"), False, print)).install(InstallRequest(["worker"], [PROGRAM], is_now=True))
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may")
+@pytest.mark.skipif(os.geteuid() == 0, reason=NOT_APPLICABLE + "root has this permission")
 def test_a_user_other_than_root_gets_an_error(image: Path) -> None:
     said = taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM, code=1)
     assert "requires root" in said[-1]

@@ -17,6 +17,7 @@ from taskd.client import Client
 from taskd.client.project import package_list
 from taskd.util.system.uv_program import find_uv
 from tests.projects.samples import FLIT, OBSERVER, OWN, Files, below, script
+from tests.support.gate import NOT_APPLICABLE
 from tests.support.notes import SECOND_PYTHON_NOTE
 from tests.support.package_index import (
     Index,
@@ -154,7 +155,7 @@ def test_what_setup_py_has_installed_comes_from_the_project(
     setuptools = "setuptools"
     if is_old:
         if OLD_SETUPTOOLS is None:
-            pytest.skip("this Python brings no setuptools")
+            pytest.skip(NOT_APPLICABLE + "this Python brings no setuptools")
         index.wheels[OLD_SETUPTOOLS.name] = OLD_SETUPTOOLS.read_bytes()
         setuptools += f"=={OLD_SETUPTOOLS.name.split('-')[1]}"
     files, commands = SETUP_PY[way]

@@ -17,6 +17,7 @@ from taskd.client.project import repository
 from taskd.client.project.choice import WorkerSystems
 from taskd.errors import InvalidRequest
 from tests.support.cluster import Cluster
+from tests.support.gate import NOT_APPLICABLE
 from tests.support.package_index import Index, Taskd, fill, pyproject, wheel
 
 
@@ -107,7 +108,7 @@ def test_settings_of_the_repository_refuse_nothing(root: Path, name: str, conten
 def test_an_unreadable_rest_stays(root: Path, name: str) -> None:
     (root / name).chmod(0)
     if os.access(root / name, os.R_OK):
-        pytest.skip("this user can read everything")
+        pytest.skip(NOT_APPLICABLE + "this user can read everything")
     assert_sent_alone("cannot be read")
     (root / name).chmod(0o700)
 

@@ -32,6 +32,7 @@ from taskd.client.handler.hints import InvalidParams, Parameters, UnusableHint
 from taskd.util.formats.json_form import to_json
 from taskd.util.formats.param_schema import Checker
 from taskd.worker.runner.handlers.outcomes import failure_of
+from tests.support.gate import NOT_APPLICABLE
 
 
 class Colour(enum.Enum):
@@ -411,7 +412,9 @@ def test_the_hint_decides_the_type(hint: Any, sent: Any, argument: Any) -> None:
             Access,
             4,
             "params.value: invalid enum value 4",
-            marks=pytest.mark.skipif(sys.version_info < (3, 11, 4), reason="Python's Flag drops unknown bits"),
+            marks=pytest.mark.skipif(
+                sys.version_info < (3, 11, 4), reason=NOT_APPLICABLE + "Python's Flag drops unknown bits"
+            ),
         ),
         (Page, {"number": 0}, "params.value.number: input should be greater than 0"),
         (list[Order], [{}], "params.value[0].amount: field required"),

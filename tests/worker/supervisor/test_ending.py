@@ -12,6 +12,7 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
+from tests.support.gate import NOT_APPLICABLE
 from tests.support.stage import Stage, is_alive, is_there, let_go, needs_root, new_key, until
 from tests.worker.programs import DAEMON, HIDDEN, PYTHON
 
@@ -175,7 +176,9 @@ _V1 = Path("/sys/fs/cgroup/memory")
 
 
 @needs_root
-@pytest.mark.skipif(not (_V1 / "memory.limit_in_bytes").exists(), reason="needs a memory controller of cgroup v1")
+@pytest.mark.skipif(
+    not (_V1 / "memory.limit_in_bytes").exists(), reason=NOT_APPLICABLE + "needs a memory controller of cgroup v1"
+)
 async def test_the_kernel_killing_another_process_for_memory_changes_no_outcome(stage: Stage) -> None:
     other, (other_pid,) = await _start(stage, "echo $$; exec sleep 1000", 1)
     group = _V1 / f"taskd-test-{os.getpid()}"
