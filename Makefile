@@ -6,10 +6,10 @@
 PYTHON ?= python3
 VENV ?= .venv
 JOBS ?= 2
-# More tests than CPUs, because tests spend a third of their time waiting for daemons and disks.
-TESTS_AT_ONCE ?= $(shell expr $(JOBS) \* 3 / 2)
-# The tests of `make test-faults` spend most of their time waiting.
-FAULTS_AT_ONCE ?= $(shell expr $(JOBS) \* 4)
+# More pytest processes than CPUs, in proportion to the time that each kind of test spends waiting.
+TEST_JOBS ?= $(shell expr $(JOBS) \* 3 / 2)
+SLOW_TEST_JOBS ?= $(shell expr $(JOBS) \* 3)
+FAULT_TEST_JOBS ?= $(shell expr $(JOBS) \* 4)
 SEED ?= 0
 SEEDS ?= 100
 N ?= 50000
@@ -29,7 +29,7 @@ INSTALL := $(BIN)/uv pip install --quiet --system-certs --python $(BIN)/python -
 export PYTHONDONTWRITEBYTECODE :=
 # Some also set this one, which would hide bugs that users see with buffered output.
 export PYTHONUNBUFFERED :=
-PYTEST_IN_PARALLEL = $(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-loadscope-reorder -r sEf
+PYTEST_IN_PARALLEL = $(BIN)/pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder -r sEf
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -145,15 +145,15 @@ coverage: $(VENV)/.develops ## Run test-all, and list untested lines (Python 3.1
 
 # Includes projects and the installed service.
 test-slow: $(VENV)/.develops executables ## Real daemons, attacks and all mutants (over an hour)
-	$(PYTEST_IN_PARALLEL) -m 'slow and not browser' tests $(ARGS)
+	$(PYTEST_IN_PARALLEL) -n $(SLOW_TEST_JOBS) -m 'slow and not browser' tests $(ARGS)
 
 # Skipped without PostgreSQL.
 test-postgres: $(VENV)/.develops ## The PostgreSQL store and forwarder (2 min; PostgreSQL)
-	$(BIN)/pytest -r sEf tests/postgres $(ARGS)
+	$(PYTEST_IN_PARALLEL) tests/postgres $(ARGS)
 
 # Each process, disk, port and service in turn disappears, hangs, fills up, is damaged or flaps.
 test-faults: $(VENV)/.develops ## Faults in processes, disks and ports (root, bindfs)
-	$(BIN)/pytest -n $(FAULTS_AT_ONCE) --maxschedchunk 1 -r sEf tests/faults $(ARGS)
+	$(BIN)/pytest -n $(FAULT_TEST_JOBS) --maxschedchunk 1 -r sEf tests/faults $(ARGS)
 
 # The others are Sentry, OpenTelemetry and watchfiles.
 test-applications: $(VENV)/.applications ## Django, FastAPI, Optuna and others (1 min; PostgreSQL)
@@ -169,11 +169,11 @@ test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (20 min; 
 
 # Also adds, upgrades and removes nodes, and rotates the key, on booted machines with sshd.
 test-deploy: executables | $(VENV)/.develops ## The guides and installations (1 hour; root, micromamba)
-	$(BIN)/pytest -r sEf tests/install/deploy $(ARGS)
+	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf tests/install/deploy $(ARGS)
 
 # Uses the Pythons of conda-forge, and Debian's own.
 test-pythons: $(VENV)/.develops ## Workers on Python 3.11 to 3.14 (30 min; root, micromamba)
-	$(BIN)/python -m tests.pythons --jobs $(TESTS_AT_ONCE) $(ARGS)
+	$(BIN)/python -m tests.pythons --jobs $(SLOW_TEST_JOBS) $(ARGS)
 
 # Builds packaging/Containerfile on a base image from debootstrap.
 test-container: $(VENV)/.develops ## Build and run the container image (5 min; root, buildah)
@@ -188,7 +188,8 @@ test-others: $(VENV)/.others ## CPython's, joblib's and Dask's tests on Executor
 
 # The programs include Snakemake, Parsl and JupyterHub.
 test-workflows: $(VENV)/.others $(VENV)/.browses ## Job scripts, MPI and programs that call sbatch (20 min)
-	$(BIN)/pytest -r sEf tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
+	$(BIN)/pytest -n $(SLOW_TEST_JOBS) --maxschedchunk 1 -r sEf \
+		tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
 
 # Each program goes through a timeout, a retry and the loss of a machine.
 test-trainings: $(VENV)/.develops executables | build/trainings/.complete build/gromacs/bin/gmx ## Twelve programs with --resume (10 min; root, micromamba)

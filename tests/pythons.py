@@ -1,6 +1,7 @@
 """`make test-pythons`: the tests of the worker, on the Pythons of conda-forge and on Debian's.
 
-They are built differently: conda's lack some functions of `os`, for example.
+They are built differently: conda's lack some functions of `os`, for example. Without WEEKLY=1, only the newest Python
+runs all of these tests, and the others run the main path.
 """
 
 from __future__ import annotations
@@ -13,15 +14,18 @@ from pathlib import Path
 
 from taskd.util.system.uv_program import find_uv, uv_variables
 from tests.support.conda import conda_python, why_no_conda
-from tests.support.gate import IS_STRICT
+from tests.support.gate import IS_STRICT, IS_WEEKLY
 from tests.support.pins import UV_PINS
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14", "debian")
-TESTS = (
-    "tests/worker/runner",
-    "tests/e2e/test_main_path.py",
+NEWEST = "3.14"
+MAIN_PATH = ("tests/e2e/test_main_path.py",)
+ALL_TESTS = (
+    *MAIN_PATH,
     "tests/e2e/test_executor.py",
     "tests/projects/test_on_workers.py",
+    "tests/worker/runner",
+    "tests/worker/supervisor",
 )
 ENVIRONMENTS = Path("build/pythons").absolute()
 
@@ -40,19 +44,23 @@ def passes(name: str, arguments: list[str]) -> bool:
     return subprocess.run([venv / "bin/pytest", "-r", "sEf", *arguments], env=activated, check=False).returncode == 0
 
 
+def tests_for(name: str) -> tuple[str, ...]:
+    return ALL_TESTS if IS_WEEKLY or name == NEWEST else MAIN_PATH
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--python", action="append", choices=PYTHONS, help="may be repeated (default: all)")
     parser.add_argument("--jobs", default="2", help="how many tests run at once")
-    parser.add_argument("tests", nargs="*", default=TESTS)
+    parser.add_argument("tests", nargs="*")
     options = parser.parse_args()
     if why := why_no_conda():
         if IS_STRICT:
             sys.exit(f"conda-forge's Pythons are missing: {why}")
         print(f"conda-forge's Pythons are skipped: {why}")
     names = [name for name in options.python or PYTHONS if name == "debian" or not why]
-    arguments = ["-n", options.jobs, "--dist", "loadfile", *options.tests]
-    if failed := [name for name in names if not passes(name, arguments)]:
+    arguments = ["-n", options.jobs, "--dist", "loadfile"]
+    if failed := [name for name in names if not passes(name, [*arguments, *(options.tests or tests_for(name))])]:
         sys.exit(f"failed on: {', '.join(failed)}")
 
 

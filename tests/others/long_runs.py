@@ -1,6 +1,6 @@
 """Real programs are timed out, cancelled and retried, and lose their machine. They continue as they do by hand.
 
-`make test-trainings ARGS="-k emcee"` runs one program.
+`make test-trainings WEEKLY=1 ARGS="-k emcee"` runs one program.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from tests.install.deploy.lab import Lab, at_login, lab_with_executable
 from tests.others.long_programs import PROGRAMS, SOURCES, LongProgram
 from tests.others.long_tasks import LongTask, run_by_hand
 from tests.others.own_machines import SeparateWorkers
+from tests.support.gate import weekly_except
 from tests.support.package import ran, why_not
 
 INTERRUPTIONS = [SIGTERM, SIGKILL]  # By hand, a timeout and a cancel are both TERM, and a loss is KILL.
@@ -106,7 +107,7 @@ def test_the_installed_service_continues_for_two_users(lab: Lab, tmp_path: Path,
     assert not faults, "\n".join(faults)
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", weekly_except(("pytorch", "emcee"), PROGRAMS))
 def test_a_program_continues_as_by_hand(name: str, tmp_path: Path, cleanup: ExitStack) -> None:
     program = PROGRAMS[name]
     by_hand = run_by_hand(program, tmp_path / "by-hand", INTERRUPTIONS)
@@ -140,6 +141,7 @@ def test_a_program_continues_as_by_hand(name: str, tmp_path: Path, cleanup: Exit
     assert task.attempts() == [("second", "lost"), ("third", "ok")]
 
 
+@pytest.mark.weekly
 def test_another_root_gives_the_right_result_or_a_failure(tmp_path: Path, cleanup: ExitStack) -> None:
     program = PROGRAMS["ultralytics"]
     by_hand = run_by_hand(program, tmp_path / "by-hand", [SIGKILL])

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import cluster, end_supervisor, eventually
+from tests.support.gate import weekly_except
 from tests.support.slurm_users import environment_at
 
 JOBS = 200
@@ -71,7 +72,7 @@ TOOLS = {
 
 
 @pytest.mark.timeout(2 * PATIENCE_S)
-@pytest.mark.parametrize("tool", TOOLS)
+@pytest.mark.parametrize("tool", weekly_except(("submitit",), TOOLS))
 def test_all_results_are_there_although_a_machine_fails(tool: str, tmp_path: Path) -> None:
     text, arguments = TOOLS[tool]
     out = tmp_path / "shared/out"

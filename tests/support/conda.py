@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.machine import cache
+from tests.support.machine import cache, cache_lock
 
 TIMEOUT_S = 900
 
@@ -20,7 +20,9 @@ def why_no_conda() -> str:
 def conda_python(version: str, processor: str = "x86_64") -> Path:
     """The directory of a Python, which is kept for later runs."""
     prefix = cache() / f"conda-{version}-{processor}"
-    if not (prefix / "complete").exists():
+    with cache_lock("conda"):
+        if (prefix / "complete").exists():
+            return prefix
         shutil.rmtree(prefix, ignore_errors=True)
         platform = "linux-64" if processor == "x86_64" else f"linux-{processor}"
         options = ["--quiet", "--yes", "--root-prefix", prefix.with_name("mamba"), "--platform", platform]

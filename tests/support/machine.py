@@ -6,6 +6,7 @@ Each machine is the same root under an overlay in memory, by default with a netw
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import secrets
 import shutil
@@ -45,13 +46,24 @@ def cache() -> Path:
     return Path(os.environ.get("TASKD_TESTS_CACHE", "/var/cache/taskd-tests"))
 
 
+@contextlib.contextmanager
+def cache_lock(name: str) -> Iterator[None]:
+    """Keep other test processes from building the same part of the cache."""
+    cache().mkdir(parents=True, exist_ok=True)
+    with (cache() / f"{name}.lock").open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
 def debian_root(packages: str = PACKAGES, suite: str = SUITE) -> Path | str:
     """The root of a fresh Debian with systemd, made where it is not there yet; or in words why there is none."""
     root = cache() / f"{suite}-{packages.replace(',', '-')}"
-    if root.exists():
-        return root
+    with cache_lock(root.name):
+        return root if root.exists() else _bootstrap(root, packages, suite)
+
+
+def _bootstrap(root: Path, packages: str, suite: str) -> Path | str:
     making = root.with_name(f"{root.name}.{os.getpid()}")
-    making.parent.mkdir(parents=True, exist_ok=True)
     # Without Debian's keys, as on Ubuntu, debootstrap would only warn and install packages that it has not verified.
     command = ["debootstrap", "--force-check-gpg", "--variant=minbase", "--components=main,contrib"]
     command += [f"--include={packages}", suite, str(making)]
@@ -59,11 +71,7 @@ def debian_root(packages: str = PACKAGES, suite: str = SUITE) -> Path | str:
         done = subprocess.run(command, capture_output=True, text=True, timeout=MAKE_TIMEOUT_S, check=False)
         if done.returncode:
             return f"debootstrap failed: {(done.stdout + done.stderr)[-400:]}"
-        try:
-            making.rename(root)
-        except OSError:  # Another run was quicker.
-            if not root.exists():
-                raise
+        making.rename(root)
     finally:
         shutil.rmtree(making, ignore_errors=True)
     return root

@@ -28,7 +28,11 @@ def confirm(order: int):
     import six
     return [order, "release 1"]
 """
-pytestmark = [pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()), pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()),
+    pytest.mark.timeout(1800),
+    pytest.mark.xdist_group("application"),
+]
 
 
 @pytest.fixture(scope="module")

@@ -35,7 +35,11 @@ from tests.support.package_index import fill, wheel
 ROOT = Path(__file__).parents[3]
 NAMES = [f"lab{number}" for number in range(1, 6)]
 WHY_NOT = why_impossible() or why_no_conda() or ("" if PYTHON_VERSION == "3.11" else "lab1 has Python 3.11")
-pytestmark = [pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT), pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),
+    pytest.mark.timeout(1800),
+    pytest.mark.xdist_group("different_machines"),
+]
 
 
 @pytest.fixture(scope="module")

@@ -114,6 +114,7 @@ def undo_page(lab: Lab) -> None:
     lab.anna("taskd node forget lab4; true")
 
 
+@pytest.mark.xdist_group("guides")
 @pytest.mark.parametrize("page", IN_THE_CLUSTER)
 def test_a_guide_for_a_cluster(cluster: Lab, page: str) -> None:
     story = IN_THE_CLUSTER[page]

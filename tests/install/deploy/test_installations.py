@@ -20,11 +20,12 @@ from tests.e2e.terminal import steps_of
 from tests.install.deploy.installations import BOTH, SOURCES, Installations
 from tests.install.deploy.lab import Lab, at_login, lab_with_executable, share_checkout
 from tests.install.deploy.mirror import download_wheels
+from tests.support.gate import weekly_except
 from tests.support.markdown import fences
 from tests.support.package import ROOT, why_not
 
 FIRST_SEED = int(os.environ.get("SEED", "0"))  # `make test-deploy SEED=10` tries other sequences.
-SEQUENCES = 10
+SEEDS = range(FIRST_SEED, FIRST_SEED + 10)
 STEPS = 9
 GREETER = """
 import http.server, json
@@ -68,7 +69,7 @@ def next_step(said: str) -> str:
     return said.rpartition("Next: ")[2]
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEQUENCES))
+@pytest.mark.parametrize("seed", weekly_except(SEEDS[1:3], SEEDS))
 def test_after_each_step_a_task_runs_or_the_step_says_what_is_missing(installations: Installations, seed: int) -> None:
     chance = random.Random(seed)
     # Ten seeds in a row begin with each form of taskd, for each kind of service.

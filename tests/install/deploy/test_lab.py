@@ -23,7 +23,11 @@ from tests.install.deploy.lab import (
 )
 from tests.support.machine import debian_root, why_impossible
 
-pytestmark = [pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()), pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()),
+    pytest.mark.timeout(900),
+    pytest.mark.xdist_group("lab"),
+]
 
 TRACES = "ls -d /usr/local/*/taskd /etc/taskd /var/lib/taskd /etc/systemd/system/taskd* 2>/dev/null"
 NEXT_VERSION = """sed -i 's/^VERSION = .*/VERSION = "99.0"/' version.py &&
