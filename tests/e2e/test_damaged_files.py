@@ -8,6 +8,7 @@ import os
 import shutil
 import zlib
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import pytest
 import taskd
 from taskd.cli.main import run as command_line
 from taskd.client import ApiError, Client, TaskFailed
+from taskd.daemon.worker.unpacked_data import KEPT_BYTES_MAX
 from taskd.worker.supervisor.shim.checked_copy import QUICK_NAMES_MAX, RECORD
 from tests.support.cluster import Daemon, eventually
 from tests.support.replicas import Replicas, replicas
@@ -43,8 +45,12 @@ def client(made: Replicas, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
 
 def copies(daemon: Daemon, content: bytes) -> list[Path]:
     """The stored files of a node that begin as an archive with this content does."""
-    stored = daemon.home.glob(f"*/files/{'?' * 64}")
-    return [path for path in stored if content[:64] in path.read_bytes()]
+    found = []
+    for path in daemon.home.glob(f"*/files/{'?' * 64}"):
+        with suppress(FileNotFoundError):  # The worker has just deleted the unpacked archive of an earlier test.
+            if content[:64] in path.read_bytes():
+                found.append(path)
+    return found
 
 
 def flip(path: Path) -> None:
@@ -85,6 +91,8 @@ def checksum(content: bytes) -> str:
 def test_a_workers_damaged_copy_is_fetched_again(
     made: Replicas, client: Client, option: str, how: Callable[[Path], None]
 ) -> None:
+    if option == "data":
+        os.truncate("set/a", KEPT_BYTES_MAX // 2)  # The worker deletes a larger archive a second after unpacking it.
     content = Path("set/a").read_bytes()
     shell = "sha256sum" if option == "input" else "sha256sum set/a"
     options = {option: content if option == "input" else ["set"]}
