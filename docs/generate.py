@@ -293,13 +293,10 @@ def agents_page() -> Iterator[str]:
     yield table(["command", "what it does", "`--json`"], rows)
 
 
-def architecture_page() -> Iterator[str]:
-    yield "## Packages"
-    rows = [(f"[`{it.name}/`](modules.md#{it.name})", first_sentence(it / "__init__.py")) for it in packages()]
-    yield table(["package", "subject"], rows)
-
-
 def modules_page() -> Iterator[str]:
+    rows = [(f"[`{it.name}/`](#{it.name})", first_sentence(it / "__init__.py")) for it in packages()]
+    rows += [(f"`{it.name}`", first_sentence(it)) for it in sorted((ROOT / "taskd").glob("[!_]*.py"))]
+    yield table(["in `taskd/`", "subject"], rows)
     for package in packages():
         yield f"## {package.name}"
         modules = sorted(package.rglob("[!_]*.py"), key=lambda path: (path.parent, path.name))
@@ -328,7 +325,6 @@ def first_sentence(module: Path) -> str:
 
 
 PAGES = {
-    "../architecture.md": architecture_page,
     "../decisions/index.md": decisions_page,
     "../modules.md": modules_page,
     "agents.md": agents_page,
