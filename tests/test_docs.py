@@ -225,7 +225,7 @@ def test_modules_that_docstrings_and_the_architecture_name_exist():
     known = {
         f"/{path.relative_to(ROOT)}" for folder in ("taskd", "tests", "docs") for path in (ROOT / folder).rglob("*.py")
     }
-    for path in [ROOT / "docs" / "architecture.md", *(ROOT / "taskd").rglob("*.py")]:
+    for path in [ROOT / "docs/architecture.md", ROOT / "docs/walkthroughs.md", *(ROOT / "taskd").rglob("*.py")]:
         for name in re.findall(
             r"(?<![\w/.])(?<!python3 )(?<!python )(?<!pdb )(?<!--send )((?:[a-z_0-9]+/)*[a-z_0-9]+\.py)\b",
             path.read_text(),

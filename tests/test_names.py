@@ -126,9 +126,10 @@ def computed(tree: ast.Module) -> list[int]:
     return found
 
 
-@pytest.mark.parametrize("package", ["core", "daemon", "api"])
+@pytest.mark.parametrize("package", ["core", "node", "scheduler", "worker.state", "daemon", "api"])
 def test_no_attribute_is_looked_up_by_a_computed_name(package: str):
-    trees = {name: tree for name, tree in parsed().items() if name.startswith(f"taskd.{package}.")}
+    trees = {name: tree for name, tree in parsed().items() if f"{name}.".startswith(f"taskd.{package}.")}
+    assert trees
     assert {name: lines for name, tree in trees.items() if (lines := computed(tree))} == {}
 
 

@@ -141,7 +141,7 @@ def test_the_key_is_in_no_argument_list_and_no_log(lab: Lab) -> None:
     secrets = [lab.anna(f"taskd key show --role {role}")[-40:] for role in ("scheduler", "worker")]
     scripts = re.findall(r"echo ([A-Za-z0-9+/=]+)", lab.anna("cat ssh-calls"))
     decoded = "".join(base64.b64decode(script).decode() for script in scripts)
-    assert "install" in decoded
+    assert " install --role" in decoded
     texts = [decoded, *(lab[number].run("journalctl --all") for number in range(1, COUNT + 1))]
     assert not any(secret in text for secret in secrets for text in texts)
 
