@@ -126,7 +126,7 @@ clean: ## Remove build output, caches and the virtual environment
 ##@ Slower tests (duration; requirements)
 
 # Includes the executable, the installed service and the browser.
-test-sample: executables | $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites (3 min)
+test-sample: executables | $(VENV)/.builds $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites (3 min)
 	$(PYTEST_IN_PARALLEL) -m slow $(SAMPLE) $(ARGS)
 
 # Continues after a failure, and skips the suites that have already passed on this commit.
@@ -144,7 +144,7 @@ coverage: $(VENV)/.develops ## Run test-all, and list untested lines (Python 3.1
 	$(BIN)/python -m tests.line_coverage $(GATE) --fresh $(SUITES)
 
 # Includes projects and the installed service.
-test-slow: $(VENV)/.develops executables ## Real daemons, attacks and all mutants (over an hour)
+test-slow: $(VENV)/.develops $(VENV)/.builds executables ## Real daemons, attacks and all mutants (over an hour)
 	$(PYTEST_IN_PARALLEL) -n $(SLOW_TEST_JOBS) -m 'slow and not browser' tests $(ARGS)
 
 # Skipped without PostgreSQL.
@@ -168,7 +168,7 @@ test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (20 min; 
 	@$(BIN)/python -m tests.guest $(ARGS); code=$$?; [ $$code = 77 ] && [ -z "$(STRICT)" ] || exit $$code
 
 # Also adds, upgrades and removes nodes, and rotates the key, on booted machines with sshd.
-test-deploy: executables | $(VENV)/.develops ## The guides and installations (1 hour; root, micromamba)
+test-deploy: executables | $(VENV)/.builds $(VENV)/.develops ## The guides and installations (1 hour; root, micromamba)
 	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf tests/install/deploy $(ARGS)
 
 # Uses the Pythons of conda-forge, and Debian's own.

@@ -25,11 +25,11 @@ from taskd.worker.runner.base import WorkerContext
 from taskd.worker.runner.python import PROGRAM, PythonRunner
 from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.shim.ending import LEFTOVERS_S
+from tests.support.conda import TIMEOUT_S, conda_python, why_no_conda
 from tests.support.function_tasks import work
 from tests.support.stage import USER, Audience, End, is_there, needs_root, new_key, supervisor_client, until
 
 PYTHON = "/usr/bin/python3"  # Every user may run it.
-OTHER_PYTHONS = Path.home() / ".pyenv/versions"
 
 
 class PythonStage(Audience):
@@ -186,12 +186,14 @@ def test_the_program_needs_only_an_old_python() -> None:
 
 
 @pytest.mark.asyncio
-async def test_other_versions_of_python(stage: PythonStage) -> None:
-    found = [str(path) for path in OTHER_PYTHONS.glob("3.*/bin/python3") if int(path.parts[-3].split(".")[1]) >= 9]
-    if not found or stage.supervisor.is_for_others:
-        pytest.skip("there is no other Python")
-    for path in found:
-        assert await stage.values("__import__('sys').version_info[:2]", params={"python": path})
+@pytest.mark.skipif(bool(why_no_conda()), reason=why_no_conda())
+@pytest.mark.timeout(TIMEOUT_S)  # The first run downloads the Python.
+@pytest.mark.parametrize("stage", [""], ids=["self"], indirect=True)
+@pytest.mark.parametrize("version", ["3.9", "3.10", "3.12", "3.13", "3.14"])
+async def test_other_versions_of_python(stage: PythonStage, version: str) -> None:
+    python = str(conda_python(version) / "bin/python3")
+    found = await stage.values("__import__('sysconfig').get_python_version()", params={"python": python})
+    assert found == [version]
 
 
 async def test_a_function_that_returns_after_terminate_has_not_succeeded(stage: PythonStage) -> None:
