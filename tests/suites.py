@@ -22,6 +22,7 @@ from typing import NamedTuple
 RESULTS = Path("build/suites")
 SUITE_TIMEOUT = "2h"  # A suite that hangs must not keep the others from running.
 INTERRUPTED = 130
+NARROWING_VARIABLES = ("ARGS", "N", "PYTEST_ADDOPTS", "SEEDS")
 _PYTEST_COUNTS = re.compile(r"^(\d+ [a-z]+(?:, \d+ [a-z]+)*) in [\d.]+s", re.MULTILINE)
 _PYTEST_FAILURES = re.compile(r"^(?:FAILED|ERROR) \S+\.py\b.*", re.MULTILINE)
 
@@ -50,6 +51,8 @@ def main() -> int:
     commit = clean_commit()
     if commit is None and arguments.strict:
         sys.exit("the strict gate needs a git checkout without uncommitted changes; see `git status`")
+    if arguments.strict and (narrowing := [name for name in NARROWING_VARIABLES if os.environ.get(name)]):
+        sys.exit(f"the strict gate runs whole suites; unset {', '.join(narrowing)}")
     directory = RESULTS / (commit or time.strftime("uncommitted-%Y%m%d-%H%M%S"))
     directory.mkdir(parents=True, exist_ok=True)
     options = options_of(arguments)
@@ -87,7 +90,7 @@ def clean_commit() -> str | None:
 
 def options_of(arguments: argparse.Namespace) -> dict[str, str]:
     """The environment variables that decide what a suite tests. A result is reused only for the same values."""
-    inherited = ("ARGS", "N", "PYTEST_ADDOPTS", "PYTHON", "SEED", "SEEDS", "VENV")
+    inherited = (*NARROWING_VARIABLES, "PYTHON", "SEED", "VENV")
     return {
         "STRICT": "1" if arguments.strict else "",
         "WEEKLY": "1" if arguments.weekly else "",
@@ -113,7 +116,7 @@ def save(record: Path, history: list[SuiteResult]) -> None:
 def run_suite(suite: str, log: Path, options: dict[str, str]) -> SuiteResult:
     print(f"make {suite} > {log}", flush=True)
     command = ["timeout", "--verbose", "--kill-after=1m", SUITE_TIMEOUT, "make", "--no-print-directory", suite]
-    environment = {**os.environ, **options}
+    environment = {**os.environ, **options, "MAKEFLAGS": ""}  # An inherited `make -i` would hide failures.
     began = time.monotonic()
     # A file, because a process leaked by a failed test would keep a pipe open.
     with log.open("wb") as file:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.suites import NARROWING_VARIABLES
+
 ROOT = Path(__file__).parents[1]
 MAKEFILE = """
 good:
@@ -26,7 +28,7 @@ edits:
 @pytest.fixture
 def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    for inherited in ("MAKEFLAGS", "STRICT", "WEEKLY", "PYTEST_ADDOPTS"):
+    for inherited in ("STRICT", "WEEKLY", *NARROWING_VARIABLES):
         monkeypatch.delenv(inherited, raising=False)
     Path("Makefile").write_text(MAKEFILE)
     Path(".gitignore").write_text("build\n")
@@ -53,7 +55,10 @@ def runs() -> list[str]:
     return Path("build/runs").read_text().split()
 
 
-def test_a_failure_hides_neither_other_suites_nor_other_failures(checkout: None) -> None:
+def test_a_failure_hides_neither_other_suites_nor_other_failures(
+    checkout: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MAKEFLAGS", "--ignore-errors")
     done = gate("bad", "good")
     assert done.returncode == 1
     assert re.search(r"the cause\n.*\nbad +FAILED .*\ngood +ok +\d+ s  2 passed, 1 skipped\n", done.stdout, re.DOTALL)
@@ -83,6 +88,7 @@ def test_an_interrupted_run_resumes(checkout: None) -> None:
 def test_a_result_counts_only_for_its_commit_and_options(checkout: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ARGS", "-k one")
     gate("good")
+    assert "unset ARGS" in gate("--strict", "good").stderr
     monkeypatch.delenv("ARGS")
     gate("good")
     gate("--strict", "good")
