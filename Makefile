@@ -8,7 +8,7 @@ VENV ?= .venv
 JOBS ?= 2
 # More pytest processes than CPUs, in proportion to the time that each kind of test spends waiting.
 TEST_JOBS ?= $(shell expr $(JOBS) \* 3 / 2)
-SLOW_TEST_JOBS ?= $(shell expr $(JOBS) \* 3)
+SLOW_TEST_JOBS ?= $(shell expr $(JOBS) \* 5 / 2)
 FAULT_TEST_JOBS ?= $(shell expr $(JOBS) \* 4)
 SEED ?= 0
 SEEDS ?= 100

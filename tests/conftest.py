@@ -12,6 +12,7 @@ from taskd.util.system import hangs
 from tests.support import gate
 from tests.support.cluster import Daemon
 from tests.support.cpu_table import CpuTable
+from tests.support.worker_sessions import WorkerSessions
 
 CLEAN_UP_TIMEOUT_S = 30.0
 
@@ -23,6 +24,7 @@ settings.load_profile("taskd")
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(CpuTable())
     config.pluginmanager.register(gate)
+    config.pluginmanager.register(WorkerSessions())
     Daemon.is_forked = True
     # Most tests move no files, and a file process costs more than the rest of a forked daemon.
     os.environ["ALTERED_LATE_FILE_PROCESS"] = "1"

@@ -25,7 +25,9 @@ from taskd.worker.runner.supervisor_client import SOCKET_NAME
 from tests.support.forked import ForkedProcess
 
 Value = TypeVar("Value")
-START_TIMEOUT_S = 30.0
+START_TIMEOUT_S = 60.0  # Guards against hangs. A test of a promised time passes its own timeout.
+POLL_S_MIN = 0.02
+POLL_S_MAX = 0.25
 
 _reserved_ports: set[int] = set()
 
@@ -72,13 +74,14 @@ class Events:
 
 def eventually(check: Callable[[], Value], timeout_s: float = START_TIMEOUT_S) -> Value:
     """The first true value of `check`, asked again and again; fails when none comes in time."""
-    end = time.monotonic() + timeout_s
+    began = time.monotonic()
     while True:
         value = check()
-        if value or time.monotonic() > end:
+        waited_s = time.monotonic() - began
+        if value or waited_s > timeout_s:
             assert value, "it did not happen in time"
             return value
-        time.sleep(0.02)
+        time.sleep(min(POLL_S_MIN + waited_s / 50, POLL_S_MAX))  # Back off, to leave the CPU to other tests.
 
 
 class Daemon:
