@@ -12,7 +12,7 @@ from tests.support.cluster import HANDLERS, Cluster, Daemon, cluster
 from tests.support.replicas import Replicas, replicas
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """One scheduler and two workers, started as users start them, for tests that leave them as they found them."""
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
@@ -22,7 +22,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield made
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
     """Two schedulers and two workers for tests that end some of them, and first wait until all are well again."""
     with replicas(tmp_path_factory.mktemp("pair"), 2, 2) as made:
