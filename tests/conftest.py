@@ -70,8 +70,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             if function in sampled:
                 item.add_marker("slow")
             sampled.add(function)
-    # Begin with the booted machine, real daemons and the simulator. Otherwise these would run alone at the end.
-    items.sort(key=lambda item: (item.path.stem != "test_booted", item.path.parent.name not in ("e2e", "sim")))
+    # Begin with the longest files. Otherwise these would run alone at the end.
+    longest = ("test_booted", "test_of_a_machine", "test_pauses")
+    items.sort(key=lambda item: (item.path.stem not in longest, item.path.parent.name not in ("e2e", "sim")))
 
 
 @pytest.fixture(scope="session", autouse=True)

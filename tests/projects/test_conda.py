@@ -18,6 +18,7 @@ from tests.projects.samples import OBSERVER, SETUPTOOLS
 from tests.support.cluster import Cluster, cluster
 from tests.support.conda import why_no_conda
 from tests.support.conda_channel import Channel, running_channel
+from tests.support.gate import weekly_except
 from tests.support.machine import cache
 from tests.support.package_index import Index, Taskd, fill, installed_wheels, pyproject
 
@@ -99,7 +100,7 @@ eval "$1"; } | sed "s|$CONDA_PREFIX|PREFIX|g"
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("sample", SAMPLES.values(), ids=SAMPLES)
+@pytest.mark.parametrize("sample", weekly_except(("pip-packages", "own-activation"), SAMPLES))
 def test_a_task_sees_what_the_same_command_sees_by_hand(
     root: Path, prefix: Path, index: Index, taskd: Taskd, full_home: Path, sample: CondaSample
 ) -> None:

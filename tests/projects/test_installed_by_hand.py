@@ -17,7 +17,7 @@ from taskd.client import Client
 from taskd.client.project import package_list
 from taskd.util.system.uv_program import find_uv
 from tests.projects.samples import FLIT, OBSERVER, OWN, Files, below, script
-from tests.support.gate import NOT_APPLICABLE
+from tests.support.gate import NOT_APPLICABLE, weekly_except
 from tests.support.notes import SECOND_PYTHON_NOTE
 from tests.support.package_index import (
     Index,
@@ -148,7 +148,7 @@ def test_a_task_has_the_packages_of_the_environment(client: Client, cuda: str, r
 
 
 @pytest.mark.parametrize("is_old", [False, True], ids=["egg-info", "egg"])
-@pytest.mark.parametrize("way", SETUP_PY)
+@pytest.mark.parametrize("way", weekly_except(("install", "develop"), list(SETUP_PY)))
 def test_what_setup_py_has_installed_comes_from_the_project(
     client: Client, index: Index, cuda: str, way: str, is_old: bool
 ) -> None:

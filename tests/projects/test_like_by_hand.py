@@ -12,6 +12,7 @@ import pytest
 
 from taskd.util.system.uv_program import find_uv
 from tests.projects.samples import OBSERVER, SAMPLES, Sample
+from tests.support.gate import weekly_except
 from tests.support.notes import SECOND_PYTHON_NOTE, without_wait_notes
 from tests.support.package_index import Index, Taskd, fill, installed_wheels, running_index, source_archive, wheel
 
@@ -33,7 +34,7 @@ def private(index: Index) -> Iterator[Index]:
         yield second
 
 
-@pytest.mark.parametrize("sample", SAMPLES.values(), ids=SAMPLES)
+@pytest.mark.parametrize("sample", weekly_except(list(SAMPLES)[::4], SAMPLES))
 def test_a_task_sees_what_the_same_command_sees_by_hand(
     root: Path,
     index: Index,
