@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 from taskd.util.system.uv_program import find_uv
+from tests.support.gate import IS_WEEKLY
 from tests.support.pins import UV_PINS
 
 ROOT = Path(__file__).parents[2]
@@ -19,7 +20,9 @@ FailureAction=poweroff-immediate
 [Service]
 Type=simple
 WorkingDirectory=/root
-ExecStart=/bin/sh -c '{python} -m pytest -qs --color=no in_service.py {arguments}; echo "{mark} $$?"; sleep 1'
+Environment=WEEKLY={weekly}
+Environment="PYTEST_ADDOPTS=-qs --color=no --durations=8"
+ExecStart=/bin/sh -c '{python} -m pytest in_service.py {arguments}; echo "{mark} $$?"; sleep 1'
 StandardOutput=tty
 """
 
@@ -39,7 +42,8 @@ def make_disk(directory: Path, debian: Path, mark: str, arguments: str) -> Path:
     (root / "opt/taskd/bin/taskd").chmod(0o755)
     (root / "usr/local/bin/taskd").symlink_to("/opt/taskd/bin/taskd")
     shutil.copy(Path(__file__).with_name("in_service.py"), root / "root")
-    (root / "etc/systemd/system/tests.service").write_text(UNIT.format(python=PYTHON, mark=mark, arguments=arguments))
+    unit = UNIT.format(python=PYTHON, mark=mark, arguments=arguments, weekly="1" if IS_WEEKLY else "")
+    (root / "etc/systemd/system/tests.service").write_text(unit)
     image = directory / "disk.img"
     _run("mkfs.ext4", "-q", "-d", root, image, "8G")
     return image

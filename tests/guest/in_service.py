@@ -23,6 +23,7 @@ TOTAL_MIB = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // MIB
 SETTINGS = f"[worker]\nslots = {SLOTS}\n"
 UNITS = "taskd@scheduler taskd@worker taskd-tasks"
 TRAINING_MIB = 240
+COMPETING_SWEEPS = 10 if os.environ.get("WEEKLY") == "1" else 3
 # Like PyTorch, this forks new helpers for each epoch. After USR1 it grows without end.
 TRAINING = f"""
 import os, signal, time
@@ -156,7 +157,7 @@ def kernel_kills() -> int:
 def test_an_old_run_survives_new_sweeps_and_dies_when_it_grows_itself(client: Client) -> None:
     """Each process of the old run is larger than any other, so the kernel would choose it by size."""
     old, pid = start_old_run(client)
-    for number in range(1, 11):
+    for number in range(1, COMPETING_SWEEPS + 1):
         kills = kernel_kills()
         entry = hold(TRAINING_MIB * 3 // 4, "time.sleep(9999)")
         array = run(f"runuser -u bert -- taskd submit --array 1-3 -- {entry} {{}}").split()[0]
