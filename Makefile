@@ -29,7 +29,7 @@ INSTALL := $(BIN)/uv pip install --quiet --system-certs --python $(BIN)/python -
 export PYTHONDONTWRITEBYTECODE :=
 # Some also set this one, which would hide bugs that users see with buffered output.
 export PYTHONUNBUFFERED :=
-PYTEST_IN_PARALLEL = $(BIN)/pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder -r sEf
+PYTEST_BY_FILE = $(BIN)/pytest --dist loadfile --no-loadscope-reorder -r sEf
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -93,7 +93,7 @@ check: $(VENV)/.develops ## Lint, and check formatting, types and generated file
 
 # The tests that need no daemon, the simulator, and the main path on a real cluster.
 test: $(VENV)/.develops ## Run the main test suite (3 min)
-	$(PYTEST_IN_PARALLEL) -m 'not slow' $(ARGS)
+	$(PYTEST_BY_FILE) -n $(TEST_JOBS) -m 'not slow' $(ARGS)
 
 format: $(VENV)/.develops ## Format the code and the Markdown
 	$(BIN)/ruff check --fix .
@@ -127,7 +127,7 @@ clean: ## Remove build output, caches and the virtual environment
 
 # Includes the executable, the installed service and the browser.
 test-sample: executables | $(VENV)/.builds $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites (3 min)
-	$(PYTEST_IN_PARALLEL) -m slow $(SAMPLE) $(ARGS)
+	$(PYTEST_BY_FILE) -n $(TEST_JOBS) -m slow $(SAMPLE) $(ARGS)
 
 # Continues after a failure, and skips the suites that have already passed on this commit.
 test-all: ## The release gate: every suite, or those in SUITES="…"
@@ -144,12 +144,12 @@ coverage: $(VENV)/.develops ## Run test-all, and list untested lines (Python 3.1
 	$(BIN)/python -m tests.line_coverage $(GATE) --fresh $(SUITES)
 
 # Includes projects and the installed service.
-test-slow: $(VENV)/.develops $(VENV)/.builds executables ## Real daemons, attacks and all mutants (over an hour)
-	$(PYTEST_IN_PARALLEL) -n $(SLOW_TEST_JOBS) -m 'slow and not browser' tests $(ARGS)
+test-slow: $(VENV)/.develops $(VENV)/.builds executables ## Real daemons, attacks and all mutants (under an hour)
+	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and not browser' tests $(ARGS)
 
 # Skipped without PostgreSQL.
 test-postgres: $(VENV)/.develops ## The PostgreSQL store and forwarder (2 min; PostgreSQL)
-	$(PYTEST_IN_PARALLEL) tests/postgres $(ARGS)
+	$(PYTEST_BY_FILE) -n $(TEST_JOBS) tests/postgres $(ARGS)
 
 # Each process, disk, port and service in turn disappears, hangs, fills up, is damaged or flaps.
 test-faults: $(VENV)/.develops ## Faults in processes, disks and ports (root, bindfs)
@@ -168,11 +168,11 @@ test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (20 min; 
 	@$(BIN)/python -m tests.guest $(ARGS); code=$$?; [ $$code = 77 ] && [ -z "$(STRICT)" ] || exit $$code
 
 # Also adds, upgrades and removes nodes, and rotates the key, on booted machines with sshd.
-test-deploy: executables | $(VENV)/.builds $(VENV)/.develops ## The guides and installations (1 hour; root, micromamba)
+test-deploy: executables | $(VENV)/.builds $(VENV)/.develops ## The guides and installations (45 min; root, micromamba)
 	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf tests/install/deploy $(ARGS)
 
 # Uses the Pythons of conda-forge, and Debian's own.
-test-pythons: $(VENV)/.develops ## Workers on Python 3.11 to 3.14 (30 min; root, micromamba)
+test-pythons: $(VENV)/.develops ## Workers on Python 3.11 to 3.14 (10 min; root, micromamba)
 	$(BIN)/python -m tests.pythons --jobs $(SLOW_TEST_JOBS) $(ARGS)
 
 # Builds packaging/Containerfile on a base image from debootstrap.
@@ -187,12 +187,12 @@ test-others: $(VENV)/.others ## CPython's, joblib's and Dask's tests on Executor
 	$(BIN)/python -m tests.others $(ARGS)
 
 # The programs include Snakemake, Parsl and JupyterHub.
-test-workflows: $(VENV)/.others $(VENV)/.browses ## Job scripts, MPI and programs that call sbatch (20 min)
+test-workflows: $(VENV)/.others $(VENV)/.browses ## Job scripts, MPI and programs that call sbatch (10 min)
 	$(BIN)/pytest -n $(SLOW_TEST_JOBS) --maxschedchunk 1 -r sEf \
 		tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
 
 # Each program goes through a timeout, a retry and the loss of a machine.
-test-trainings: $(VENV)/.develops executables | build/trainings/.complete build/gromacs/bin/gmx ## Twelve programs with --resume (10 min; root, micromamba)
+test-trainings: $(VENV)/.develops executables | build/trainings/.complete build/gromacs/bin/gmx ## Real programs with --resume (10 min; root, micromamba)
 	$(BIN)/pytest -n 5 --maxschedchunk 1 -r sEf tests/others/long_runs.py $(ARGS)
 
 fuzz: $(VENV)/.develops ## Send N hostile frames and messages, starting at SEED
