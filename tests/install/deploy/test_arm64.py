@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import io
 import os
 import shutil
 import subprocess
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -31,8 +29,8 @@ def test_its_command_starts_and_its_compiled_packages_load(tmp_path: Path, monke
     for name, value in fill_mirror(tmp_path, "aarch64", tmp_path).items():
         monkeypatch.setenv(name, value)
     bundle = tmp_path / "bundle"
-    with tarfile.open(fileobj=io.BytesIO(Program().archive("aarch64"))) as archive:
-        archive.extractall(bundle, filter="tar")
+    bundle.mkdir()
+    subprocess.run(["tar", "-xzf", "-", "-C", bundle], input=Program().archive("aarch64"), check=True)
 
     def output(*command: object) -> str:
         variables = {"PYTHONPATH": f"{bundle}/lib/{PYTHON}/site-packages"}
