@@ -162,8 +162,10 @@ def _add_python(root: Path) -> str:
     shutil.copytree(
         standard, _inside(root, standard), ignore=shutil.ignore_patterns(*UNNEEDED, "config-*", "*.a"), symlinks=True
     )
-    target = _inside(root, standard) / "site-packages"
-    target.mkdir(exist_ok=True)
+    # Outside a virtual environment, Debian's Python searches dist-packages instead of site-packages.
+    base_packages = _output(str(python), "-c", "import sysconfig; print(sysconfig.get_path('purelib'))").strip()
+    target = _inside(root, Path(base_packages))
+    target.mkdir(parents=True, exist_ok=True)
     for name in PACKAGES:
         source = packages / name
         if source.is_dir():
@@ -174,7 +176,7 @@ def _add_python(root: Path) -> str:
         if not metadata.name.startswith(("pytest_xdist", "pytest_timeout")):
             shutil.copytree(metadata, target / metadata.name)
     (target / "taskd.pth").write_text("/taskd\n")
-    libraries = {python, *_inside(root, standard).rglob("*.so*")}
+    libraries = {python, *_inside(root, standard).rglob("*.so*"), *target.rglob("*.so*")}
     for library in libraries:
         for needed in re.findall(r"(?:=> )?(/\S+) \(0x", _output("ldd", str(library))):
             if not _inside(root, Path(needed)).exists():
