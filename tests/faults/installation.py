@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from taskd.client.project.micromamba import find_micromamba
 from tests.faults.fault import Around, Fault
 from tests.faults.lab import WORKER, Lab, repeating
 from tests.faults.sweeps import TOOL_OUTPUT, Work
@@ -75,6 +76,7 @@ class CreatingWithConda(Around):
     def prepare(self, lab: Lab) -> None:
         if reason := why_no_conda():
             pytest.skip(reason)
+        find_micromamba()  # Warm the client's cache, so that no deadline includes the download.
         self._channel = lab.call_on(WORKER, lambda: lab.cleanup.enter_context(running_channel()))
         project = fill(lab.directory / "new", {".gitignore": "set"})
         for name in (PACKAGE, "late"):

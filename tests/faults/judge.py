@@ -21,6 +21,7 @@ from tests.faults.fault import Fault, MayFail
 from tests.faults.lab import RESTART_S, SLOTS, WORKER, Json, Lab, repeating
 from tests.faults.sweeps import POLL_S, Sweep, Work, install_software, new_inputs
 
+SETUP_TIMEOUT_S = 180.0  # Guards against a hang before the fault. Unlike the limits below, it is not a requirement.
 LISTED_S = 90.0
 HEALTHY_S = 60.0
 ENDED_S = 60.0
@@ -61,7 +62,7 @@ class Trial:
         first = Sweep(lab, "first", known, Work(entries=2 * SLOTS))
         with first.gate_closed():
             self._start(first)
-            assert _within(HEALTHY_S, lambda: len(first.at_gate()) == SLOTS), first.describe()
+            assert _within(SETUP_TIMEOUT_S, lambda: len(first.at_gate()) == SLOTS), first.describe()
             assert _within(HEALTHY_S, self._is_healthy), f"before the fault: {self._status()}"
             self._interrupted = {(first.name, number) for number in first.at_gate()}
             repair.enter_context(self._fault.active(lab))
@@ -70,7 +71,7 @@ class Trial:
         self._start(Sweep(lab, "new files", new_inputs(lab.directory / "new", work.data_bytes), work, *where))
 
     def _expect_end_or_problem(self) -> None:
-        assert _within(HEALTHY_S, self._fault.has_struck), self._unfinished()
+        assert _within(SETUP_TIMEOUT_S, self._fault.has_struck), self._unfinished()
         begun_s = time.monotonic()
         while (passed_s := time.monotonic() - begun_s) < LISTED_S:
             if self._have_ended() and not self._fault.listed_as:
