@@ -45,8 +45,12 @@ NEEDS_release := $(VENV)/.applications $(VENV)/.benches
 NEEDS_real := executables
 
 # What `make test-all` runs. Each suite builds what it needs, because hosted CI runs them on separate machines.
-SUITES = check docs executables test demo sim fuzz test-slow test-postgres test-applications test-web test-faults \
+ALL_SUITES = check docs executables test demo sim fuzz test-slow test-postgres test-applications test-web test-faults \
 	test-deploy test-guest test-pythons test-container test-windows test-others test-workflows test-trainings
+SUITES ?= $(ALL_SUITES)
+ifneq ($(filter-out $(ALL_SUITES),$(SUITES)),)
+$(error unknown suite: $(filter-out $(ALL_SUITES),$(SUITES)); see `make list-suites`)
+endif
 
 # What `make test-sample` runs: always the same tests, so that a failure points at the change.
 SAMPLE = \
@@ -138,7 +142,7 @@ test-weekly: ## The release gate, with exhaustive matrices instead of samples
 
 # For the matrix of hosted CI.
 list-suites:
-	@echo $(SUITES)
+	@echo $(ALL_SUITES)
 
 coverage: $(VENV)/.develops ## Run test-all, and list untested lines (Python 3.13)
 	$(BIN)/python -m tests.line_coverage $(GATE) --fresh $(SUITES)
@@ -215,7 +219,7 @@ deb: executables | $(VENV)/.runs ## Build the Debian package in dist/
 
 # Builds the wheel, source archive, Debian package, executables and checksums, and tries them on a clean Debian.
 release: executables | $(VENV)/.develops ## Pass the strict gate, then build and test dist/release (root)
-	@$(GATE) --strict $(SUITES)
+	@$(GATE) --strict $(ALL_SUITES)
 	@rm -rf build/release dist/release
 	$(BIN)/python packaging/release.py --executable dist/taskd --folder dist/taskd-folder --output build/release
 	$(BIN)/pytest --verbose --durations=5 tests/packaging/release.py

@@ -9,6 +9,7 @@ This file needs only the standard library, because it runs before the virtual en
 from __future__ import annotations
 
 import argparse
+import fcntl
 import json
 import os
 import re
@@ -16,6 +17,8 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,9 +31,9 @@ _PYTEST_FAILURES = re.compile(r"^(?:FAILED|ERROR) \S+\.py\b.*", re.MULTILINE)
 
 
 class SuiteResult(NamedTuple):
-    """One completed run of a suite. `summary` has pytest's counts, or else the last line of the output."""
+    """One run of a suite. `summary` has pytest's counts, or else the last line of the output."""
 
-    has_passed: bool
+    has_passed: bool | None  # None if the run was interrupted
     duration_s: float
     summary: str
     failed_tests: list[str]
@@ -61,15 +64,19 @@ def main() -> int:
     completed: dict[str, list[SuiteResult]] = {}
     try:
         for suite in arguments.suites:
-            record = directory / f"{suite}.json"
-            history = load(record)
-            if may_resume and history and history[-1].has_passed and history[-1].options == options:
-                print(f"{suite} has already passed on this commit", flush=True)
-            else:
-                history.append(run_suite(suite, directory / f"{suite}.{len(history) + 1}.log", options))
-                if commit is not None and clean_commit() != commit:
-                    sys.exit(f"the checkout changed during {suite}, so its result is discarded; see `git status`")
-                save(record, history)
+            with suite_lock(suite) as lock_fd:
+                record = directory / f"{suite}.json"
+                history = load(record)
+                if may_resume and history and history[-1].has_passed and history[-1].options == options:
+                    print(f"{suite} has already passed on this commit", flush=True)
+                else:
+                    log = directory / f"{suite}.{len(history) + 1}.log"
+                    # Write ahead, so that the log of an interrupted run is reported instead of overwritten.
+                    save(record, [*history, SuiteResult(None, 0.0, "", [], str(log), options)])
+                    history.append(run_suite(suite, log, options, lock_fd))
+                    if commit is not None and clean_commit() != commit:
+                        sys.exit(f"the checkout changed during {suite}, so its result is discarded; see `git status`")
+                    save(record, history)
             completed[suite] = history
     except KeyboardInterrupt:
         return INTERRUPTED
@@ -98,6 +105,19 @@ def options_of(arguments: argparse.Namespace) -> dict[str, str]:
     }
 
 
+@contextmanager
+def suite_lock(suite: str) -> Iterator[int]:
+    """Lock a suite, or exit. The suite inherits the descriptor, so it keeps the lock if it outlives the gate."""
+    path = RESULTS / f"{suite}.lock"
+    with path.open("w") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            sys.exit(f"{suite} is already running in this checkout; `fuser --verbose {path}` lists its processes")
+        yield file.fileno()
+        fcntl.flock(file, fcntl.LOCK_UN)  # Closing is not enough if the suite has leaked a process.
+
+
 def load(record: Path) -> list[SuiteResult]:
     if not record.exists():
         return []
@@ -113,14 +133,16 @@ def save(record: Path, history: list[SuiteResult]) -> None:
     partial.replace(record)
 
 
-def run_suite(suite: str, log: Path, options: dict[str, str]) -> SuiteResult:
+def run_suite(suite: str, log: Path, options: dict[str, str], lock_fd: int) -> SuiteResult:
     print(f"make {suite} > {log}", flush=True)
     command = ["timeout", "--verbose", "--kill-after=1m", SUITE_TIMEOUT, "make", "--no-print-directory", suite]
     environment = {**os.environ, **options, "MAKEFLAGS": ""}  # An inherited `make -i` would hide failures.
     began = time.monotonic()
     # A file, because a process leaked by a failed test would keep a pipe open.
     with log.open("wb") as file:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment)
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment, pass_fds=[lock_fd]
+        )
     try:
         has_passed = process.wait() == 0
     except KeyboardInterrupt:
@@ -150,7 +172,8 @@ def print_report(suites: list[str], completed: dict[str, list[SuiteResult]], dir
     for suite, history in completed.items():
         for number, result in enumerate(history, 1):
             if not result.has_passed:
-                print(f"\n{suite} failed in run {number} of {len(history)}: {result.log}")
+                verdict = "was interrupted" if result.has_passed is None else "failed"
+                print(f"\n{suite} {verdict} in run {number} of {len(history)}: {result.log}")
                 for line in result.failed_tests:
                     print(f"  {line}")
 

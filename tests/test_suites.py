@@ -19,7 +19,7 @@ good:
 bad:
 \t@test -e build/fixed || { echo the cause; echo 'FAILED a.py::one'; echo 'ERROR a.py::two'; false; }
 hangs:
-\t@test -e build/fixed || exec cat build/pipe
+\t@test -e build/fixed || { echo an early failure; exec cat build/pipe; }
 edits:
 \t@touch new
 """
@@ -82,7 +82,25 @@ def test_an_interrupted_run_resumes(checkout: None) -> None:
         assert re.search("good +ok .*\nhangs +not run", first.communicate(timeout=60)[0])
     assert first.returncode == 130
     Path("build/fixed").touch()
-    assert (gate("good", "hangs").returncode, len(runs())) == (0, 1)
+    done = gate("good", "hangs")
+    assert (done.returncode, len(runs())) == (0, 1)
+    (log,) = re.findall("hangs was interrupted in run 1 of 2: (.*)", done.stdout)
+    assert "an early failure" in Path(log).read_text()
+
+
+def test_a_suite_never_runs_concurrently_with_itself(checkout: None) -> None:
+    os.mkfifo("build/pipe")
+    with subprocess.Popen([sys.executable, ROOT / "tests/suites.py", "hangs"]) as first, open("build/pipe", "w"):
+        Path("build/fixed").touch()
+        assert "already running" in gate("hangs").stderr
+        first.kill()
+        first.wait()
+        assert "already running" in gate("hangs").stderr
+        assert gate("good").returncode == 0
+
+
+def test_a_directory_is_not_a_suite() -> None:
+    assert "unknown suite: tests" in run("make", "--dry-run", "-C", ROOT, "test-all", "SUITES=tests").stderr
 
 
 def test_a_result_counts_only_for_its_commit_and_options(checkout: None, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,6 +150,6 @@ def test_the_mode_decides_about_skipped_and_weekly_tests(checkout: None, mode: s
 
 def test_the_makefile_lists_every_suite() -> None:
     makefile = (ROOT / "Makefile").read_text().replace("\\\n", "")
-    (listed,) = re.findall(r"^SUITES = (.*)", makefile, re.MULTILINE)
+    (listed,) = re.findall(r"^ALL_SUITES = (.*)", makefile, re.MULTILINE)
     targets = set(re.findall(r"^(test[a-z-]*):", makefile, re.MULTILINE))
     assert targets - set(listed.split()) == {"test-all", "test-sample", "test-weekly"}
