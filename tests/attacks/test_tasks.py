@@ -4,6 +4,7 @@ has answered everything."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pwd
 import resource
@@ -262,9 +263,9 @@ def test_a_secret_is_in_its_process_and_nowhere_else(target: Target) -> None:
     task = target.daemon.ok("GET", f"/v1/tasks/{end['id']}")
     assert task["secrets"] == {"TOKEN": "token"}
     assert SECRET not in str(task)
-    kept = [path for path in target.home.rglob("*") if path.is_file()]
-    assert len(kept) > 3
-    assert not [path for path in kept if SECRET.encode() in path.read_bytes()], "database, journal, output, log"
+    contents = _file_contents(target.home)
+    assert len(contents) > 3
+    assert not [path for path in contents if SECRET.encode() in contents[path]], "database, journal, output, log"
 
 
 @pytest.mark.parametrize(
@@ -276,6 +277,17 @@ def test_a_forbidden_secret_fails_the_task(target: Target, secret: str, why: str
     assert (end["state"], output, end["error"]["type"]) == ("failed", "", "SecretRefused")
     assert why in end["error"]["message"]
     assert SECRET not in str(end)
+
+
+def _file_contents(top: Path) -> dict[Path, bytes]:
+    """Read a tree from which the worker may be deleting a task's directory."""
+    contents = {}
+    for directory, _, names in os.walk(top):
+        for path in (Path(directory, name) for name in names):
+            with contextlib.suppress(FileNotFoundError):
+                if path.is_file():
+                    contents[path] = path.read_bytes()
+    return contents
 
 
 def _processes_of(name: str, *, has_shims: bool = False) -> list[int]:
