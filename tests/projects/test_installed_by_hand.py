@@ -6,6 +6,7 @@ import ensurepip
 import os
 import subprocess
 import sys
+import sysconfig
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +18,7 @@ from taskd.client import Client
 from taskd.client.project import package_list
 from taskd.util.system.uv_program import find_uv
 from tests.projects.samples import FLIT, OBSERVER, OWN, Files, below, script
-from tests.support.gate import NOT_APPLICABLE, weekly_except
+from tests.support.gate import weekly_except
 from tests.support.notes import SECOND_PYTHON_NOTE
 from tests.support.package_index import (
     Index,
@@ -31,8 +32,9 @@ from tests.support.package_index import (
 )
 
 OBSERVE = ["python", "tools/observe.py", "alpha", "beta", "torch", "kernels", "own"]
-# Python 3.11 brings a setuptools that still installs eggs.
-OLD_SETUPTOOLS = next(Path(ensurepip.__file__).parent.glob("_bundled/setuptools-*.whl"), None)
+# Python 3.11 bundles a setuptools that still installs eggs. Debian moves the bundled wheels to WHEEL_PKG_DIR.
+BUNDLED_WHEELS = Path(sysconfig.get_config_var("WHEEL_PKG_DIR") or Path(ensurepip.__file__).with_name("_bundled"))
+OLD_SETUPTOOLS = next(BUNDLED_WHEELS.glob("setuptools-*.whl"), None)
 COMMIT = "git init -q -b main; git add .; git -c user.name=A -c user.email=a@example.org commit -qm a"
 
 
@@ -148,14 +150,14 @@ def test_a_task_has_the_packages_of_the_environment(client: Client, cuda: str, r
 
 
 @pytest.mark.parametrize("is_old", [False, True], ids=["egg-info", "egg"])
-@pytest.mark.parametrize("way", weekly_except(("install", "develop"), list(SETUP_PY)))
+@pytest.mark.parametrize("way", weekly_except(("install", "develop"), SETUP_PY))
 def test_what_setup_py_has_installed_comes_from_the_project(
     client: Client, index: Index, cuda: str, way: str, is_old: bool
 ) -> None:
     setuptools = "setuptools"
     if is_old:
         if OLD_SETUPTOOLS is None:
-            pytest.skip(NOT_APPLICABLE + "this Python brings no setuptools")
+            pytest.skip("this Python bundles no setuptools")
         index.wheels[OLD_SETUPTOOLS.name] = OLD_SETUPTOOLS.read_bytes()
         setuptools += f"=={OLD_SETUPTOOLS.name.split('-')[1]}"
     files, commands = SETUP_PY[way]
