@@ -64,20 +64,7 @@ def main() -> int:
     completed: dict[str, list[SuiteResult]] = {}
     try:
         for suite in arguments.suites:
-            with suite_lock(suite) as lock_fd:
-                record = directory / f"{suite}.json"
-                history = load(record)
-                if may_resume and history and history[-1].has_passed and history[-1].options == options:
-                    print(f"{suite} has already passed on this commit", flush=True)
-                else:
-                    log = directory / f"{suite}.{len(history) + 1}.log"
-                    # Write ahead, so that the log of an interrupted run is reported instead of overwritten.
-                    save(record, [*history, SuiteResult(None, 0.0, "", [], str(log), options)])
-                    history.append(run_suite(suite, log, options, lock_fd))
-                    if commit is not None and clean_commit() != commit:
-                        sys.exit(f"the checkout changed during {suite}, so its result is discarded; see `git status`")
-                    save(record, history)
-            completed[suite] = history
+            completed[suite] = run_and_record(suite, directory, commit, options, may_resume=may_resume)
     except KeyboardInterrupt:
         return INTERRUPTED
     finally:
@@ -103,6 +90,26 @@ def options_of(arguments: argparse.Namespace) -> dict[str, str]:
         "WEEKLY": "1" if arguments.weekly else "",
         **{name: os.environ[name] for name in inherited if name in os.environ},
     }
+
+
+def run_and_record(
+    suite: str, directory: Path, commit: str | None, options: dict[str, str], *, may_resume: bool
+) -> list[SuiteResult]:
+    """Run a suite unless its last result can be reused. Returns all its results on this commit, oldest first."""
+    record = directory / f"{suite}.json"
+    with suite_lock(suite) as lock_fd:
+        history = load(record)
+        if may_resume and history and history[-1].has_passed and history[-1].options == options:
+            print(f"{suite} has already passed on this commit", flush=True)
+            return history
+        log = directory / f"{suite}.{len(history) + 1}.log"
+        # Write ahead, so that the log of an interrupted run is reported instead of overwritten.
+        save(record, [*history, SuiteResult(None, 0.0, "", [], str(log), options)])
+        history.append(run_suite(suite, log, options, lock_fd))
+        if commit is not None and clean_commit() != commit:
+            sys.exit(f"the checkout changed during {suite}, so its result is discarded; see `git status`")
+        save(record, history)
+    return history
 
 
 @contextmanager
