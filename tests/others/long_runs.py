@@ -107,7 +107,7 @@ def test_the_installed_service_continues_for_two_users(lab: Lab, tmp_path: Path,
     assert not faults, "\n".join(faults)
 
 
-@pytest.mark.parametrize("name", weekly_except(("pytorch", "emcee"), list(PROGRAMS)))
+@pytest.mark.parametrize("name", weekly_except(("pytorch", "emcee"), PROGRAMS))
 def test_a_program_continues_as_by_hand(name: str, tmp_path: Path, cleanup: ExitStack) -> None:
     program = PROGRAMS[name]
     by_hand = run_by_hand(program, tmp_path / "by-hand", INTERRUPTIONS)

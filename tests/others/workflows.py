@@ -72,7 +72,7 @@ TOOLS = {
 
 
 @pytest.mark.timeout(2 * PATIENCE_S)
-@pytest.mark.parametrize("tool", weekly_except(("submitit",), list(TOOLS)))
+@pytest.mark.parametrize("tool", weekly_except(("submitit",), TOOLS))
 def test_all_results_are_there_although_a_machine_fails(tool: str, tmp_path: Path) -> None:
     text, arguments = TOOLS[tool]
     out = tmp_path / "shared/out"

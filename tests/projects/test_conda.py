@@ -100,10 +100,12 @@ eval "$1"; } | sed "s|$CONDA_PREFIX|PREFIX|g"
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("sample", weekly_except(("pip-packages", "own-activation"), SAMPLES))
+@pytest.mark.parametrize("name", weekly_except(("pip-packages", "own-activation"), SAMPLES))
 def test_a_task_sees_what_the_same_command_sees_by_hand(
-    root: Path, prefix: Path, index: Index, taskd: Taskd, full_home: Path, sample: CondaSample
+    root: Path, prefix: Path, index: Index, taskd: Taskd, full_home: Path, name: str
 ) -> None:
+    sample = SAMPLES[name]
+
     def mamba(*arguments: str) -> str:
         command = ["micromamba", "--root-prefix", str(PACKAGE_CACHE), arguments[0], "-p", str(prefix), *arguments[1:]]
         variables = {name: value for name, value in os.environ.items() if name != "CONDA_PREFIX"}

@@ -11,12 +11,44 @@ from pathlib import Path
 import pytest
 
 from taskd.util.system.uv_program import find_uv
-from tests.projects.samples import OBSERVER, SAMPLES, Sample
+from tests.projects.samples import OBSERVER, SAMPLES, Sample, below
 from tests.support.gate import weekly_except
 from tests.support.notes import SECOND_PYTHON_NOTE, without_wait_notes
-from tests.support.package_index import Index, Taskd, fill, installed_wheels, running_index, source_archive, wheel
+from tests.support.package_index import (
+    Index,
+    Taskd,
+    fill,
+    installed_wheels,
+    running_index,
+    source_archive,
+    source_files,
+    wheel,
+)
 
 BACKENDS = ("editables", "flit-core", "hatch-vcs", "hatchling", "pdm-backend", "poetry-core", "setuptools-scm")
+IN_THE_GATE = (
+    "hatchling",
+    "setuptools-namespace",
+    "poetry",
+    "no-backend",
+    "command",
+    "own-extension",
+    "list-in-a-subdirectory",
+    "extra-is-left-out",
+    "old-dev-dependencies",
+    "workspace-member",
+    "path",
+    "path-outside",
+    "extra-build-dependencies",
+    "symbolic-links",
+    "no-binary",
+    "index-url-for-a-build",
+    "explicit-index",
+    "explicit-index-of-a-script",
+    "installed-src-has-a-dependencys-name",
+    "below-own-settings",
+    "below-pip",
+)
 
 
 @pytest.fixture(scope="module")
@@ -34,18 +66,19 @@ def private(index: Index) -> Iterator[Index]:
         yield second
 
 
-@pytest.mark.parametrize("sample", weekly_except(list(SAMPLES)[::4], SAMPLES))
+@pytest.mark.parametrize("name", weekly_except(IN_THE_GATE, SAMPLES))
 def test_a_task_sees_what_the_same_command_sees_by_hand(
     root: Path,
     index: Index,
     private: Index,
     taskd: Taskd,
     full_home: Path,
-    sample: Sample,
+    name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    sample = SAMPLES[name]
     files = {"ROOT": "", "tools/observe.py": OBSERVER, ".gitignore": ".venv\n*.egg-info\n_version.py\nuv.lock\n*.so\n"}
-    texts = {name: it.replace("PRIVATE", private.url) for name, it in sample.files.items() if isinstance(it, str)}
+    texts = {path: it.replace("PRIVATE", private.url) for path, it in sample.files.items() if isinstance(it, str)}
     _commit(fill(root, {**files, **sample.files, **texts}))
     monkeypatch.chdir(root / sample.directory)
     command = [*sample.command.split(), *sample.modules.split()]
@@ -75,6 +108,36 @@ def test_a_task_sees_what_the_same_command_sees_by_hand(
             usual = ("taskd: sending", "taskd: worker", SECOND_PYTHON_NOTE)
             remarks = [line for line in lines if not line.startswith(usual)]
             assert remarks == []
+
+
+@pytest.mark.parametrize(
+    ("files", "variable"),
+    [
+        pytest.param({"requirements.txt": "-i EXTRA\n./near"}, "UNUSED", id="requirements"),
+        pytest.param({"requirements.txt": "-i ${OURS}\n./near"}, "OURS", id="variable-in-requirements"),
+        pytest.param({"uv.toml": "[[index]]\nurl = 'EXTRA'"}, "UNUSED", id="uv-toml"),
+        pytest.param({"uv.toml": "pip.extra-index-url = ['EXTRA']"}, "UNUSED", id="pip-table"),
+        pytest.param({}, "UV_INDEX", id="variable"),
+    ],
+)
+def test_a_build_dependency_comes_from_the_extra_index_even_if_a_namesake_is_cached(
+    root: Path, index: Index, taskd: Taskd, files: dict[str, str], variable: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def built_version(extra: Index) -> str:
+        fill(root, {name: text.replace("EXTRA", extra.url) for name, text in files.items()})
+        monkeypatch.setenv(variable, extra.url)
+        options = ["--project", "--constraint=node=worker1", f"--env={variable}={extra.url}"]
+        ran = taskd("run", *options, "--", "python", "-c", "import near; print(near.VERSION)")
+        assert ran.returncode == 0, ran.stderr
+        return ran.stdout.strip()
+
+    index.add("namesake", "2.0")
+    package = source_files("near", "__import__('namesake').VERSION", "namesake")
+    fill(root, {"requirements.txt": "./near", **below("near", package)})
+    with running_index() as empty, running_index() as private:
+        private.add("namesake", "1.5")
+        assert (built_version(empty), built_version(private)) == ("2.0", "1.5")
+    assert built_version(private) == "1.5", "a later attempt needs no network"
 
 
 def _commit(root: Path) -> None:

@@ -7,7 +7,7 @@ Tests marked `weekly` run only with WEEKLY=1.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Generator, Iterable, Mapping
+from collections.abc import Collection, Generator
 
 import pytest
 
@@ -17,14 +17,10 @@ IS_WEEKLY = os.environ.get("WEEKLY") == "1"
 NOT_APPLICABLE = "not applicable: "
 
 
-def weekly_except(sample: Collection[object], cases: Iterable[object]) -> list[object]:
-    """Cases for `pytest.mark.parametrize`, of which only `sample` runs in the gate. A mapping has them by test id."""
-    by_id = cases if isinstance(cases, Mapping) else {case: case for case in cases}
-    assert all(name in by_id for name in sample), sample
-    return [
-        pytest.param(case, id=str(name), marks=() if name in sample else pytest.mark.weekly)
-        for name, case in by_id.items()
-    ]
+def weekly_except(sample: Collection[object], cases: Collection[object]) -> list[object]:
+    """Cases for `pytest.mark.parametrize`, of which only `sample` runs in the gate."""
+    assert all(case in cases for case in sample), sample
+    return [pytest.param(case, marks=() if case in sample else pytest.mark.weekly) for case in cases]
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -119,6 +119,8 @@ def environment_of(
     sources = _package_sources(project, local, resolution)
     contents = _contents(project, options, pins, [] if wheelhouse else _own_indexes(project, directories, pins))
     contents |= _from_environment(project, local, resolution)
+    if not wheelhouse and (urls := indexes.searched_urls(project, [directory.path for directory in directories])):
+        contents[environment_archive.INDEXES] = "".join(f"{url}\n" for url in urls).encode()
     environment = ProjectEnvironment(
         listed_in=" and ".join(sources),
         contents={f"{environment_archive.TOP}/{name}": content for name, content in contents.items()},

@@ -12,7 +12,7 @@ from typing import Any
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, uv_settings
 from taskd.client.project.requirements import Pin, options_in
 from taskd.errors import InvalidRequest
-from taskd.util.formats.urls import without_password
+from taskd.util.formats.urls import without_login, without_password
 
 INDEX_OPTIONS = ("--index-url", "--extra-index-url", "--find-links")  # of a requirements.txt
 Index = dict[str, Any]  # a table of `[[tool.uv.index]]`
@@ -57,6 +57,20 @@ def own_indexes(project: Project, directories: Iterable[Path]) -> list[Index]:
     root = project.settings_directory
     files = [project.manifest, root / UV_SETTINGS, *(directory / PYPROJECT for directory in (root, *directories))]
     return [index for file in dict.fromkeys(files) for index in _indexes_in(uv_settings(file))]
+
+
+def searched_urls(project: Project, directories: Iterable[Path]) -> list[str]:
+    """The URLs, without credentials, of the project's indexes that uv searches for any package.
+
+    Raises InvalidRequest if one is a directory of this machine.
+    """
+    urls = [value for option, value in _options(project) if option in INDEX_OPTIONS]
+    urls += [index["url"] for index in own_indexes(project, directories) if not index.get("explicit")]
+    for name in (PYPROJECT, UV_SETTINGS):
+        settings = uv_settings(project.settings_directory / name)
+        for table in (settings, settings.get("pip", {})):  # Workers run `uv pip`.
+            urls += [*table.get("extra-index-url", ()), *table.get("find-links", ())]
+    return list(dict.fromkeys(without_login(str(url)) for url in urls))
 
 
 def _indexes_in(settings: Mapping[str, Any]) -> Iterator[Index]:

@@ -10,10 +10,12 @@ import contextlib
 import errno
 import fcntl
 import glob
+import hashlib
 import os
 import re
 import shutil
 import signal
+import string
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -39,8 +41,10 @@ FAILURE_KEPT_S = 60.0  # For this time after a failed build, other entries of th
 MESSAGE_BYTES_MAX = 3000  # of uv's output, in an error
 BUILD_BYTES_MAX = 10 << 30  # A build of the project is not expected to fill more of the disk.
 _CONDA_SETTINGS = (".condarc", ".mambarc", ".config", ".netrc", ".mamba", ".continuum")  # in a home, with logins
+_EXTRA_INDEX_VARIABLES = ("UV_INDEX", "UV_EXTRA_INDEX_URL", "UV_FIND_LINKS")
 # uv searches upwards for settings and for a workspace. It stops at a project that has settings, even empty ones.
-_END_OF_SEARCH = '[project]\nname = "taskd-attempt"\nversion = "0"\n[tool.uv]\n'
+# If it were managed, uv would take it for the root of a project that has no pyproject.toml, and skip its uv.toml.
+_END_OF_SEARCH = '[project]\nname = "taskd-attempt"\nversion = "0"\n[tool.uv]\nmanaged = false\n'
 
 
 class ToolEnd(NamedTuple):
@@ -117,13 +121,14 @@ class Installer:
         self._list_directory = os.path.join(self.root, places.list_directory)
         self._host = host
         self._places = places
-        self._cache = f"{places.downloads}/uv"
+        self._cache = f"{places.downloads}/{_uv_cache_name(variables)}"
         self._variables = {
             **uv_variables(),
             "UV_LOCK_TIMEOUT": f"{TOOL_S_MAX:.0f}",  # Another attempt may build the same package for a long time.
             "UV_LINK_MODE": "hardlink",  # Symbolic links would break when the cache is cleaned.
             **variables,
             **_cache_variables(places.downloads),
+            "UV_CACHE_DIR": self._cache,
             "UV_PYTHON_INSTALL_DIR": f"{places.environments}/python",
         }
         self._is_offline = is_offline
@@ -156,15 +161,19 @@ class Installer:
         step = SetupStep("installing", "removes downloads that were interrupted")
         with self._lock(downloads, step):
             if marks := cached_directory.abandoned_marks(downloads):
-                with contextlib.suppress(FileNotFoundError):  # A power cut can empty it, and then uv refuses to clean.
-                    Path(downloads, "uv/CACHEDIR.TAG").write_bytes(_CACHE_TAG)
-                if self._run(_Run(step, ["cache", "clean"], self._places.attempt.top, {})).status:
-                    raise _machine_error(self._read_log())
+                for cache in Path(downloads).glob("uv*"):
+                    self._clean_uv_cache(step, cache)
                 shutil.rmtree(f"{downloads}/conda", ignore_errors=True)
                 if cached_directory.recorded_usage(self.environments) is None:
                     shutil.rmtree(f"{self.environments}/python", ignore_errors=True)
                 for mark in marks:
                     os.unlink(mark)
+
+    def _clean_uv_cache(self, step: SetupStep, cache: Path) -> None:
+        with contextlib.suppress(FileNotFoundError):  # A power cut can empty the tag, and then uv refuses to clean.
+            (cache / "CACHEDIR.TAG").write_bytes(_CACHE_TAG)
+        if self._run(_Run(step, ["cache", "clean"], self._places.attempt.top, {"UV_CACHE_DIR": str(cache)})).status:
+            raise _machine_error(self._read_log())
 
     def make_venv(self, step: SetupStep, arguments: Sequence[str]) -> None:
         """Run `uv venv` outside the project, whose settings for choosing a Python are meant for the user's machine."""
@@ -407,6 +416,20 @@ class Installer:
                 and self._started_utc < failure.failed_utc + kept_s
             ):
                 raise not_built(failure.message)
+
+
+def _uv_cache_name(variables: Mapping[str, str]) -> str:
+    """Return the directory name of the uv cache for this task's extra indexes.
+
+    With --offline, uv skips an index whose page is not cached. In a shared cache, an unpinned build dependency would
+    then resolve to the default index's package of the same name.
+    """
+    listed = Path(variables[environment_archive.TOP_VARIABLE], environment_archive.INDEXES)
+    texts = [variables.get(name, "") for name in _EXTRA_INDEX_VARIABLES]
+    if listed.exists():
+        texts.append(string.Template(listed.read_text("utf-8", "replace")).safe_substitute(variables))
+    urls = [without_login(url) for text in texts for url in text.split()]
+    return f"uv-{hashlib.sha256(ascii(urls).encode()).hexdigest()[:16]}" if urls else "uv"
 
 
 def _cache_variables(directory: str) -> dict[str, str]:
