@@ -26,6 +26,8 @@ TOOLS = ("debootstrap", "systemd-nspawn", "nsenter")
 MORE_CALLS = "@debug @pkey landlock_create_ruleset"
 MAKE_TIMEOUT_S = 900
 BOOT_TIMEOUT_S = 120.0
+POLL_S_MIN = 0.1
+POLL_S_MAX = 1.0
 COMMAND_TIMEOUT_S = 300.0  # One block of a guide may install on several machines.
 
 
@@ -129,14 +131,15 @@ class Machine:
         return (done.stdout + done.stderr).strip()
 
     def until(self, command: str, timeout_s: float = 60.0) -> str:
-        """Ask again and again until a command succeeds."""
-        end = time.monotonic() + timeout_s
+        """Poll until a command succeeds, and return its output."""
+        began = time.monotonic()
         while True:
             done = self._shell(command)
             if done.returncode == 0:
                 return done.stdout.strip()
-            assert time.monotonic() < end, f"{command}: {done.stdout}{done.stderr}"
-            time.sleep(0.1)
+            waited_s = time.monotonic() - began
+            assert waited_s < timeout_s, f"{command}: {done.stdout}{done.stderr}"
+            time.sleep(min(POLL_S_MIN + waited_s / 10, POLL_S_MAX))  # Back off, to leave the CPU to other tests.
 
     @contextlib.contextmanager
     def slow_loopback(self, bytes_per_s: int) -> Iterator[None]:
