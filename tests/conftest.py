@@ -72,7 +72,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             sampled.add(function)
     # Begin with the longest files. Otherwise these would run alone at the end.
     longest = ("test_booted", "test_of_a_machine", "test_pauses")
-    items.sort(key=lambda item: (item.path.stem not in longest, item.path.parent.name not in ("e2e", "sim")))
+    rank_by_folder = {"projects": 0, "e2e": 1, "sim": 1}
+    items.sort(key=lambda item: (item.path.stem not in longest, rank_by_folder.get(item.path.parent.name, 2)))
 
 
 @pytest.fixture(scope="session", autouse=True)
