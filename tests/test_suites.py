@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 import os
 import re
 import subprocess
@@ -86,6 +87,21 @@ def test_an_interrupted_run_resumes(checkout: None) -> None:
     assert (done.returncode, len(runs())) == (0, 1)
     (log,) = re.findall("hangs was interrupted in run 1 of 2: (.*)", done.stdout)
     assert "an early failure" in Path(log).read_text()
+
+
+def test_a_mount_leaked_by_an_interrupted_suite_does_not_fail_a_later_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runs_directory = tmp_path / f"pytest-of-{getpass.getuser()}"
+    for number in range(4):  # pytest prunes all but the last three.
+        (runs_directory / f"pytest-{number}/disk").mkdir(parents=True)
+    (tmp_path / "test_later.py").write_text("def test_later(tmp_path): pass")
+    monkeypatch.setenv("PYTEST_DEBUG_TEMPROOT", str(tmp_path))
+    mount = ("unshare", "--mount", "sh", "-c", f'mount -t tmpfs none {runs_directory}/pytest-0/disk && "$@"', "sh")
+    if run(*mount, "true").returncode:
+        pytest.skip("this user cannot mount file systems")
+    done = run(*mount, sys.executable, "-m", "pytest", "-c", ROOT / "pyproject.toml", tmp_path / "test_later.py")
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_a_suite_never_runs_concurrently_with_itself(checkout: None) -> None:
