@@ -134,7 +134,8 @@ def withstands(cluster: Replicas, service: str, kind: str, seeds: range | list[i
     release.touch()
     with as_another_user():
         last = [bystander, *leader.submit({"type": "harmless"})]
-    assert [end["state"] for end in leader.wait(last).values()] == ["succeeded"] * 2
+    ends = leader.wait(last)
+    assert [end["state"] for end in ends.values()] == ["succeeded"] * 2, ends
     for path in ("/v1/tasks", "/v1/failures", "/v1/usage"):
         leader.ok("GET", path)
     eventually(lambda: replication(leader, 2) == "in_sync")

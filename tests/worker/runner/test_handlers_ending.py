@@ -15,6 +15,7 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome
+from taskd.worker.runner.handlers.process_manager import FAILURES_MAX
 from tests.support.handler_stage import HandlerStage, result_of, until_gone
 from tests.support.stage import is_alive, is_there, new_key, own_children, until
 
@@ -81,6 +82,13 @@ async def test_a_death_between_calls_costs_nothing(stage: HandlerStage) -> None:
         os.kill(*stage.pids, signal.SIGKILL)
         assert await stage.result("add", left=1) == 2
         await stage.until_whole()
+
+
+async def test_lost_calls_do_not_count_as_failed_process_starts(tmp_path: Path) -> None:
+    async with HandlerStage(tmp_path) as stage:
+        for _ in range(FAILURES_MAX + 1):
+            assert (await stage.run("vanish", how="corrupt")).outcome == Outcome.LOST
+        assert await stage.result("add", left=1) == 2
 
 
 async def test_processes_that_die_at_their_start_are_started_again_later(

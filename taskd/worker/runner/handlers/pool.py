@@ -427,8 +427,11 @@ class HandlerPool:
             say(logging.INFO, "a handler process was killed at its exit", process=child.pid, reason=reason)
         elif child.status != 0 and child.is_ready and not self._is_closing:
             say(logging.WARNING, "an idle handler process has ended", process=child.pid, reason=end_of(child))
+        lost_calls = [number for number in child.outstanding if number < begun]
+        if lost_calls:
+            child.has_started_well = True  # It ran calls, so this is not a failed start either.
         self._process_manager.on_exit(child)
-        for number in [number for number in child.outstanding if number < begun]:
+        for number in lost_calls:
             # This call may have run, and its result was lost on the way. So the attempt must not start again.
             begin = child.outstanding.pop(number)
             self._interrupted_calls.pop(begin.key, None)

@@ -9,6 +9,7 @@ import dataclasses
 import datetime
 import decimal
 import functools
+import gc
 import io
 import os
 import signal
@@ -218,6 +219,11 @@ def vanish(how: str = "", status: int = 0, mark: str = "") -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         case "crash":
             ctypes.string_at(0)
+        case "corrupt":  # The pool can then no longer tell which call was running.
+            gc.unfreeze()
+            (page,) = (each for each in gc.get_objects() if type(each).__name__ == "SharedPage")
+            page.begin(1 << 40, 0.0, 0, 0)
+            os._exit(status)
 
 
 def append(mark: str) -> None:
