@@ -100,9 +100,9 @@ USAGE = {
         "taskd run --name a b -- true", r"(\S+) takes one value", "taskd run ADVICE 'a b' -- true"
     ),
     "memory that is not used": Case(
-        """taskd submit --array 1-2 --memory 2G --wait python -c 'x = b"{}" * 10**8'; taskd results last""",
+        """taskd submit --array 1-2 --memory 2G --wait python3 -c 'x = b"{}" * 10**8'; taskd results last""",
         r"with less (\S+),",
-        """taskd submit --array 1-2 ADVICE 200M --wait python -c 'x = b"{}" * 10**8' && taskd results last""",
+        """taskd submit --array 1-2 ADVICE 200M --wait python3 -c 'x = b"{}" * 10**8' && taskd results last""",
     ),
     "a wide table": Case(
         """taskd submit --array 1 --wait echo "{$(seq -s, -f '"column%g": 1' 40)}"; """
@@ -172,9 +172,9 @@ USAGE = {
         "ADVICE --socket $WORKER && taskd resume --socket $WORKER && taskd node resume worker1 && taskd wait last",
     ),
     "a result in the form of Python": Case(
-        "taskd submit --each n=1 --wait python -c 'print(dict(loss={n}))'; taskd results last; taskd show last.1",
+        "taskd submit --each n=1 --wait python3 -c 'print(dict(loss={n}))'; taskd results last; taskd show last.1",
         r"print it with (\S+),",
-        "taskd submit --each n=1 --wait python -c 'import json; print(ADVICE(dict(loss={n})))' && "
+        "taskd submit --each n=1 --wait python3 -c 'import json; print(ADVICE(dict(loss={n})))' && "
         "taskd results last --csv | grep loss",
     ),
     "a line as a program": Case(
@@ -203,7 +203,8 @@ SECRETS = {
     "a secret that a handler lacks": Case(
         SECRET + "taskd submit --type secret --wait",
         r"name it in its `(\w+)`",
-        """echo '{"type": "secret", "ADVICE": {"T": "t"}}' | taskd submit --from-json - --wait | grep 3""",
+        """echo '{"type": "secret", "ADVICE": {"T": "t"}}' | taskd submit --from-json - --wait && """
+        """taskd show last --json | grep '"result": 3,'""",
     ),
     "a binary secret": Case(
         SECRET + r"printf '\377' >t; taskd run --secret T=t true",
