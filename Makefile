@@ -148,7 +148,7 @@ coverage: $(VENV)/.develops ## Run test-all, and list untested lines (Python 3.1
 	$(BIN)/python -m tests.line_coverage $(GATE) --fresh $(SUITES)
 
 # Includes projects and the installed service.
-test-slow: $(VENV)/.develops $(VENV)/.builds executables ## Real daemons, attacks and all mutants (about an hour)
+test-slow: $(VENV)/.develops $(VENV)/.builds executables ## Real daemons, attacks and all mutants (45 min)
 	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and not browser' tests $(ARGS)
 
 # Skipped without PostgreSQL.
