@@ -37,7 +37,7 @@ _PAGE = re.compile(r"\bdocs/[\w/-]+\.md")
 
 OPTIONS_OF_OTHER_PROGRAMS = {
     *("--hash", "--generate-hashes", "--require-hashes", "--requirement", "--no-build-isolation"),  # pip and uv
-    *("--python-version", "--reinstall", "--target", "--wheel", "--without-pip"),  # uv and venv
+    *("--python-version", "--reinstall", "--target", "--wheel", "--without-pip", "--find-links"),  # uv and venv
     *("--hard-dereference", "--no-same-owner", "--warning"),  # tar
     *("--encoding", "--list", "--template"),  # PostgreSQL
     *("--pid", "--nofile", "--nproc", "--append", "--groups", "--gpu-reset"),  # prlimit, usermod and nvidia-smi

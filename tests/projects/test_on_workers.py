@@ -179,6 +179,17 @@ def test_a_wheelhouse_and_own_wheels_need_no_index(root: Path, index: Index, cli
     assert (result.state, result.reason, index.worker_requests["offline"]) == ("succeeded", "", 0)
 
 
+def test_a_find_links_directory_that_is_not_sent_fails_with_advice(root: Path, taskd: Taskd) -> None:
+    fill(root, {".gitignore": "wheels", "requirements.txt": "offline", "uv.toml": "find-links = ['wheels']"})
+    for directory in ("wheels", "wheelhouse"):
+        fill(root / directory, dict([wheel("offline", "1.0")]))
+    command = ("run", "--project", "--", "python", "-c", "import offline")
+    ran = taskd(*command)
+    assert (ran.returncode, "Remove it from `find-links`" in ran.stderr) == (125, True), ran.stderr
+    fill(root, {"uv.toml": "find-links = []"})
+    assert taskd(*command).returncode == 0
+
+
 def test_data_is_shared_without_write_bits_and_is_never_fetched(root: Path, lab: Cluster) -> None:
     fill(root, {"data/table": "rows"})
     line = "stat -Lc '%i %A' data/table > seen-$TASKD_INDEX"

@@ -366,6 +366,8 @@ class Installer:
             cause = problem.text
         if cause:
             return _machine_error(cause, lacks_room=cause == os.strerror(errno.ENOSPC))
+        if "Failed to read `--find-links` directory" in output:
+            output = f"{output.rstrip()}\nThe worker lacks that directory. Remove it from `find-links` in uv's settings"
         if run.is_own_code:
             what = "the project cannot be built" if run.is_uv else "the conda environment cannot be activated"
             if run.is_uv and "No module named" in output:
