@@ -118,6 +118,7 @@ def test_a_task_sees_what_the_same_command_sees_by_hand(
         pytest.param({"uv.toml": "[[index]]\nurl = 'EXTRA'"}, "UNUSED", id="uv-toml"),
         pytest.param({"uv.toml": "pip.extra-index-url = ['EXTRA']"}, "UNUSED", id="pip-table"),
         pytest.param({}, "UV_INDEX", id="variable"),
+        pytest.param({"ci.toml": "[[index]]\nurl = 'EXTRA'"}, "UV_CONFIG_FILE", id="config-file"),
     ],
 )
 def test_a_build_dependency_comes_from_the_extra_index_even_if_a_namesake_is_cached(
@@ -125,8 +126,9 @@ def test_a_build_dependency_comes_from_the_extra_index_even_if_a_namesake_is_cac
 ) -> None:
     def built_version(extra: Index) -> str:
         fill(root, {name: text.replace("EXTRA", extra.url) for name, text in files.items()})
-        monkeypatch.setenv(variable, extra.url)
-        options = ["--project", "--constraint=node=worker1", f"--env={variable}={extra.url}"]
+        value = str(root / "ci.toml") if variable == "UV_CONFIG_FILE" else extra.url
+        monkeypatch.setenv(variable, value)
+        options = ["--project", "--constraint=node=worker1", f"--env={variable}={value}"]
         ran = taskd("run", *options, "--", "python", "-c", "import near; print(near.VERSION)")
         assert ran.returncode == 0, ran.stderr
         return ran.stdout.strip()

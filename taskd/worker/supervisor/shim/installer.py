@@ -42,6 +42,7 @@ MESSAGE_BYTES_MAX = 3000  # of uv's output, in an error
 BUILD_BYTES_MAX = 10 << 30  # A build of the project is not expected to fill more of the disk.
 _CONDA_SETTINGS = (".condarc", ".mambarc", ".config", ".netrc", ".mamba", ".continuum")  # in a home, with logins
 _EXTRA_INDEX_VARIABLES = ("UV_INDEX", "UV_EXTRA_INDEX_URL", "UV_FIND_LINKS")
+_CONFIG_BYTES_MAX = 1 << 20
 # uv searches upwards for settings and for a workspace. It stops at a project that has settings, even empty ones.
 # If it were managed, uv would take it for the root of a project that has no pyproject.toml, and skip its uv.toml.
 _END_OF_SEARCH = '[project]\nname = "taskd-attempt"\nversion = "0"\n[tool.uv]\nmanaged = false\n'
@@ -430,8 +431,10 @@ def _uv_cache_name(variables: Mapping[str, str]) -> str:
     texts = [variables.get(name, "") for name in _EXTRA_INDEX_VARIABLES]
     if listed.exists():
         texts.append(string.Template(listed.read_text("utf-8", "replace")).safe_substitute(variables))
-    urls = [without_login(url) for text in texts for url in text.split()]
-    return f"uv-{hashlib.sha256(ascii(urls).encode()).hexdigest()[:16]}" if urls else "uv"
+    if config_file := variables.get("UV_CONFIG_FILE"):
+        texts.append(read_if_possible(os.path.realpath(config_file), _CONFIG_BYTES_MAX).decode(errors="replace"))
+    key = [without_login(word) for text in texts for word in text.split()]
+    return f"uv-{hashlib.sha256(ascii(key).encode()).hexdigest()[:16]}" if key else "uv"
 
 
 def _cache_variables(directory: str) -> dict[str, str]:
