@@ -106,13 +106,16 @@ def test_an_activated_environment_is_enough_and_what_no_index_has_is_named_once(
     ], runs[0].stderr
 
 
-def test_a_damaged_cache_fails_no_installation(root: Path, index: Index, lab: Cluster, client: Client) -> None:
-    index.add("fragile", "1.0")
-    for requirements in ("fragile", "fragile\nplain", "fragile\nbackport"):
-        fill(root, {"requirements.txt": requirements})
-        client.submit_command(["python", "-c", "import fragile"], constraints=[f"node=has-{OWN}"]).result()
-        if requirements == "fragile":
-            (file,) = lab.directory.glob("*/worker/cache/downloads-*/uv/archive-*/*/fragile-*/WHEEL")
+@pytest.mark.parametrize(("name", "option"), [("fragile", ""), ("brittle", "--extra-index-url INDEX")])
+def test_a_damaged_cache_fails_no_installation(
+    root: Path, index: Index, lab: Cluster, client: Client, name: str, option: str
+) -> None:
+    index.add(name, "1.0")
+    for other in ("", "plain", "backport"):
+        fill(root, {"requirements.txt": "\n".join([option.replace("INDEX", index.url), name, other])})
+        client.submit_command(["python", "-c", f"import {name}"], constraints=[f"node=has-{OWN}"]).result()
+        if not other:
+            (file,) = lab.directory.glob(f"*/worker/cache/downloads-*/uv*/archive-*/*/{name}-*/WHEEL")
             file.write_text("")
             (file.parents[3] / "CACHEDIR.TAG").write_text("")
     assert list(lab.directory.glob("*/worker/cache/downloads-*/filling-*")) == []
