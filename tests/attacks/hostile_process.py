@@ -208,6 +208,7 @@ def _is_socket(descriptor: int) -> bool:
 
 
 def _pages() -> list[Any]:
+    gc.unfreeze()  # A handler process freezes its startup objects, which hides them from get_objects.
     return [each for each in gc.get_objects() if type(each).__name__ == "SharedPage"]
 
 
