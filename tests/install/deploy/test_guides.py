@@ -110,7 +110,7 @@ def undo_page(lab: Lab) -> None:
     )
     lab.anna("rm -f .config/taskd/client.toml")
     lab.anna_until("taskd node resume lab2 && taskd node resume lab3")
-    lab.anna_until("sudo taskd cancel --state unfinished; ! taskd list --state unfinished --json | grep .")
+    lab.anna_until("sudo taskd cancel --owner all --state unfinished; ! taskd list --state unfinished --json | grep .")
     lab.anna("taskd node forget lab4; true")
 
 
