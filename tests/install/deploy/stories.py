@@ -6,6 +6,8 @@ alone, and no daemon.
 
 from __future__ import annotations
 
+import time
+
 from tests.install.deploy.reader import GUIDES, Story
 from tests.support.markdown import fences
 
@@ -32,6 +34,8 @@ case "$1" in --query-gpu=*) echo "0, GPU-0, $gpu"; echo "1, GPU-1, $gpu";; esac"
     "uptime": "cat /proc/uptime",
 }
 
+# A daily schedule at this hour does not fire during the tests, and is not listed with a relative time such as "in 5m".
+DISTANT_HOUR = (time.localtime().tm_hour + 12) % 24
 NOTHING = "#!/bin/sh"
 PROJECT = {"requirements.txt": "six", "train.py": "import six"}
 HANDLER = "from taskd import task\n\n\n@task\ndef confirm() -> None: ...\n"
@@ -147,7 +151,11 @@ IN_THE_CLUSTER = {
     ),
     "cron-jobs.md": Story(
         files={"backup.sh": NOTHING, "report.sh": NOTHING, "report.toml": '[task.report]\nargv = ["true"]'},
-        changes={"2026-12-22T02:30:00+01:00 (in 17h41m)": "…", "tomorrow 02:30": "… 02:30"},
+        changes={
+            "30 2 * * *": f"30 {DISTANT_HOUR} * * *",
+            "2026-12-22T02:30:00+01:00 (in 17h41m)": "…",
+            "tomorrow 02:30": f"… {DISTANT_HOUR:02}:30",
+        },
         before={
             "taskd schedule add": shared("/srv"),
             "taskd schedule remove": """mkdir -p ~/.config/taskd && cd ~/.config/taskd && umask 077 && """
