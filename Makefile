@@ -134,7 +134,7 @@ test-sample: executables | $(VENV)/.builds $(VENV)/.browses $(WEB)/node_modules 
 	$(PYTEST_BY_FILE) -n $(TEST_JOBS) -m slow $(SAMPLE) $(ARGS)
 
 # Continues after a failure, and skips the suites that have already passed on this commit.
-test-all: ## The release gate: every suite, or those in SUITES="…"
+test-all: ## The release gate: every suite, or those in SUITES="…" (160 min)
 	@$(GATE) $(SUITES)
 
 test-weekly: ## The release gate, with exhaustive matrices instead of samples
@@ -172,7 +172,7 @@ test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (20 min; 
 	@$(BIN)/python -m tests.guest $(ARGS); code=$$?; [ $$code = 77 ] && [ -z "$(STRICT)" ] || exit $$code
 
 # Also adds, upgrades and removes nodes, and rotates the key, on booted machines with sshd.
-test-deploy: executables | $(VENV)/.builds $(VENV)/.develops ## The guides and installations (45 min; root, micromamba)
+test-deploy: executables | $(VENV)/.builds $(VENV)/.develops ## The guides and installations (35 min; root, micromamba)
 	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf tests/install/deploy $(ARGS)
 
 # Uses the Pythons of conda-forge, and Debian's own.
