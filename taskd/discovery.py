@@ -202,6 +202,9 @@ class Discovery:
         self._networks = networks(addresses)
         zeroconf = AsyncZeroconf(interfaces=addresses, ip_version=_ip_version(addresses))
         try:
+            # All waiters for the library's startup share one future. Cancelling any of them, such as a browser, would
+            # leave the instance unable to resolve names or to close its sockets.
+            await asyncio.shield(zeroconf.zeroconf.async_wait_for_start())
             await self._start_queries(zeroconf.zeroconf)
             if "scheduler" in self._node.roles:
                 # Our instance name is unique, so checking for conflicts would only cost a second.

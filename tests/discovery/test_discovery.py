@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
@@ -122,6 +124,11 @@ async def discovering(node: NodeInfo, mesh: Listener, fingerprint: str, log: Log
             await task
 
 
+async def run_loop_iterations(count: int) -> None:
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
 async def test_a_worker_discovers_a_scheduler_and_its_departure() -> None:
     fingerprint = "0123456789abcdef"
     heard, unheard, log = Listener(), Listener(), Log()
@@ -162,6 +169,29 @@ async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -
     ):
         for _ in range(5):
             assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+
+
+async def test_a_worker_that_stalls_during_startup_still_discovers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The second round of queries is due before the mDNS library has set up its sockets."""
+    monkeypatch.setattr(discovery_module, "GUARD_S", 0.0)
+    monkeypatch.setattr(discovery_module, "HEARD_PER_S_MAX", math.nan)  # No count exceeds it.
+    monkeypatch.setattr(discovery_module, "ASK_ALONE_S", 0.0)
+    fingerprint = "00000000000000ee"
+    heard, log = Listener(), Log()
+    async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
+        await run_loop_iterations(3)
+        monkeypatch.undo()
+        async with discovering(HEAD, Listener(7711), fingerprint, log):
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+
+
+@pytest.mark.parametrize("node", [HEAD, HAND], ids=["scheduler", "worker"])
+@pytest.mark.parametrize("iterations", [1, 2, 4])
+async def test_cancellation_during_startup_closes_the_sockets(node: NodeInfo, iterations: int) -> None:
+    before = set(os.listdir("/proc/self/fd"))
+    async with asyncio.timeout(WAIT_S), discovering(node, Listener(), "00000000000000ef", Log()):
+        await run_loop_iterations(iterations)
+    assert set(os.listdir("/proc/self/fd")) <= before
 
 
 async def test_a_restart_on_another_port_is_discovered() -> None:
