@@ -417,7 +417,6 @@ class HandlerPool:
         begun = child.page.last_started
         culprit = child.outstanding.pop(begun, None)
         if culprit is not None:
-            child.has_started_well = True  # The call ended the process, so this is not a failed start.
             self._interrupted_calls.pop(culprit.key, None)
             self._end_buffer.add(self._ended_with_process(child, begun, culprit))
         elif child.has_hung:
@@ -428,8 +427,8 @@ class HandlerPool:
         elif child.status != 0 and child.is_ready and not self._is_closing:
             say(logging.WARNING, "an idle handler process has ended", process=child.pid, reason=end_of(child))
         lost_calls = [number for number in child.outstanding if number < begun]
-        if lost_calls:
-            child.has_started_well = True  # It ran calls, so this is not a failed start either.
+        if culprit is not None or lost_calls:
+            child.has_started_well = True  # It ran calls, so this is not a failed start.
         self._process_manager.on_exit(child)
         for number in lost_calls:
             # This call may have run, and its result was lost on the way. So the attempt must not start again.
