@@ -119,6 +119,8 @@ def test_a_task_sees_what_the_same_command_sees_by_hand(
         pytest.param({"uv.toml": "pip.extra-index-url = ['EXTRA']"}, "UNUSED", id="pip-table"),
         pytest.param({}, "UV_INDEX", id="variable"),
         pytest.param({"ci.toml": "[[index]]\nurl = 'EXTRA'"}, "UV_CONFIG_FILE", id="config-file"),
+        pytest.param({"config/uv/uv.toml": "[[index]]\nurl = 'EXTRA'"}, "XDG_CONFIG_HOME", id="user-config"),
+        pytest.param({"config/uv/uv.toml": "[[index]]\nurl = 'EXTRA'"}, "XDG_CONFIG_DIRS", id="system-config"),
     ],
 )
 def test_a_build_dependency_comes_from_the_extra_index_even_if_a_namesake_is_cached(
@@ -126,7 +128,8 @@ def test_a_build_dependency_comes_from_the_extra_index_even_if_a_namesake_is_cac
 ) -> None:
     def built_version(extra: Index) -> str:
         fill(root, {name: text.replace("EXTRA", extra.url) for name, text in files.items()})
-        value = str(root / "ci.toml") if variable == "UV_CONFIG_FILE" else extra.url
+        paths = {"UV_CONFIG_FILE": "ci.toml", "XDG_CONFIG_HOME": "config", "XDG_CONFIG_DIRS": "config"}
+        value = str(root / paths[variable]) if variable in paths else extra.url
         monkeypatch.setenv(variable, value)
         options = ["--project", "--constraint=node=worker1", f"--env={variable}={value}"]
         ran = taskd("run", *options, "--", "python", "-c", "import near; print(near.VERSION)")

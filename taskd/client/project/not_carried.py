@@ -30,6 +30,7 @@ from taskd.client.project.notes import ProjectNote
 from taskd.client.project.requirements import VARIABLE, Pin, options_in
 from taskd.client.project.resolution import Resolution
 from taskd.errors import short_list
+from taskd.util.system.uv_program import uv_config_files
 
 NAMED_MAX = 3
 REASON_CHARS_MAX = 400
@@ -316,8 +317,7 @@ def _build_settings(project: Project) -> Iterator[str]:
 def _uv_files_outside(project: Project) -> list[Path]:
     """The paths outside the project at which uv may find settings on this machine."""
     above = [directory / UV_SETTINGS for directory in project.settings_directory.parents]
-    named = filter(None, [os.environ.get("UV_CONFIG_FILE")])
-    return [*above, _user_config_directory() / "uv" / UV_SETTINGS, Path("/etc/uv", UV_SETTINGS), *map(Path, named)]
+    return [*above, *uv_config_files(os.environ)]
 
 
 def _user_config_directory() -> Path:

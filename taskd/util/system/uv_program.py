@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from taskd.errors import InvalidRequest
@@ -23,6 +23,20 @@ def uv_variables() -> dict[str, str]:
     if sys.platform != "linux" or any(map(glob.glob, SYSTEM_CERTIFICATES)):
         variables["UV_SYSTEM_CERTS"] = "1"
     return variables
+
+
+def uv_config_files(variables: Mapping[str, str]) -> list[Path]:
+    """Return the paths at which uv looks for user-level, system-level and explicitly named configuration.
+
+    `variables` is uv's environment. The files need not exist. Source: "Configuration files" in uv's documentation.
+    """
+    home = Path(variables.get("HOME") or os.path.expanduser("~"))
+    user = variables.get("APPDATA" if sys.platform == "win32" else "XDG_CONFIG_HOME") or home / ".config"
+    system = (variables.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(":")
+    files = [Path(directory, "uv", "uv.toml") for directory in (user, *system, "/etc")]
+    if named := variables.get("UV_CONFIG_FILE"):
+        files.append(Path(named))
+    return files
 
 
 def refuse_foreign_files(directory: Path, owner_uid: int, inputs: Iterable[Path] = ()) -> None:

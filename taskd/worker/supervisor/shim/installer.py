@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from taskd.files import environment_archive
 from taskd.util.formats.urls import without_login
 from taskd.util.system import linux
-from taskd.util.system.uv_program import uv_variables
+from taskd.util.system.uv_program import uv_config_files, uv_variables
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_disk
 from taskd.worker.supervisor.shim import cached_directory
 from taskd.worker.supervisor.shim.command import SETUP_FAILED_STATUS, NotStarted
@@ -422,7 +422,7 @@ class Installer:
 
 
 def _uv_cache_name(variables: Mapping[str, str]) -> str:
-    """Return the directory name of the uv cache for this task's extra indexes.
+    """Return the directory name of the uv cache for this task's extra indexes and uv's configuration files.
 
     With --offline, uv skips an index whose page is not cached. In a shared cache, an unpinned build dependency would
     then resolve to the default index's package of the same name.
@@ -431,7 +431,7 @@ def _uv_cache_name(variables: Mapping[str, str]) -> str:
     texts = [variables.get(name, "") for name in _EXTRA_INDEX_VARIABLES]
     if listed.exists():
         texts.append(string.Template(listed.read_text("utf-8", "replace")).safe_substitute(variables))
-    if config_file := variables.get("UV_CONFIG_FILE"):
+    for config_file in uv_config_files(variables):
         texts.append(read_if_possible(os.path.realpath(config_file), _CONFIG_BYTES_MAX).decode(errors="replace"))
     key = [without_login(word) for text in texts for word in text.split()]
     return f"uv-{hashlib.sha256(ascii(key).encode()).hexdigest()[:16]}" if key else "uv"
