@@ -63,9 +63,15 @@ class Machine:
         self.content = random.Random(number).randbytes(FILE_BYTES)
         self.task = ""
 
+    def start(self) -> None:
+        """Start the worker and upload a file, so that its supervisor and both file processes are running."""
+        self.worker.start()
+        task = {"shell": "head -c 200K /dev/urandom >first", "fetch": ["first"], "constraints": [f"node={self.name}"]}
+        (result,) = self.head.wait(self.head.submit(task), WAIT_S).values()
+        assert result["state"] == "succeeded", result
+
     def run(self, script: str, **fields: Any) -> None:
-        """Start the command, as soon as the worker is ready."""
-        self.worker.wait_ready()
+        """Start the command."""
         (self.directory / "state").write_bytes(self.content)
         functions = f"save() {{ cp {self.directory}/state saved; }}; begin() {{ touch {self.directory}/begun; }}"
         task = {"shell": f"{functions}; {script}", "fetch": ["saved"], "grace": 1, "name": self.name, **fields}
@@ -228,8 +234,9 @@ def cluster(network: Lan, tmp_path: Path) -> Iterator[Cluster]:
 def play(ways: dict[str, Way], cluster: Cluster, network: Lan) -> dict[str, tuple[Machine, dict[str, Any]]]:
     """Let each way happen on a machine of its own, all at once. Returns the machine and the ended attempt of each."""
     machines = [Machine(cluster, network, 2 + index) for index in range(len(ways))]
-    for machine in machines:
-        machine.worker.start(wait=False)
+    # On a busy machine, starting all their processes at once takes longer than a delivery may go without progress.
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(Machine.start, machines))
 
     def one(way: Way, machine: Machine) -> tuple[Machine, dict[str, Any]]:
         machine.run(way.script, **way.fields)
