@@ -69,7 +69,8 @@ def test_a_result_waits_for_its_owner_until_its_room_is_needed(start: Start) -> 
     assert statuses("first") == {"sent": "missing", "returned": "stored"}
     assert "stored until the room is needed" in taskd("show first").stdout
     returning("third", "6M")
-    assert "their room was needed" in taskd("show first").stdout
+    # The standby evicts its replica only when it fetches the new result.
+    eventually(lambda: "their room was needed" in taskd("show first").stdout, WAIT_S)
     assert "their room was needed" in taskd("fetch first", code=1).stderr
     assert "their room was needed" in taskd("submit --after first --after-files -- true", code=1).stderr
     assert taskd("run --after second --after-files --shell 'wc -c <inputs/second/second'").stdout == f"{3 << 20}\n"
