@@ -30,7 +30,7 @@ from taskd.client.project.notes import ProjectNote
 from taskd.client.project.requirements import VARIABLE, Pin, options_in
 from taskd.client.project.resolution import Resolution
 from taskd.errors import short_list
-from taskd.util.system.uv_program import uv_config_files
+from taskd.util.system.uv_program import user_config_directory, uv_config_files
 
 NAMED_MAX = 3
 REASON_CHARS_MAX = 400
@@ -320,11 +320,6 @@ def _uv_files_outside(project: Project) -> list[Path]:
     return [*above, *uv_config_files(os.environ)]
 
 
-def _user_config_directory() -> Path:
-    variable = "APPDATA" if sys.platform == "win32" else "XDG_CONFIG_HOME"
-    return Path(os.environ.get(variable) or os.path.expanduser("~/.config"))
-
-
 def _pip_indexes(project: Project, local: LocalEnvironment) -> list[str]:
     """A note on the first index that is configured for pip but not for uv; empty if there is none.
 
@@ -365,7 +360,7 @@ def _pip_files(local: LocalEnvironment) -> list[Path]:
     if named == os.devnull:
         return []
     home = Path(os.path.expanduser("~"))
-    directories = [local.path, _user_config_directory() / "pip", home / ".pip", home / "pip"]
+    directories = [local.path, user_config_directory(os.environ) / "pip", home / ".pip", home / "pip"]
     directories += [home / "Library/Application Support/pip", Path("/etc/xdg/pip"), Path("/etc")]
     directories += [Path(shared, "pip")] if (shared := os.environ.get("PROGRAMDATA")) else []
     name = "pip.ini" if sys.platform == "win32" else "pip.conf"

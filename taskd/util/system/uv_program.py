@@ -30,13 +30,18 @@ def uv_config_files(variables: Mapping[str, str]) -> list[Path]:
 
     `variables` is uv's environment. The files need not exist. Source: "Configuration files" in uv's documentation.
     """
-    home = Path(variables.get("HOME") or os.path.expanduser("~"))
-    user = variables.get("APPDATA" if sys.platform == "win32" else "XDG_CONFIG_HOME") or home / ".config"
+    user = str(user_config_directory(variables))
     system = (variables.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(":")
     files = [Path(directory, "uv", "uv.toml") for directory in (user, *system, "/etc")]
     if named := variables.get("UV_CONFIG_FILE"):
         files.append(Path(named))
     return files
+
+
+def user_config_directory(variables: Mapping[str, str]) -> Path:
+    """Return the directory below which uv and pip keep a user's configuration, given their environment."""
+    home = Path(variables.get("HOME") or os.path.expanduser("~"))
+    return Path(variables.get("APPDATA" if sys.platform == "win32" else "XDG_CONFIG_HOME") or home / ".config")
 
 
 def refuse_foreign_files(directory: Path, owner_uid: int, inputs: Iterable[Path] = ()) -> None:
