@@ -62,7 +62,7 @@ class DiskGuard:
         if free_bytes >= nearly_full_bytes:
             # Measuring is slow, so it is repeated only when the free space has halved or doubled.
             if not baseline.free_bytes / 2 < free_bytes < baseline.free_bytes * 2:
-                self._baseline = _Baseline(free_bytes, _measure(directories, files_max), files_max)
+                self._update_baseline(directories, files_max, nearly_full_bytes)
             return []
         if not directories:
             return []
@@ -75,6 +75,16 @@ class DiskGuard:
         size = format_size(sizes[name])
         why = f"the worker's disk is nearly full, and this task has taken most of the free space: it has written {size}"
         return [(name, error_info("DiskFull", why))]
+
+    def _update_baseline(
+        self, directories: Mapping[str, Sequence[str]], files_max: int, nearly_full_bytes: int
+    ) -> None:
+        # Read the free space last. Otherwise, bytes written during the walk would count as free but not as growth.
+        sizes = _measure(directories, files_max)
+        with contextlib.suppress(OSError):
+            disk = os.statvfs(self._directory)
+            if (free_bytes := disk.f_bavail * disk.f_frsize) >= nearly_full_bytes:
+                self._baseline = _Baseline(free_bytes, sizes, files_max)
 
 
 def _measure(directories: Mapping[str, Sequence[str]], files_max: int) -> dict[str, int]:

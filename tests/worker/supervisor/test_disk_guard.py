@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -57,6 +58,25 @@ def test_a_task_that_fills_the_disk_slowly_is_ended_and_not_a_larger_task(
         disk.write("growing", 1)
     assert ended == ["growing"]
     assert 0 < disk.free_mib < 16
+
+
+@pytest.mark.parametrize("written_mib", [30, 40])
+def test_a_task_that_writes_while_it_is_measured_is_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written_mib: int
+) -> None:
+    disk = SmallDisk(tmp_path, monkeypatch, free_mib=100)
+    disk.write("fast", 54)
+    file_sizes = disk_guard.file_sizes
+
+    def write_first(path: str) -> Iterator[int]:
+        monkeypatch.setattr(disk_guard, "file_sizes", file_sizes)
+        disk.write("fast", written_mib)
+        return file_sizes(path)
+
+    monkeypatch.setattr(disk_guard, "file_sizes", write_first)
+    assert disk.ended() == []
+    disk.write("fast", disk.free_mib)
+    assert disk.ended() == ["fast"]
 
 
 @pytest.mark.parametrize("free_mib", [64, 100, 1000])
