@@ -279,7 +279,7 @@ def test_a_task_that_is_ended_for_a_full_disk_keeps_its_only_state(tmp_path: Pat
         lab.leave_free(100 * MIB)
         lab.bob.submit_command("head -c 1M /dev/urandom >out").result()  # This starts the file process.
         os.kill(store := file_process(lab.cluster.head), signal.SIGSTOP)  # No last copy can be made.
-        line = "head -c 1M /dev/urandom >state; fallocate -l 94M $TMPDIR/f; exec sleep 600"
+        line = "head -c 1M /dev/urandom >state; cat /dev/zero >$TMPDIR/f; exec sleep 600"
         task = lab.ana.submit_command(line, resume=True, retries=0)
         assert state_at_end(lab.cluster.head, task.id) == "failed"
         os.kill(store, signal.SIGCONT)
