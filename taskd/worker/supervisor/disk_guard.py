@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.util.formats.sizes import format_size
+from taskd.worker.supervisor.disk_room import measure_disk
 
 # A disk with less free space than this is nearly full. A task whose directory is smaller than this is never ended.
 NEARLY_FULL_BYTES = 16 << 20
@@ -52,17 +53,17 @@ class DiskGuard:
         if now < self._check_at:
             return []
         try:
-            disk = os.statvfs(self._directory)
+            disk = measure_disk(self._directory)
         except OSError:
             return []
-        free_bytes = disk.f_bavail * disk.f_frsize
-        nearly_full_bytes = min(NEARLY_FULL_BYTES, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
+        free_bytes = disk.free.size_bytes
+        nearly_full_bytes = min(NEARLY_FULL_BYTES, disk.total.size_bytes // PART_OF_DISK)
         files_max = FILES_MAX // max(len(directories), 1) + 1
         baseline = self._baseline
         if free_bytes >= nearly_full_bytes:
             # Measuring is slow, so it is repeated only when the free space has halved or doubled.
             if not baseline.free_bytes / 2 < free_bytes < baseline.free_bytes * 2:
-                self._update_baseline(directories, files_max, nearly_full_bytes)
+                self._update_baseline(directories, free_bytes, files_max)
             return []
         if not directories:
             return []
@@ -76,14 +77,14 @@ class DiskGuard:
         why = f"the worker's disk is nearly full, and this task has taken most of the free space: it has written {size}"
         return [(name, error_info("DiskFull", why))]
 
-    def _update_baseline(
-        self, directories: Mapping[str, Sequence[str]], files_max: int, nearly_full_bytes: int
-    ) -> None:
-        # Read the free space last. Otherwise, bytes written during the walk would count as free but not as growth.
+    def _update_baseline(self, directories: Mapping[str, Sequence[str]], free_bytes: int, files_max: int) -> None:
         sizes = _measure(directories, files_max)
         with contextlib.suppress(OSError):
-            disk = os.statvfs(self._directory)
-            if (free_bytes := disk.f_bavail * disk.f_frsize) >= nearly_full_bytes:
+            # The walk races with writers, whose bytes then count as free space but not as growth. If that is half of
+            # the free space, no task could reach the limit any more, so the previous baseline stays. A lower one
+            # never stays, because it would overstate the share of a task.
+            has_raced = measure_disk(self._directory).free.size_bytes <= free_bytes / 2
+            if not has_raced or free_bytes > self._baseline.free_bytes:
                 self._baseline = _Baseline(free_bytes, sizes, files_max)
 
 

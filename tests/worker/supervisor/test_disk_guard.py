@@ -26,7 +26,7 @@ class SmallDisk:
         self._guard = DiskGuard(str(path))
 
     def _status(self, _path: str) -> SimpleNamespace:
-        return SimpleNamespace(f_blocks=1024, f_frsize=MIB, f_bavail=self.free_mib)
+        return SimpleNamespace(f_blocks=1024, f_frsize=MIB, f_bavail=self.free_mib, f_files=0, f_favail=0)
 
     def write(self, task: str, size_mib: int) -> None:
         self.directories[task] = str(self._path / task)
@@ -60,7 +60,7 @@ def test_a_task_that_fills_the_disk_slowly_is_ended_and_not_a_larger_task(
     assert 0 < disk.free_mib < 16
 
 
-@pytest.mark.parametrize("written_mib", [30, 40])
+@pytest.mark.parametrize("written_mib", [22, 23, 30, 40])
 def test_a_task_that_writes_while_it_is_measured_is_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written_mib: int
 ) -> None:
@@ -77,6 +77,44 @@ def test_a_task_that_writes_while_it_is_measured_is_ended(
     assert disk.ended() == []
     disk.write("fast", disk.free_mib)
     assert disk.ended() == ["fast"]
+
+
+def test_writes_during_a_measurement_do_not_overstate_the_share_of_a_task(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SmallDisk(tmp_path, monkeypatch, free_mib=200)
+    disk.write("innocent", 1)
+    disk.free_mib = 80
+    file_sizes = disk_guard.file_sizes
+
+    def write_afterwards(path: str) -> Iterator[int]:
+        monkeypatch.setattr(disk_guard, "file_sizes", file_sizes)
+        yield from file_sizes(path)
+        disk.write("innocent", 30)
+
+    monkeypatch.setattr(disk_guard, "file_sizes", write_afterwards)
+    assert disk.ended() == []
+    disk.free_mib = 0  # Another program has taken the other 50 MiB.
+    assert disk.ended() == []
+
+
+def test_a_cleanup_raises_the_baseline_even_if_others_write_during_the_measurement(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SmallDisk(tmp_path, monkeypatch, free_mib=40)
+    disk.write("innocent", 1)
+    disk.free_mib = 1000
+    file_sizes = disk_guard.file_sizes
+
+    def fill_first(path: str) -> Iterator[int]:
+        monkeypatch.setattr(disk_guard, "file_sizes", file_sizes)
+        disk.free_mib = 30
+        return file_sizes(path)
+
+    monkeypatch.setattr(disk_guard, "file_sizes", fill_first)
+    assert disk.ended() == []
+    disk.write("innocent", 30)
+    assert disk.ended() == []
 
 
 @pytest.mark.parametrize("free_mib", [64, 100, 1000])
