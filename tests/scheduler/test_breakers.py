@@ -9,13 +9,15 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import number_of
+from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.retry import UNAVAILABLE_S_MAX
-from taskd.core.tasks.spec import Outcome, Report, TaskState, encode
-from taskd.core.tasks.work import FAILURES_MAX
+from taskd.core.tasks.spec import Outcome, Report, TaskState, encode, to_thousandths
 from taskd.protocol.messages import AttemptEnded
-from taskd.scheduler.leader.breaker_state import FIRST_PAUSE_S, PAUSE_S_MAX
-from taskd.scheduler.leader.breakers import QUIET_S, SUCCESSES_PER_TRIAL
+from taskd.scheduler.leader.breakers import FIRST_PAUSE_S_MAX, SUCCESSES_PER_PROBE
 from taskd.scheduler.leader.failing_workers import CALLS_LISTED_S
+from taskd.scheduler.leader.prefetch import RECALL_WAITED_S
+from taskd.scheduler.leader.returns import GATEWAY_ERRORS_MAX
+from taskd.scheduler.leader.start_backoff import FIRST_PAUSE_S, PAUSE_S_MAX
 from tests.scheduler.arrays import submit
 from tests.scheduler.lab import Lab
 from tests.support.core_world import Host, offer
@@ -76,16 +78,22 @@ def test_a_service_that_breaks_fails_few_of_the_calls_that_were_sent_ahead(retri
     assert lab.failing() == [11]
 
 
-def test_rare_calls_are_not_all_trials() -> None:
+def test_sequential_calls_of_each_owner_rotate_over_the_workers() -> None:
+    lab = ServiceLab(2)
+    workers = [lab.where(*lab.call(owner=owner))[0] for owner in ("ann", "bob") * 3]
+    assert workers == [11, 11, 12, 12, 11, 11]
+
+
+def test_rare_calls_are_not_all_probes() -> None:
     lab = lab_whose_first_service_has_broken()
     calls = []
-    for _ in range(SUCCESSES_PER_TRIAL):
+    for _ in range(SUCCESSES_PER_PROBE):
         lab.run(60.0)
         calls += lab.call()
     assert lab.failed(calls) == 1
 
 
-def test_resuming_a_repaired_worker_allows_a_trial_at_once() -> None:
+def test_resuming_a_repaired_worker_allows_a_probe_at_once() -> None:
     lab = lab_whose_first_service_has_broken()
     lab.status.clear()
     lab.ask(lambda call: ev.DrainRequested(call, 11, None))
@@ -102,7 +110,7 @@ def test_a_breaker_of_calls_that_are_over_is_not_listed() -> None:
 def test_the_calls_of_one_owner_open_no_breaker_for_another(status: int) -> None:
     lab = ServiceLab(2)
     lab.status[11] = status
-    for _ in range(FAILURES_MAX):
+    for _ in range(FAILURE_THRESHOLD):
         lab.call(owner="ann")
     lab.status.clear()
     assert [lab.where(*lab.call(owner=owner)) for owner in ("ann", "bob")] == [[12], [11]]
@@ -121,22 +129,13 @@ def test_a_few_bad_calls_do_not_get_a_healthy_worker_listed() -> None:
     for status in ("500", "500", "500", "200", "200"):
         lab.call(name=status)
         assert lab.failing() == []
-    assert not lab.leader.rules.breakers.tripped_works
+    assert not lab.leader.rules.breakers.tripped
 
 
-def test_old_failures_everywhere_do_not_excuse_the_worker_that_was_not_repaired() -> None:
-    lab = ServiceLab(2, slots=1)
-    lab.call(60, name="500")
-    lab.run(QUIET_S + 1)
-    lab.status[12] = 500
-    lab.submit()  # keeps the repaired worker busy
-    assert (lab.failed(lab.call(100)), lab.failing()) == (FAILURES_MAX, [12])
-
-
-def test_bad_inputs_on_the_healthy_worker_do_not_excuse_one_that_is_known_to_be_broken() -> None:
+def test_a_broken_worker_is_ejected_again_after_a_run_of_bad_inputs() -> None:
     lab = lab_whose_first_service_has_broken()
     lab.call(50, name="500")
-    assert lab.failed(lab.call(100)) <= 1
+    assert lab.failed(lab.call(100)) <= FAILURE_THRESHOLD + 1
 
 
 def test_calls_move_to_a_repaired_worker_when_the_other_one_breaks() -> None:
@@ -146,27 +145,72 @@ def test_calls_move_to_a_repaired_worker_when_the_other_one_breaks() -> None:
     assert lab.failed(calls) <= 10
 
 
-def test_a_restart_of_the_healthy_service_does_not_hand_the_calls_to_the_broken_one() -> None:
-    lab = lab_whose_first_service_has_broken()
-    lab.post(12, ev.OfferChanged(replace(offer(), types=("command",))))
-    lab.settle()
-    calls = lab.call(100)
-    lab.run(20.0)
-    lab.post(12, ev.OfferChanged(offer()))
+@pytest.mark.parametrize("status", ["422", "500", "502"])
+def test_bad_inputs_do_not_delay_calls_while_one_worker_is_full(status: str) -> None:
+    lab = ServiceLab(3)
+    lab.submit(resources={"cpus": to_thousandths(2)})
+    assert lab.failed(lab.call(40, name=status)) == 40
+    assert lab.have_succeeded(lab.call())
+    assert lab.failing() == []
+
+
+def test_bad_inputs_do_not_wait_for_a_reserved_worker() -> None:
+    lab = ServiceLab(2)
+    lab.post(12, ev.OfferChanged(replace(offer(), labels={"node": "large"})))
+    lab.submit(constraints=("node=large",))
+    lab.submit(constraints=("node=large",), resources={"cpus": to_thousandths(2)})
     lab.run(1.0)
-    assert all(lab.state(task).is_final for task in calls)
-    assert lab.failed(calls) <= 3
+    assert lab.leader.rules.reservations.by_worker
+    assert lab.failed(lab.call(40, name="500")) == 40
 
 
-def test_calls_wait_for_a_busy_worker_and_the_open_breaker_is_listed() -> None:
+def test_bad_inputs_do_not_wait_for_a_paused_worker() -> None:
+    lab = ServiceLab(2)
+    lab.status[11] = 503
+    lab.call(2)
+    assert lab.failed(lab.call(40, name="500")) == 40
+
+
+@pytest.mark.parametrize("bad_inputs", range(9, 16))
+def test_a_success_after_a_shared_streak_ejects_no_worker(bad_inputs: int) -> None:
+    lab = ServiceLab(3, slots=1)
+    for _ in range(bad_inputs):
+        lab.call(name="500")
+    lab.call()
+    assert not lab.leader.rules.breakers.tripped
+
+
+def test_a_worker_that_joins_a_shared_streak_soon_catches_up() -> None:
     lab = ServiceLab(2, slots=1)
     (training,) = lab.submit()
-    lab.status[12] = 500
-    calls = lab.call(20)
-    assert (lab.failed(calls), lab.failing(), lab.why(calls[-1]).reason) == (FAILURES_MAX, [12], "WorkerExcluded")
+    lab.call(200, name="500")
     lab.end(training)
+    before = lab.starts_on(12)
+    lab.call(40, name="500")
+    assert lab.starts_on(12) - before >= 15
+
+
+def test_a_failing_function_does_not_wait_for_a_worker_that_runs_another_function() -> None:
+    lab = Lab(2, slots=1)
+    for node_id in (11, 12):
+        lab.post(node_id, ev.OfferChanged(replace(offer(1), types=("python",))))
+    lab.work = lambda begin: Outcome.EXCEPTION if begin.spec.name == "typo" else None
+    lab.submit(1, "python", name="train")
+    typos = lab.submit(20, "python", name="typo")
+    lab.run(RECALL_WAITED_S + 1)
+    assert {lab.state(task) for task in typos} == {TaskState.FAILED}
+    assert lab.where(*lab.submit(1, "python", name="train")) == [12]
+
+
+def test_a_function_passes_another_one_from_which_its_worker_is_ejected() -> None:
+    lab = Lab(2, slots=1)
+    for node_id in (11, 12):
+        lab.post(node_id, ev.OfferChanged(replace(offer(1), types=("python",))))
+    lab.work = lambda begin: Outcome.EXCEPTION if (lab.started[-1][0], begin.spec.name) == (12, "train") else None
+    lab.submit(20, "python", name="train")
+    other = lab.submit(1, "python", name="plot")
     lab.run(0.1)
-    assert lab.have_succeeded(calls[FAILURES_MAX:])
+    assert (lab.starts_on(12), lab.running(12)) == (FAILURE_THRESHOLD + 1, other)
 
 
 # -- Sweeps ------------------------------------------------------------------------------------------------------------
@@ -181,7 +225,7 @@ def test_a_worker_that_breaks_in_a_sweep_is_not_excused_by_the_tasks_that_starte
     assert lab.record(array).reason == "56 succeeded, 4 failed"
 
 
-def test_failed_trials_do_not_hide_that_long_tasks_succeed_elsewhere() -> None:
+def test_failed_probes_do_not_hide_that_long_tasks_succeed_elsewhere() -> None:
     lab = Lab(2, slots=1)
     submit(lab, 60)
     lab.broken.add(12)
@@ -197,9 +241,19 @@ def test_a_third_of_bad_inputs_keeps_healthy_workers_busy(row: int) -> None:
     lab.work = lambda begin: Outcome.EXIT_NONZERO if (number_of(begin.key.task_id) - 1) // row % 3 == 1 else None
     array = submit(lab, 120)
     for _ in range(22):  # 80 good tasks take 20 rounds.
-        lab.run(2.0)
-        lab.end_round()
+        lab.run(200.0)
+        lab.end_round(took_s=200.0)
     assert lab.record(array).reason == "80 succeeded, 40 failed"
+
+
+def test_bad_inputs_idle_a_worker_for_at_most_a_minute_while_long_tasks_run() -> None:
+    lab = Lab(2, slots=1)
+    lab.work = lambda begin: Outcome.EXIT_NONZERO if number_of(begin.key.task_id) in (2, 3, 4) else None
+    submit(lab, 12)
+    lab.run(1.0)
+    assert (lab.running(12), lab.failing()) == ([], [12])
+    lab.run(FIRST_PAUSE_S_MAX)
+    assert lab.running(12)
 
 
 # -- Unavailable services ----------------------------------------------------------------------------------------------
@@ -270,7 +324,7 @@ def test_retry_after_ends_with_the_ten_minutes() -> None:
     assert lab.have_succeeded(calls)
 
 
-def test_inputs_that_always_get_503_do_not_take_all_trials() -> None:
+def test_inputs_that_always_get_503_do_not_take_all_probes() -> None:
     lab = ServiceLab(1)
     lab.call(3, name="503")
     calls = lab.call(5)
@@ -282,9 +336,16 @@ def test_502_from_the_only_service_does_not_fail_the_whole_queue() -> None:
     lab = ServiceLab(1)
     lab.call(20)
     lab.status[11] = 502
-    calls = lab.call(200)
+    calls = lab.call(500)
     lab.run(60.0)
     lab.status.clear()
     lab.run(PAUSE_S_MAX + 1)
     assert all(lab.state(task).is_final for task in calls)
-    assert lab.failed(calls) <= 7
+    assert lab.failed(calls) <= GATEWAY_ERRORS_MAX + 7
+
+
+def test_occasional_502s_pause_no_instance() -> None:
+    lab = ServiceLab(1)
+    for _ in range(3):
+        assert lab.failed(lab.call(GATEWAY_ERRORS_MAX - 1, name="502")) == GATEWAY_ERRORS_MAX - 1
+        assert lab.have_succeeded(lab.call())

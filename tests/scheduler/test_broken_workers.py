@@ -12,7 +12,7 @@ from taskd.core.tasks import ready_queue
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, TaskState
 from taskd.scheduler.leader.avoidance import AVOID_S
-from taskd.scheduler.leader.breaker_state import FIRST_TRIAL_S
+from taskd.scheduler.leader.breakers import FIRST_PAUSE_S_MAX
 from taskd.scheduler.leader.departures import RETURN_S
 from taskd.scheduler.leader.stalls import stalled_tasks
 from tests.scheduler.arrays import entries, submit
@@ -105,7 +105,7 @@ def test_a_broken_worker_fails_few_entries(retries: int, failed_max: int, took_s
     ending = f", {failed} failed, all on node14, where none succeeded" if failed_max else ""
     assert lab.record(array).reason == f"{100 - failed} succeeded{ending}"
     lab.run(1.0)
-    assert not lab.leader.rules.breakers.tripped_works
+    assert not lab.leader.rules.breakers.tripped
 
 
 def test_two_broken_workers_do_not_excuse_each_other() -> None:
@@ -122,7 +122,7 @@ def test_the_broken_worker_is_not_blamed_for_other_failures() -> None:
     lab.end_round()
     lab.end_round(Outcome.EXIT_NONZERO)
     lab.finish(array)
-    assert lab.record(array).reason == "6 succeeded, 4 failed"
+    assert lab.record(array).reason == "5 succeeded, 5 failed"
 
 
 @pytest.mark.parametrize("workers", [1, 3])
@@ -135,52 +135,51 @@ def test_an_array_that_fails_everywhere_is_not_delayed(workers: int) -> None:
 def test_a_worker_is_let_in_again_when_the_others_fail_too() -> None:
     lab = Lab(2, 12, slots=1)
     submit(lab, 20)
-    lab.run(10 * FIRST_TRIAL_S)
-    assert lab.starts_on(12) == 3
-    assert lab.failing() == [], "nothing has succeeded yet"
+    lab.run(1.0)
+    assert (lab.starts_on(12), lab.failing()) == (3, [12])
     for _ in range(3):
         lab.end_round(Outcome.EXIT_NONZERO)
     assert lab.starts_on(12) > 3
 
 
-def test_trials_come_at_doubling_intervals_and_a_success_ends_the_exclusion() -> None:
+def test_probes_come_at_doubling_intervals_and_a_success_ends_the_exclusion() -> None:
     lab = Lab(2, 12, slots=1)
     array = submit(lab, 20, owner="ann")
     lab.end_round()
     (listed,) = lab.leader.failing_workers.listed()
-    assert (listed.node_id, listed.owner, listed.failures, listed.last_error) == (12, "ann", 3, "exit nonzero")
+    assert (listed.node_id, listed.owner, listed.last_error) == (12, "ann", "exit nonzero")
     assert lab.why(entry_id(array, 20)).reason == "WorkerExcluded"
     assert "excluded because its last tasks failed there: node12" in lab.why(array).text
-    for wait_s, starts in ((FIRST_TRIAL_S, 3), (2 * FIRST_TRIAL_S, 4)):
+    for wait_s, starts in ((FIRST_PAUSE_S_MAX, 3), (2 * FIRST_PAUSE_S_MAX, 4)):
         lab.run(wait_s - 5)
         assert lab.starts_on(12) == starts
         assert stalled_tasks(lab.leader, lab.utc) == []
         lab.run(7.0)
         assert lab.starts_on(12) == starts + 1
     lab.broken.clear()
-    lab.run(4 * FIRST_TRIAL_S)
+    lab.run(4 * FIRST_PAUSE_S_MAX)
     lab.end(*lab.running(12), took_s=2.0)
     assert lab.running(12)
     assert lab.failing() == []
 
 
-def test_broken_workers_get_only_trials_while_the_healthy_one_is_busy() -> None:
+def test_broken_workers_get_only_probes_while_the_healthy_one_is_busy() -> None:
     lab = Lab(3, 12, 13, slots=1)
     (other,) = lab.submit()
     array = submit(lab, 20)
-    lab.run(2 * FIRST_TRIAL_S + 5)
+    lab.run(3 * FIRST_PAUSE_S_MAX + 5)
     assert (lab.starts_on(12), lab.starts_on(13)) == (5, 5)
     lab.end(other)
     lab.finish(array)
     assert lab.record(array).reason.startswith("10 succeeded, 10 failed")
 
 
-def test_one_bad_input_on_the_healthy_worker_does_not_excuse_the_broken_one() -> None:
+def test_one_bad_input_on_the_healthy_worker_costs_one_task_on_the_broken_one() -> None:
     lab = Lab(2, 12, slots=1)
     submit(lab, 20)
     lab.run(1.0)
     lab.end_round(Outcome.EXIT_NONZERO)
-    assert lab.starts_on(12) == 3
+    assert lab.starts_on(12) == 4
 
 
 @pytest.mark.parametrize("owner", ["ann", "bob"])
@@ -206,7 +205,7 @@ def test_an_excluded_worker_is_used_when_the_healthy_one_does_not_come_back() ->
     lab.end_round()
     lab.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))
     lab.run(RETURN_S - 5)
-    assert lab.starts_on(12) == 5, "three failures and two trials"
+    assert lab.starts_on(12) == 5, "three failures and two probes"
     assert stalled_tasks(lab.leader, lab.utc) == []
     lab.run(10.0)
     assert lab.starts_on(12) == 18

@@ -26,9 +26,9 @@ from taskd.core.tasks.spec import (
     encode,
 )
 from taskd.protocol.messages import IDLE_S_MAX, NO_PROGRESS, AttemptEnded, AttemptProgress, AttemptStarted, Phase
-from taskd.scheduler.leader.breaker_state import PAUSE_S_MAX
 from taskd.scheduler.leader.returns import AWAITED_S, MISSES_MAX, STREAK_GAP_S
 from taskd.scheduler.leader.stalls import stalled_tasks
+from taskd.scheduler.leader.start_backoff import PAUSE_S_MAX
 from taskd.worker.state.idle_time import IDLE_CHECK_S
 from tests.scheduler.arrays import submit
 from tests.scheduler.lab import Lab

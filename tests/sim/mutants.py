@@ -25,6 +25,7 @@ from taskd.core.tasks import scheduling_class as class_module
 from taskd.core.tasks.arrays import array_prefix_of, number_of
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.class_queue import ClassQueue
+from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.scheduling_class import SchedulingClass
@@ -58,8 +59,7 @@ from taskd.scheduler.leader.adoption import Adoption
 from taskd.scheduler.leader.array_counts import ArrayCount, ArrayCounts
 from taskd.scheduler.leader.arrays import Arrays
 from taskd.scheduler.leader.at_most_once import AtMostOnceGuard
-from taskd.scheduler.leader.breaker_state import Work
-from taskd.scheduler.leader.breakers import Breakers
+from taskd.scheduler.leader.breakers import Breaker, Breakers
 from taskd.scheduler.leader.dependencies import Dependencies, _EndedUpstream
 from taskd.scheduler.leader.dispatch import Dispatch
 from taskd.scheduler.leader.history_review import HistoryReview
@@ -89,7 +89,7 @@ from taskd.store.postgres import repair as repair_module
 from taskd.worker.state import run_queue as run_queue_module
 from taskd.worker.state import worker as worker_module
 from taskd.worker.state.begun_attempt import BegunAttempt
-from taskd.worker.state.failing_works import FailingWorks
+from taskd.worker.state.failing_groups import FailingGroups
 from taskd.worker.state.run_queue import Allocation, RunQueue
 from taskd.worker.state.worker import Worker
 from tests.sim import disk as disk_module
@@ -1553,15 +1553,14 @@ def excludes_no_worker(patch: Patch) -> None:
 @mutant
 def excludes_the_last_worker(patch: Patch) -> None:
     """A worker is excluded for an array that no other worker could run."""
-    patch.set(Breakers, "_count_common_failures", _nothing)
-    patch.set(PlacementRules, "_has_other_worker", lambda *_: True)
+    patch.set(Breakers, "baseline", lambda *_: 0)
 
 
 @mutant
 def prefetches_before_the_first_success(patch: Patch) -> None:
     """Entries wait at a worker on which none has succeeded, so a broken worker fails them all at once."""
     patch.set(Breakers, "may_prefetch", lambda *_: True)
-    patch.set(FailingWorks, "on_ended", _nothing)
+    patch.set(FailingGroups, "on_ended", _nothing)
 
 
 @mutant
@@ -1578,29 +1577,40 @@ def recalls_nothing_that_is_overdue(patch: Patch) -> None:
 
 @mutant
 def trusts_a_worker_after_one_success(patch: Patch) -> None:
-    """No breaker opens for a worker on which the work has once succeeded."""
-    failures_max = Work.failures_max
-    patch.set(Work, "failures_max", lambda work, breaker: 10**9 if breaker.successes else failures_max(work, breaker))
+    """A worker is never ejected from a group that has once succeeded there."""
+    patch.set(Breaker, "is_suspect", property(lambda it: not it.successes and it.failures >= FAILURE_THRESHOLD))
 
 
 @mutant
 def fails_all_that_was_sent_ahead(patch: Patch) -> None:
     """A broken worker keeps starting prefetched calls until the leader recalls them."""
-    patch.set(FailingWorks, "on_ended", _nothing)
+    patch.set(FailingGroups, "on_ended", _nothing)
 
 
 @mutant
-def allows_no_trial(patch: Patch) -> None:
-    """An open breaker never lets a trial through, so it stays open after the repair."""
-    patch.set(Breakers, "_is_worth_a_trial", _nothing)
-    patch.set(Breakers, "_allow_early_trial", _nothing)
+def allows_no_probe(patch: Patch) -> None:
+    """An ejected worker receives no probes, so it stays ejected after its repair."""
+    ejected = Breakers.ejected
+
+    def never_half_open(breakers: Breakers, task: Task) -> frozenset[int]:
+        for group in breakers.tripped.values():
+            for breaker in group.suspects.values():
+                breaker.is_half_open = False
+        return ejected(breakers, task)
+
+    patch.set(Breakers, "ejected", never_half_open)
+
+
+@mutant
+def compares_calls_with_a_full_worker(patch: Patch) -> None:
+    """A worker that is full of other work counts as healthy, so bad inputs eject every available worker."""
+    patch.set(PlacementRules, "_is_peer", lambda *_: True)
 
 
 @mutant
 def blames_all_workers_for_bad_inputs(patch: Patch) -> None:
-    """A row of bad inputs opens the breakers of all workers, and the sweep advances only by trials."""
-    patch.set(Breakers, "_count_common_failures", _nothing)
-    patch.set(PlacementRules, "_has_other_worker", lambda *_: True)
+    """A run of bad inputs ejects all workers, and the sweep advances only by probes."""
+    patch.set(Breakers, "baseline", lambda *_: 0)
 
 
 @mutant

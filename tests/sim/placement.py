@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, TaskSpec, TaskState, encode, to_thousandths
-from taskd.core.tasks.work import FAILURES_MAX
 from taskd.scheduler.leader.stalls import stalled_tasks
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 MEMORY = to_thousandths(MEMORY_BYTES)  # Of each worker.
 SMALL_TASK_S = 1.5  # At most.
 START_S = 20.0  # For a task behind the stream: some small tasks, and a task that is sent in advance and taken back.
-SWEEP_S = 50.0  # Less than the time until a trial entry.
+SWEEP_S = 50.0  # Less than the time until the first probe.
 ENTRIES = 20
 
 
@@ -165,7 +165,7 @@ class Placement:
             raise Violation("24", f"{short(array.id)} does not end while {broken.name} is broken")
         self.broken.clear()
         failed = sum(world.checker.told[entry][0] != TaskState.SUCCEEDED for entry in entries)
-        allowed = 0 if retries else FAILURES_MAX - 1 + broken.offer.slots
+        allowed = 0 if retries else FAILURE_THRESHOLD - 1 + broken.offer.slots
         if len(self._workers) > 1 and failed > allowed:
             raise Violation("25", f"{failed} entries with {retries} retries fail because {broken.name} is broken")
 

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from taskd.core.settings import SchedulerSettings
 from taskd.protocol.messages import IDLE_S_MAX
-from taskd.scheduler.leader.breaker_state import PAUSE_S_MAX
+from taskd.scheduler.leader.start_backoff import PAUSE_S_MAX
 from tests.sim.disk import Database
 from tests.sim.faults import FAULTS, LATER, strike
 from tests.sim.final_checks import check_end, unfinished

@@ -31,7 +31,7 @@ from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import IDLE_S_MAX
 from taskd.protocol.session import Standing
-from taskd.scheduler.leader.breaker_state import PAUSE_S_MAX
+from taskd.scheduler.leader.start_backoff import PAUSE_S_MAX
 from taskd.worker.state.idle_time import IDLE_CHECK_S
 from tests.sim.clocks import YEAR_S
 from tests.sim.deliveries import fill_the_store, submit_conversions
@@ -1138,7 +1138,7 @@ def fails_all_that_was_sent_ahead(world: World) -> None:
 
 
 @scripted_case("46")
-def allows_no_trial(world: World) -> None:
+def allows_no_probe(world: World) -> None:
     """One of two services breaks, and heals."""
     _lab(world, 2)
     world.services.breakdown(is_sweep=False, bad_inputs=0)
@@ -1149,6 +1149,13 @@ def blames_all_workers_for_bad_inputs(world: World) -> None:
     """The middle third of a sweep fails on any worker."""
     _lab(world, 2)
     world.services.bad_row()
+
+
+@scripted_case("46")
+def compares_calls_with_a_full_worker(world: World) -> None:
+    """Calls with bad inputs arrive while one of three workers is full of other work."""
+    _lab(world, 3)
+    world.services.bad_calls(retries=0)
 
 
 @scripted_case("46")

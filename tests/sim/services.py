@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.retry import UNAVAILABLE_S_MAX
 from taskd.core.tasks.spec import ArraySpec, Backoff, Outcome, TaskSpec, TaskState
-from taskd.core.tasks.work import FAILURES_MAX
-from taskd.scheduler.leader.breaker_state import CALLS_PAUSE_S_MAX
+from taskd.scheduler.leader.breakers import CALLS_PAUSE_S_MAX
 from taskd.scheduler.leader.prefetch import RECALL_WAITED_S
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
@@ -34,7 +34,9 @@ CALL = replace(AMONG_FAULTS, owner="web")
 BAD_INPUT = Plan((0.001,), (Outcome.EXCEPTION,))
 INSTANT = Plan((0.005,))
 TASKS = 120
-TRIALS_MAX = 4  # during one scene
+PROBES_MAX = 4  # during one scene
+BAD_CALLS = 40
+BAD_CALLS_S = 10.0  # One at a time, on slow disks and links. With probes alone they would take hours.
 SCENE_S = 120.0
 LATENCY_S = 0.6  # for the gap between two recalls, their commit, and the network
 
@@ -95,11 +97,13 @@ class Services:
             return  # Tasks may be refused, or have to wait for minutes.
         self._answers.clear()
         random = self._random
-        scene = random.choice(("jump", "jump", "breakdown", "breakdown", "bad_row", "maintenance"))
+        scene = random.choice(("jump", "jump", "breakdown", "breakdown", "bad_row", "bad_calls", "maintenance"))
         if scene == "jump":
             self.jump(urgent_after_s=random.choice((0.0, 0.3, 1.2)), long_s=random.choice((0.4, 0.9, 2.0)))
         elif scene == "breakdown" and len(self._workers) > 1:
             self.breakdown(is_sweep=random.random() < 0.5, bad_inputs=random.choice((0, 0, 5)))
+        elif scene == "bad_calls" and len(self._workers) > 1:
+            self.bad_calls(retries=random.choice((0, 1)))
         elif scene == "maintenance":
             self.maintenance(random.choice((3.0, 20.0)))
         else:
@@ -139,7 +143,7 @@ class Services:
         world.count_fault("broken_service")
         self._finish(ids)
         lost = [it for it in self._failed(ids) if world.plans[it] is not BAD_INPUT]
-        if len(lost) > FAILURES_MAX - 1 + broken.offer.slots + TRIALS_MAX + FAILURES_MAX * bad_inputs:
+        if len(lost) > FAILURE_THRESHOLD - 1 + broken.offer.slots + PROBES_MAX + FAILURE_THRESHOLD * bad_inputs:
             raise Violation("45", f"{len(lost)} of {TASKS} tasks fail because {broken.name} is broken")
         self._answers.clear()
         if not is_sweep:
@@ -149,7 +153,7 @@ class Services:
         self._starts.clear()
         slots = sum(host.offer.slots for host in self._workers)
         end = self._world.engine.now + CALLS_PAUSE_S_MAX
-        while self._starts_on(healed) < FAILURES_MAX:
+        while self._starts_on(healed) < FAILURE_THRESHOLD:
             if self._world.engine.now > end:
                 raise Violation("46", f"{healed.name} has healed, and gets no calls")
             self._finish(self._submit([Plan((5.0,))] * slots))
@@ -158,6 +162,18 @@ class Services:
         """The middle third of a sweep fails on any worker."""
         third = TASKS // 3
         self._finish(self._submit_sweep([INSTANT] * third + [BAD_INPUT] * third + [INSTANT] * third))
+
+    def bad_calls(self, retries: int) -> None:
+        """A run of bad inputs precedes a good call, while one worker is full of other work."""
+        world = self._world
+        cpus = max(host.offer.capacity["cpus"] for host in self._workers)
+        other = TaskSpec("command", owner="ann", resources={"cpus": cpus})
+        (training,) = world.placement.submit(other, [Plan((2 * BAD_CALLS_S,))])
+        world.placement.run_until(lambda: world.checker.begun_count(training) > 0, SCENE_S)
+        *bad, good = world.placement.submit(replace(CALL, retries=retries), [BAD_INPUT] * BAD_CALLS + [INSTANT])
+        if not world.placement.run_until(lambda: good in world.checker.told, BAD_CALLS_S):
+            raise Violation("46", f"bad inputs keep {short(good)} from every available worker")
+        self._finish([training, *bad])
 
     def maintenance(self, length_s: float) -> None:
         """All services answer 503 for a time. Calls without retries outlast ten minutes of it, and no more."""

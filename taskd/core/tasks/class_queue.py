@@ -17,6 +17,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from taskd.core.tasks.backlog import TIMED_ID_BYTES, due_of, timed_id_of
+from taskd.core.tasks.groups import GroupKey
 from taskd.core.tasks.packed_set import PackedSet, take_first
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import TaskSpec
@@ -34,7 +35,6 @@ class History(NamedTuple):
     avoided: frozenset[int]
     lacking: frozenset[int] = frozenset()
     paused: frozenset[int] = frozenset()
-    failing: frozenset[int] = frozenset()
     awaited: int = 0  # the node id of the only worker that it may go to, or 0
 
 
@@ -42,7 +42,7 @@ class Restriction(NamedTuple):
     """What the tasks of a side queue have in common, in addition to their scheduling class: see
     leader/placement_rules.py."""
 
-    array: bytes  # the array that has an open breaker, or whose need of memory is known; or empty
+    group: GroupKey  # a group that is ejected or paused somewhere, or whose need of memory is known; or empty
     history: History | None
     ancestor_workers: frozenset[int]  # the node ids of the workers where the tasks' ancestors run
     has_estimate: bool = False  # of the memory that they need

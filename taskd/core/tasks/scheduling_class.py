@@ -64,6 +64,7 @@ class SchedulingClass:
         "is_exclusive",
         "is_notify",
         "kinds",
+        "last_placements",
         "limits",
         "may_give_way",
         "mean_s",
@@ -71,6 +72,7 @@ class SchedulingClass:
         "needs_gpus",
         "needs_own_process",
         "owner",
+        "placements",
         "queue",
         "runs_once",
         "takes_share",
@@ -101,6 +103,8 @@ class SchedulingClass:
         self.has_parent = bool(spec.parent)
         self.has_slow_results = False  # The last task that left its slot still had files to deliver.
         self.mean_s: float | None = None  # the recent mean duration of tasks of this class; None while unknown
+        self.placements = 0  # how many calls of this class were placed
+        self.last_placements: dict[int, int] = {}  # by node id: the number of the last call that the worker received
 
     def record_duration(self, duration_s: float) -> None:
         """Add a task's duration to the moving mean. The first duration sets the mean."""

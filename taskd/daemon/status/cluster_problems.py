@@ -31,7 +31,6 @@ NAMED_MAX = 5
 STAGES = {"catching_up": "catching up"}
 ONE_DISK = "no standby is in sync, so accepted tasks are on one disk only"
 _NOT_STARTED = ("a task of {owner} does not start, although this worker has a free slot", "see the log of the worker")
-FAILING = {"sweep": "tasks of a sweep", "task": "the attempts of a task", "calls": "calls"}
 # The text and the advice for each symptom of a StalledTask.
 SYMPTOMS = {
     "not_sent": _NOT_STARTED,
@@ -292,15 +291,15 @@ def _failing_workers(leader: Leader) -> Iterator[Found]:
     One problem for each worker and owner. The type and the error belong to a task, so they are private.
     """
     for failing in leader.failing_workers.listed():
-        text = f"{FAILING[failing.kind]} of {failing.owner} fail here"
+        text = f"{'tasks of a sweep' if failing.is_sweep else 'calls'} of {failing.owner} fail here"
         if failing.succeeds_elsewhere:
             text += ", and succeed on other workers"
         advice = (
             f"see the error: taskd show {id_text(failing.last_task)}. "
-            "This problem clears when a trial task succeeds there. "
-            f"After a repair, make the next task a trial: taskd node resume {leader.registry.name_of(failing.node_id)}"
+            "This problem clears when a probe succeeds there. "
+            f"After a repair, make the next task a probe: taskd node resume {leader.registry.name_of(failing.node_id)}"
         )
-        detail = f"{failing.type}: {failing.last_error}" if failing.kind == "calls" else failing.last_error
+        detail = failing.last_error if failing.is_sweep else f"{failing.type}: {failing.last_error}"
         problem = Problem("failing_worker", text, advice, subject=failing.owner, detail=detail, owner=failing.owner)
         yield failing.node_id, problem
 

@@ -37,7 +37,7 @@ class Dispatch:
         """Run one round of placement, and recall the unstarted tasks that should no longer wait at their workers."""
         rules = self._rules
         rules.review(now_utc)
-        for worker, tasks in rules.breakers.take_tasks_to_recall():
+        for worker, tasks in rules.take_tasks_to_recall():
             self.recall(worker, tasks)
         self._place(now_utc)
         rules.review(now_utc)

@@ -48,7 +48,7 @@ _KEPT_AWAY = {
     PlacementRule.AVOIDANCE: "has room, but the task has failed there",
     PlacementRule.OBSTACLE: "has room, but could not start or serve such a task",
     PlacementRule.MISS: "has room, but lacks its program",
-    PlacementRule.FAILURES: "has room, but receives only trial tasks: several such tasks in a row have failed there",
+    PlacementRule.FAILURES: "has room, but receives only probes: several such tasks in a row have failed there",
     PlacementRule.MEMORY: "has a free slot, but too little memory",
     PlacementRule.DELIVERIES: "has room, but earlier results of this user are not stored yet",
     PlacementRule.RESERVATION: "is being emptied for a larger task",

@@ -1,124 +1,99 @@
-"""Describes the breakers that are open after failures, for the status and for the summary of a sweep.
-
-A *work* is a group of tasks, such as a sweep. A worker on which it keeps failing has an open circuit breaker, and gets
-only single *trial* tasks of that work (breakers.py).
-"""
+"""Describes ejected workers (breakers.py) for the status and for the summary of a sweep."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec import Struct
 
-from taskd.core.tasks.work import FAILURES_MAX, WorkKind
-from taskd.scheduler.leader.breaker_state import CALLS_PAUSE_S_MAX, Breaker, Work
-from taskd.scheduler.leader.breakers import Breakers
+from taskd.core.tasks.groups import FAILURE_THRESHOLD
+from taskd.core.tasks.spec import Attempt, Outcome, decode_report
+from taskd.scheduler.leader.breakers import CALLS_PAUSE_S_MAX, Breaker, Breakers, Group
 from taskd.scheduler.leader.returns import NAMED_MAX
-from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import WorkerRegistry
 from taskd.util.formats.natural_order import natural_key
 
-CALLS_LISTED_S = 2 * CALLS_PAUSE_S_MAX  # Calls have no end, so they count as over after this time without a result.
+CALLS_LISTED_S = 2 * CALLS_PAUSE_S_MAX  # after their last result
+ERROR_CHARS_MAX = 200
 
 
 class FailingWorker(Struct, frozen=True):
-    """A worker that gets only trials of one work."""
+    """A worker that is ejected from one task group."""
 
     node_id: int
-    kind: WorkKind
+    is_sweep: bool
     owner: str
     type: str
-    failures: int  # in a row
     succeeds_elsewhere: bool
     last_task: bytes
-    last_error: str  # may contain output of the task, so it is only for users who may read the task
+    last_error: str  # may contain the task's output, so it is only for users who may read the task
 
 
 class FailingWorkers:
-    """Queries about `Breakers`. They change nothing."""
+    """Read-only queries about `Breakers`."""
 
-    def __init__(self, breakers: Breakers, task_cache: TaskCache, registry: WorkerRegistry) -> None:
+    def __init__(self, breakers: Breakers, registry: WorkerRegistry) -> None:
         self._breakers = breakers
-        self._task_cache = task_cache
         self._registry = registry
 
-    def listed(self) -> list[FailingWorker]:
-        """The open breakers of connected workers, for works that go on."""
-        if not self._breakers.tripped_works:
-            return []
-        waiting = {(it.owner, it.type) for it in self._task_cache.queue.waiting()}
-        found = []
-        for work in self._breakers.tripped_works.values():
-            if not self._is_active(work) or self._breakers.awaits_first_results(work):
+    def listed(self) -> Iterator[FailingWorker]:
+        """Yield the connected workers that keep failing while others succeed, or whose ejection delays tasks."""
+        for group in self._breakers.tripped.values():
+            if not group.is_sweep and self._breakers.now >= group.used_at + CALLS_LISTED_S:
                 continue
-            for node_id, breaker in work.open.items():
+            delaying = self._ejected(group) if self._breakers.has_waiting_tasks(group) else []
+            for node_id, breaker in group.suspects.items():
                 worker = self._registry.get(node_id)
-                if not breaker.is_failing or worker is None or not worker.is_connected:
-                    continue
-                if _is_worth_listing(work, breaker, has_waiting_tasks=(work.owner, work.type) in waiting):
-                    found.append(_describe(work, node_id, breaker))
-        return found
-
-    def _is_active(self, work: Work) -> bool:
-        """Whether a work is unfinished.
-
-        Calls have no end, so they count as active for a while after their last result.
-        """
-        if work.kind == "calls":
-            return self._breakers.now < work.used_at + CALLS_LISTED_S
-        return work.key in self._task_cache.tasks
+                is_broken = breaker.successes_elsewhere >= FAILURE_THRESHOLD
+                if worker is not None and worker.is_connected and (is_broken or node_id in delaying):
+                    yield _describe(group, node_id, breaker)
 
     def names_for(self, array: bytes) -> str:
-        """The workers that get only trials of this array; empty if there are none."""
-        work = self._breakers.tripped_works.get(array)
-        if work is None:
-            return ""
-        return self._names([node_id for node_id, breaker in work.open.items() if breaker.is_failing])
+        """Return the names of the workers that are ejected from this sweep; empty if there are none."""
+        group = self._breakers.tripped.get(array)
+        return "" if group is None else self._names(self._ejected(group))
 
     def where_failed(self, array: bytes, succeeded: int, failed: int) -> str:
-        """A phrase that blames an array's failures on broken workers, such as "all on lab4, where none succeeded".
+        """Return a phrase that blames a sweep's failures on workers, such as "all on lab4, where none succeeded".
 
-        Empty unless that is true of all failed entries, and this leader has seen all results.
+        Empty unless that is true of all failed tasks, and this leader has seen all results.
         """
-        work = self._breakers.tripped_works.get(array)
-        if work is None or not succeeded or not failed:
+        group = self._breakers.tripped.get(array)
+        if group is None or not succeeded or not failed:
             return ""
-        broken = {node_id: it for node_id, it in work.open.items() if it.is_failing and not it.successes}
-        seen_successes = sum(breaker.successes for breaker in work.breakers.values())
+        broken = {node_id: it for node_id, it in group.suspects.items() if it.failed_tasks and not it.successes}
+        seen_successes = sum(breaker.successes for breaker in group.breakers.values())
         failed_there = sum(breaker.failed_tasks for breaker in broken.values())
         if (seen_successes, failed_there) != (succeeded, failed):
             return ""
-        names = self._names([node_id for node_id, breaker in broken.items() if breaker.failed_tasks])
-        return f"all on {names}, where none succeeded"
+        return f"all on {self._names(list(broken))}, where none succeeded"
+
+    def _ejected(self, group: Group) -> list[int]:
+        limit = self._breakers.baseline(group, group.last_task) + FAILURE_THRESHOLD
+        return [node_id for node_id, breaker in group.suspects.items() if breaker.failures >= limit]
 
     def _names(self, node_ids: list[int]) -> str:
         names = sorted(map(self._registry.name_of, node_ids), key=natural_key)
         return " and ".join(names) if len(names) <= NAMED_MAX else f"{len(names)} workers"
 
 
-def _is_worth_listing(work: Work, breaker: Breaker, *, has_waiting_tasks: bool) -> bool:
-    """Whether an open breaker should be shown to users.
-
-    A few bad inputs in a row also open a breaker, so an open breaker alone does not prove that its worker is broken.
-    """
-    has_evidence_against_worker = breaker.trial_count > 0 or breaker.successes_elsewhere >= FAILURES_MAX
-    if has_evidence_against_worker:
-        return True
-    has_later_success_elsewhere = breaker.is_confirmed
-    if work.is_hopeless and not has_later_success_elsewhere:
-        return False  # The work fails everywhere, and this worker is only ahead of the others.
-    if work.kind == "calls":
-        # Unlike a sweep, calls have no end. A few bad ones must not leave an idle cluster degraded for CALLS_LISTED_S.
-        return has_waiting_tasks
-    return True
-
-
-def _describe(work: Work, node_id: int, breaker: Breaker) -> FailingWorker:
+def _describe(group: Group, node_id: int, breaker: Breaker) -> FailingWorker:
+    spec = group.last_task.spec
+    task_id, attempt = breaker.last_failure
     return FailingWorker(
-        node_id,
-        work.kind,
-        work.owner,
-        work.type,
-        breaker.failures,
-        breaker.is_confirmed,
-        breaker.last_failed_task,
-        breaker.last_error,
+        node_id, group.is_sweep, spec.owner, spec.type, breaker.successes_elsewhere > 0, task_id, _error_of(attempt)
     )
+
+
+def _error_of(attempt: Attempt) -> str:
+    report = decode_report(attempt.report)
+    if attempt.outcome is Outcome.TIMEOUT:
+        text = "it ran longer than its timeout"
+    elif report.error is not None:
+        text = report.error.message or report.error.type
+    else:
+        outcome = (attempt.outcome or Outcome.EXCEPTION).word.replace("_", " ")
+        text = f"exit code {report.exit_code}" if report.exit_code else outcome
+        if last_line := report.stderr_tail.strip().rpartition(b"\n")[2].decode(errors="replace"):
+            text += f": {last_line}"
+    return " ".join(text[:ERROR_CHARS_MAX].split())

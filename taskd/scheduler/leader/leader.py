@@ -83,7 +83,7 @@ class Leader:
         self.standbys = StandbyTracker(context, self.merger, self._on_merged)
         # These parts process results.
         self._retention = Retention(context)
-        self.failing_workers = FailingWorkers(self.rules.breakers, self.task_cache, self.registry)
+        self.failing_workers = FailingWorkers(self.rules.breakers, self.registry)
         self.arrays = Arrays(context, self.lifecycle, self.failing_workers, self._room_for_entries, self._cancel)
         # The attempts to acknowledge in this turn, by worker.
         self._to_acknowledge: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)

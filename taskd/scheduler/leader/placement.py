@@ -18,7 +18,8 @@ it: `PlacementRules.rule_against` knows them all. The choice among the remaining
 1. A worker that can start the task at once. Workers with GPUs come last among these, unless the task needs GPUs.
 2. The lowest load, counted with the new task. A load is the largest used fraction of the slots, or of a resource that
    the task needs. This is the "least connections" of load balancers, weighted by size.
-3. The lowest node id.
+3. For calls, the least recently used worker. Commands skip this, so that a rerun finds its cached environment.
+4. The lowest node id.
 
 At a load above 1, the task would have to wait at the worker. Only short tasks may do that (prefetch.py). All others
 stay in the queue until a worker has room.
@@ -88,6 +89,7 @@ class _Candidate(Struct, order=True):
     is_busy: bool  # The task would wait at the worker.
     wastes_gpus: bool
     load: float  # with one more task
+    last_placement: int
     node_id: int
     worker: KnownWorker
 
@@ -96,7 +98,8 @@ class _Candidate(Struct, order=True):
         """Rate a worker for a task of this class. `load` is the worker's load with that task."""
         is_busy = load > FULL
         wastes_gpus = not is_busy and "gpus" in worker.offer.capacity and not scheduling_class.needs_gpus
-        return cls(is_busy, wastes_gpus, load, worker.node_id, worker)
+        last_placement = scheduling_class.last_placements.get(worker.node_id, 0)
+        return cls(is_busy, wastes_gpus, load, last_placement, worker.node_id, worker)
 
 
 class _Round:
@@ -269,10 +272,14 @@ class _Round:
         else:
             self._queue.remove(task)
         worker.assign(task)
+        scheduling_class = turn.class_queue.scheduling_class
+        if scheduling_class.type != "command":
+            scheduling_class.placements += 1
+            scheduling_class.last_placements[worker.node_id] = scheduling_class.placements
         if not best.is_busy:
             worker.advanced_utc = self._rules.now_utc
         self._policy.rates.on_placed(task.spec.queue)
-        self._rules.breakers.on_placed(task, worker)
+        self._rules.on_placed(task, worker)
         self._advance(turn)
         return task
 

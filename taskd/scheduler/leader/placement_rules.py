@@ -7,11 +7,12 @@ that a rule stops moves to a side queue (tasks/ready_queue.py), where it does no
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from enum import Enum
 
 from taskd.core.tasks.checkpoints import resume_state
 from taskd.core.tasks.class_queue import History, Restriction
+from taskd.core.tasks.groups import GroupKey, group_of
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import SUCCEEDED, Outcome
 from taskd.core.tasks.task import Task
@@ -23,6 +24,7 @@ from taskd.scheduler.leader.memory_needs import MemoryNeeds
 from taskd.scheduler.leader.parents import Parents
 from taskd.scheduler.leader.reservation import Reservations
 from taskd.scheduler.leader.returns import Returns
+from taskd.scheduler.leader.start_backoff import StartBackoff
 from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
@@ -33,8 +35,8 @@ class PlacementRule(Enum):
     STATE = "StateElsewhere"  # Another worker alone has the newest state of this task with `resume`.
     RETURN = "MayStillRun"  # The worker has just come back, and so may the one with its command (adoption.py).
     AVOIDANCE = "FailedThere"  # This task has just gone wrong there (avoidance.py).
-    FAILURES = "WorkerExcluded"  # The breaker of its work is open after failures (breakers.py).
-    OBSTACLE = "CannotStart"  # The breaker is open because the worker could not start or serve such a task.
+    FAILURES = "WorkerExcluded"  # The worker is ejected from the task's group (breakers.py).
+    OBSTACLE = "CannotStart"  # The worker could not start or serve such a task (start_backoff.py).
     MISS = "NoProgram"  # The worker lacks the task's program (returns.py).
     MEMORY = "Memory"  # The memory that the task is expected to need is not free (memory_needs.py).
     DELIVERIES = "Deliveries"  # Too many results of its owner have not left the worker yet.
@@ -48,12 +50,14 @@ class PlacementRules:
         self._queue = task_cache.queue
         self._registry = registry
         self.parents = Parents(task_cache)
-        self.breakers = Breakers(task_cache, registry)
-        self.returns = Returns(task_cache, registry, self.breakers)
+        self.breakers = Breakers(task_cache, registry, self._is_peer)
+        self.backoff = StartBackoff(task_cache)
+        self.returns = Returns(task_cache, registry, self.backoff)
         self.memory = MemoryNeeds(registry, task_cache.array_counts)
         self.reservations = Reservations(task_cache.queue, registry, self.parents, self.memory, self._barred_workers)
         self.downloads = DownloadsAhead(task_cache)
         self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity from which a rule kept a task away
+        self._to_recall: dict[tuple[int, GroupKey], None] = {}  # node id and group; ordered, for determinism
         self.now_utc = 0.0  # the time of the last round or tick
 
     def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
@@ -74,7 +78,7 @@ class PlacementRules:
             barred = {worker.node_id: PlacementRule.STATE for worker in self._registry if worker is not awaited}
         else:
             barred = self._not_preferred(task)
-        for node_id in self.breakers.paused(task):
+        for node_id in self.backoff.paused(task):
             if barred.get(node_id) is not PlacementRule.MISS:
                 barred[node_id] = PlacementRule.OBSTACLE
         for node_id in self.memory.too_small_workers(task, barred):
@@ -101,20 +105,34 @@ class PlacementRules:
     def _not_preferred(self, task: Task) -> dict[int, PlacementRule]:
         """The workers that this task should keep away from if it has a choice, each with the rule, by node id.
 
-        The rules are, strongest first: the worker lacks the program, its breaker is open, or the task has just failed
+        The rules are, strongest first: the worker lacks the program, it is ejected, or the task has just failed
         there. Each applies only if it leaves the task some worker to wait for, however busy that worker is.
         """
         barred: dict[int, PlacementRule] = {}
         lacking = self.returns.missed_by(task)
         if lacking and self._has_other_worker(task, lacking):
             barred = dict.fromkeys(self.returns.without_program(task), PlacementRule.MISS)
-        failing = self.breakers.failing(task)
-        if failing and (self._has_other_worker(task, lacking | failing) or self.breakers.awaits_worker(task)):
-            barred = dict.fromkeys(failing, PlacementRule.FAILURES) | barred
+        ejected = self.breakers.ejected(task)
+        if ejected:
+            barred = dict.fromkeys(ejected, PlacementRule.FAILURES) | barred
         avoided = avoided_by(task, self.now_utc)
-        if avoided and self._has_other_worker(task, lacking | failing | avoided):
+        if avoided and self._has_other_worker(task, lacking | ejected | avoided):
             barred = dict.fromkeys(avoided, PlacementRule.AVOIDANCE) | barred
         return barred
+
+    def _is_peer(self, task: Task, worker: KnownWorker) -> bool:
+        """Whether the circuit breaker compares other workers with this one, which is available and could run the task.
+
+        Calls never wait for a worker that is full of other work. A sweep does, because a delay is better than losing
+        it to a broken worker.
+        """
+        assert task.scheduling_class is not None
+        if worker.node_id in self.returns.missed_by(task):
+            return False
+        if task.spec.entry is not None:
+            return True
+        is_held = worker in self.reservations.by_worker or worker.node_id in self.backoff.paused(task)
+        return not is_held and worker.could_start(task.scheduling_class) and self.memory.fits(task, worker)
 
     def _has_only_parents(self, task: Task, worker: KnownWorker) -> bool:
         """Whether a running task has submitted this task, and only such parent tasks use memory on this worker.
@@ -136,40 +154,61 @@ class PlacementRules:
     # -- Side queues ---------------------------------------------------------------------------------------------------
 
     def restriction_of(self, task: Task) -> Restriction | None:
-        """What makes the rules treat this task differently from others of its scheduling class; None if nothing does.
-        The breakers of calls make no difference, because a class has one owner and one type."""
-        entry = task.spec.entry
+        """What makes the rules treat this task differently from the rest of its scheduling class, if anything."""
         estimate = self.memory.estimate(task)
-        array = b""
-        if entry is not None and (estimate or entry.array in self.breakers.tripped_works):
-            array = entry.array
+        key = group_of(task.id, task.spec)
+        shares_class = task.spec.entry is not None or task.spec.type == "python"  # with other groups
+        is_restricted = estimate or key in self.breakers.tripped or key in self.backoff.pauses
+        group = key if shares_class and is_restricted else b""
         history = self._history_of(task)
-        if not (array or history or estimate or task.spec.parent):
+        if not (group or history or estimate or task.spec.parent):
             return None
         ancestor_workers = frozenset(ancestor.record.attempts[-1].worker for ancestor in self.parents.ancestors(task))
-        return Restriction(array, history, ancestor_workers, estimate > 0, task.record.memory_bytes.bit_length())
+        return Restriction(group, history, ancestor_workers, estimate > 0, task.record.memory_bytes.bit_length())
 
     def _history_of(self, task: Task) -> History | None:
         """The workers that a task avoids or waits for because of its own earlier attempts; None if there are none."""
         if (awaited := self.awaited_by(task)) is not None:
-            return History(frozenset(), paused=self.breakers.paused(task), awaited=awaited.node_id)
+            return History(frozenset(), paused=self.backoff.paused(task), awaited=awaited.node_id)
         if not task.record.attempts:
             return None
         avoided = avoided_by(task, self.now_utc)
-        if task.id not in self.breakers.tripped_works:
+        if task.id not in self.backoff.pauses:
             return History(avoided) if avoided else None
-        return History(avoided, self.returns.missed_by(task), self.breakers.paused(task), self.breakers.failing(task))
+        return History(avoided, self.returns.missed_by(task), self.backoff.paused(task))
 
     # -- When rules change ---------------------------------------------------------------------------------------------
 
+    def on_placed(self, task: Task, worker: KnownWorker) -> None:
+        """Record a placement, which may be a probe."""
+        if self.breakers.tripped:
+            self.breakers.on_placed(task, worker)
+        if self.backoff.pauses:
+            self.backoff.on_placed(task, worker)
+
     def on_ended(self, task: Task, now: float) -> None:
-        """Report the outcome of the task's last attempt to the circuit breakers."""
+        """Record the outcome of the task's last attempt."""
         if task.state is SUCCEEDED:
             self.breakers.on_success(task, now)
-        elif is_failure(task.record.attempts[-1].outcome) and not task.record.cancel_wanted:
-            self.breakers.on_failure(task, self.returns.missed_by(task), now)
-        elif task.record.attempts[-1].outcome is Outcome.PREEMPTED:
-            self.breakers.on_given_back(task)
+            return
+        attempt = task.record.attempts[-1]
+        key = group_of(task.id, task.spec)
+        if is_failure(attempt.outcome) and not task.record.cancel_wanted:
+            if self.breakers.on_failure(task, now):
+                self._to_recall[attempt.worker, key] = None
+        else:
+            self.breakers.on_no_result(task)
+        if attempt.outcome is Outcome.PREEMPTED:
+            self.backoff.on_recalled(task)
+        elif attempt.worker in self.backoff.pauses.get(key, ()):
+            self._to_recall[attempt.worker, key] = None
+
+    def take_tasks_to_recall(self) -> Iterator[tuple[KnownWorker, list[Task]]]:
+        """Yield each worker on which a group has become suspect or paused, with that group's unstarted tasks."""
+        while self._to_recall:
+            (node_id, key), _ = self._to_recall.popitem()
+            if (worker := self._registry.get(node_id)) is not None:
+                yield worker, [it for it in worker.not_begun if group_of(it.id, it.spec) == key and not it.is_recalled]
 
     def review(self, now_utc: float) -> None:
         """End outdated reservations. If a reservation or a breaker has changed, let placement retry the workers kept
@@ -179,15 +218,17 @@ class PlacementRules:
         """
         self.now_utc = now_utc
         self.reservations.release_outdated()
-        if self.reservations.has_changed or self.breakers.has_changed:
+        if self.reservations.has_changed or self.breakers.has_changed or self.backoff.has_changed:
             self.reservations.has_changed = False
             self.breakers.has_changed = False
+            self.backoff.has_changed = False
             self._offer_again()
 
     def tick(self, now: float, now_utc: float) -> None:
         """Review the rules once a second, because rules also end with time, or when another worker leaves."""
         self.now_utc = now_utc
         self.breakers.tick(now)
+        self.backoff.tick(now)
         self.memory.tick(now_utc)
         self.downloads.tick()
         self.returns.tick(now, now_utc)

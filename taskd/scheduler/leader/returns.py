@@ -1,15 +1,14 @@
 """What follows when a worker returns a task that it cannot start (docs/decisions/0095-every-wait-shows-progress.md).
 
-The return opens a circuit breaker (breakers.py). This module decides whose fault it is, and what the status lists. A
-worker that lacks the program gets no trials while another worker might have it. A missing directory, secret or user is
-a fault that somebody will repair, so that worker keeps getting trials. If all workers lack a name, it is a typing
+The return pauses the worker (start_backoff.py). This module decides whose fault it is, and what the status lists. A
+worker that lacks the program gets no probes while another worker might have it. A missing directory, secret or user is
+a fault that somebody will repair, so that worker keeps getting probes. If all workers lack a name, it is a typing
 error, and the task fails (docs/decisions/0107-what-one-machine-lacks.md).
 
 All of this is in the leader's memory, and times are monotonic unless their names end in `_utc`.
 
 A *miss* is a worker's lack of a program, directory, secret or user that a task names. A *search* collects the misses of
-one task or array. A *streak* is a series of returns by one worker, for the status. breakers.py explains *work*,
-*obstacle* and *trial*.
+one task or array. A *streak* is a series of returns by one worker, for the status.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
+from taskd.core.tasks.groups import GroupKey, group_of
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import (
     INPUTS_MISSING,
@@ -33,12 +33,11 @@ from taskd.core.tasks.spec import (
     decode_report,
 )
 from taskd.core.tasks.task import Task
-from taskd.core.tasks.work import WorkKey
 from taskd.errors import short_list
 from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded
 from taskd.scheduler.leader.avoidance import AVOID_S
-from taskd.scheduler.leader.breaker_state import PAUSE_S_MAX
-from taskd.scheduler.leader.breakers import KEPT_S, NOBODY, Breakers
+from taskd.scheduler.leader.breakers import NOBODY
+from taskd.scheduler.leader.start_backoff import KEPT_S, PAUSE_S_MAX, StartBackoff
 from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
@@ -46,6 +45,8 @@ MISSES_MAX = 10  # A name that so many workers lack, and that none has found, is
 AWAITED_S = 600.0  # A worker that is away may have what the others lack. It gets this long, which covers a reboot.
 RUNS_S = 5.0  # A worker has reported any phase of an attempt this long after its start.
 STREAK_GAP_S = 1.5 * PAUSE_S_MAX  # A streak of returns is over after this time without another one.
+# A proxy returns 502 both in an outage and when an input crashes its upstream. So many in a row indicate an outage.
+GATEWAY_ERRORS_MAX = 100
 NAMED_MAX = 3  # The most workers that one message lists by name.
 _OK = Outcome.OK  # Looked up once, because that is slow.
 
@@ -73,11 +74,12 @@ class Streak(Struct):
 class Returns:
     """The returns during one term."""
 
-    def __init__(self, task_cache: TaskCache, registry: WorkerRegistry, breakers: Breakers) -> None:
+    def __init__(self, task_cache: TaskCache, registry: WorkerRegistry, backoff: StartBackoff) -> None:
         self._task_cache = task_cache
         self._registry = registry
-        self._breakers = breakers
-        self._searches: dict[WorkKey, _Search] = {}  # by `Breakers.obstacle_key`
+        self._backoff = backoff
+        self._searches: dict[GroupKey, _Search] = {}  # by `StartBackoff.key_of`
+        self._gateway_errors: dict[tuple[int, GroupKey], int] = {}  # consecutive, by node id and group
         self.streaks: dict[tuple[int, str], Streak] = {}  # by node id and owner
         self._now = 0.0  # the time of the last tick
         self._now_utc = 0.0
@@ -99,51 +101,62 @@ class Returns:
         elif outcome is Outcome.SPAWN_FAILED and error.type in MISSES:
             return replace(ended, outcome=self._judge_miss(task, error, now, now_utc))
         elif outcome is Outcome.SPAWN_FAILED:
-            self._on_no_obstacle(task)  # The task fails by its own fault.
-        elif report.is_unavailable:
+            self._on_started(task)  # The task fails by its own fault.
+        elif outcome is Outcome.UNAVAILABLE:
             self._on_unavailable(task, error, now, now_utc)
+        elif report.is_unavailable:
+            self._on_gateway_error(task, error, now, now_utc)
         elif is_failure(outcome):
             self._on_run(task, now, now_utc)
         return ended
 
     def _on_return(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Pause the task's work on the worker that has returned it, and extend that worker's streak."""
-        self._breakers.on_obstacle(task, now)
+        """Pause the task's group on the worker that has returned it, and extend that worker's streak."""
+        self._backoff.on_not_started(task, now)
         if any(attempt.outcome is Outcome.RETURNED for attempt in task.record.attempts):
-            # The task was returned before, so it may be the cause. It gets a breaker of its own, because as the
-            # oldest task it would otherwise take every trial of its work.
-            self._breakers.track_separately(task, now)
-            self._breakers.on_obstacle(task, now)
+            # The task was returned before, so it may be the cause. It gets pauses of its own, because as the
+            # oldest task it would otherwise take every probe of its group.
+            self._backoff.isolate(task, now)
+            self._backoff.on_not_started(task, now)
         streak = self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
         streak.is_proven |= error.type in (NOT_MOUNTED, INPUTS_MISSING)
 
-    def _on_unavailable(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Pause a task on the worker whose service was unavailable. The first time, pause its whole work there too.
+    def _on_gateway_error(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
+        """Count a 502 or a broken connection. It is an ordinary failure, unless it is part of an outage."""
+        key = _instance_of(task)
+        self._gateway_errors[key] = self._gateway_errors.get(key, 0) + 1
+        if self._gateway_errors[key] >= GATEWAY_ERRORS_MAX:
+            self._on_unavailable(task, error, now, now_utc)
+        else:
+            self._on_started(task)
 
-        From then on the task has a breaker of its own. The cause may be its input, so its later attempts must not take
-        the trials of the work.
+    def _on_unavailable(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
+        """Pause a task on the worker whose service was unavailable. The first time, pause its group there too.
+
+        From then on the task has pauses of its own. The cause may be its input, so its later attempts must not take
+        the probes of the group.
         """
-        if self._breakers.obstacle_key(task) != task.id:
-            self._breakers.on_obstacle(task, now)
+        if self._backoff.key_of(task) != task.id:
+            self._backoff.on_not_started(task, now)
             self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
-            self._breakers.track_separately(task, now)
-        self._breakers.on_obstacle(task, now)
+            self._backoff.isolate(task, now)
+        self._backoff.on_not_started(task, now)
 
     def _judge_miss(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> Outcome:
         """Record a miss, and return the attempt's outcome: SPAWN_FAILED for a typing error, otherwise RETURNED."""
         node_id = task.record.attempts[-1].worker
         if task.spec.entry is None:
-            self._breakers.track_separately(task, now)
-        key = self._breakers.obstacle_key(task)
+            self._backoff.isolate(task, now)
+        key = self._backoff.key_of(task)
         search = self._searches.setdefault(key, _Search(now))
         search.used_at = now
         search.misses[node_id] = error
         have_all_missed = not any(self._yet_to_try(task, search))
         if search.is_hopeless or self._is_typing_error(task, search, have_all_missed):
             self._searches[key] = _Search(now, is_hopeless=True)
-            self._breakers.forget_obstacles(task)
+            self._backoff.clear(task)
             return Outcome.SPAWN_FAILED
-        self._breakers.on_obstacle(task, now)
+        self._backoff.on_not_started(task, now)
         if error.type != PROGRAM_NOT_FOUND and self._is_found(task, search):
             self._extend_streak(task, node_id, error, now, now_utc).is_proven = True
         elif have_all_missed or self.awaited_text(task):
@@ -207,7 +220,7 @@ class Returns:
         successfully."""
         if search.is_found:
             return True
-        if task.spec.entry is None or self._breakers.has_own_needs(task):
+        if task.spec.entry is None or self._backoff.has_own_needs(task):
             return False
         tally = self._task_cache.array_counts.get(task.spec.entry.array)
         return tally is not None and tally.counts[SUCCEEDED] > 0
@@ -217,7 +230,9 @@ class Returns:
 
         That rules out a typing error, so the status now lists the workers that lack its directory, secret or user.
         """
-        self._on_no_obstacle(task)
+        self._on_started(task)
+        if self._gateway_errors:
+            self._gateway_errors.pop(_instance_of(task), None)
         search = self._search_of(task)
         if search is None:
             return
@@ -228,9 +243,9 @@ class Returns:
         search.is_found = True
         search.is_hopeless = False
 
-    def _on_no_obstacle(self, task: Task) -> None:
-        """If the task's last attempt was a trial that could start, forget its worker's streak and miss."""
-        if self._breakers.on_no_obstacle(task):
+    def _on_started(self, task: Task) -> None:
+        """If the task's last attempt was a probe that could start, forget its worker's streak and miss."""
+        if self._backoff.on_started(task):
             node_id = task.record.attempts[-1].worker
             self.streaks.pop((node_id, task.spec.owner), None)
             if (search := self._search_of(task)) is not None:
@@ -241,7 +256,7 @@ class Returns:
         self._now = now
         self._now_utc = now_utc
         self._began_utc = self._began_utc or now_utc
-        if self._searches or self._breakers.tripped_works:
+        if self._searches or self._backoff.pauses:
             for worker in self._registry:
                 for task in worker.assigned.values():
                     if _has_run_for_a_while(task, now_utc):
@@ -273,11 +288,11 @@ class Returns:
     # -- Placement -----------------------------------------------------------------------------------------------------
 
     def missed_by(self, task: Task) -> frozenset[int]:
-        """The workers that lack something that this task names, and that are not due for a trial."""
+        """The workers that lack something that this task names, and that are not due for a probe."""
         search = self._search_of(task)
         if search is None:
             return NOBODY
-        return self.without_program(task) | self._breakers.paused(task).intersection(search.misses)
+        return self.without_program(task) | self._backoff.paused(task).intersection(search.misses)
 
     def without_program(self, task: Task) -> frozenset[int]:
         """The workers that lack the program of this task."""
@@ -287,7 +302,11 @@ class Returns:
         return frozenset(node_id for node_id, error in search.misses.items() if error.type == PROGRAM_NOT_FOUND)
 
     def _search_of(self, task: Task) -> _Search | None:
-        return self._searches.get(self._breakers.obstacle_key(task)) if self._searches else None
+        return self._searches.get(self._backoff.key_of(task)) if self._searches else None
+
+
+def _instance_of(task: Task) -> tuple[int, GroupKey]:
+    return task.record.attempts[-1].worker, group_of(task.id, task.spec)
 
 
 def _has_run_for_a_while(task: Task, now_utc: float) -> bool:

@@ -16,8 +16,8 @@ from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import IDLE_S_MAX
-from taskd.scheduler.leader.breaker_state import PAUSE_S_MAX
 from taskd.scheduler.leader.leader import Leader
+from taskd.scheduler.leader.start_backoff import PAUSE_S_MAX
 from taskd.scheduler.leader.worker_registry import KnownWorker
 from taskd.util.formats.natural_order import natural_key
 

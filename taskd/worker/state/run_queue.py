@@ -13,9 +13,9 @@ from math import ceil
 from msgspec import Struct
 from msgspec.structs import replace
 
+from taskd.core.tasks.groups import GroupKey, group_of
 from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, parts_by_type, slots_for
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, TaskSpec
-from taskd.core.tasks.work import WorkKey, work_of
 from taskd.protocol.messages import AttemptKey, Offer
 
 SHORT_CALL_S = 0.005  # Shorter handler calls share a slot, because waking a process costs more than many such calls.
@@ -90,9 +90,9 @@ class RunQueue:
         """The waiting attempts of these owners that have `fetch`."""
         return [key for key, spec in self._specs.items() if spec.owner in owners and spec.returns_files]
 
-    def of_works(self, works: Container[WorkKey]) -> list[AttemptKey]:
-        """The waiting attempts that belong to these works."""
-        return [key for key, spec in self._specs.items() if work_of(key.task_id, spec) in works]
+    def of_groups(self, groups: Container[GroupKey]) -> list[AttemptKey]:
+        """The waiting attempts that belong to these task groups."""
+        return [key for key, spec in self._specs.items() if group_of(key.task_id, spec) in groups]
 
     def discard(self, key: AttemptKey) -> None:
         """Forget an attempt, if it waits."""

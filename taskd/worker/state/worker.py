@@ -44,7 +44,7 @@ from taskd.core.tasks.spec import WORKER_RESTARTED, ErrorInfo, Outcome, Report, 
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import IDLE_S_MAX, NOTHING_OFFERED
 from taskd.worker.state.begun_attempt import BegunAttempt
-from taskd.worker.state.failing_works import FailingWorks
+from taskd.worker.state.failing_groups import FailingGroups
 from taskd.worker.state.idle_time import IDLE_CHECK_S, count_idle_time
 from taskd.worker.state.outcomes import OutcomeBatch, finished_messages
 from taskd.worker.state.run_queue import RunQueue
@@ -85,7 +85,7 @@ class Worker:
         # The outcomes that were unacknowledged when the last inventory was sent.
         self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
         self._run_queue = RunQueue(self.offer)
-        self._failing_works = FailingWorks()
+        self._failing_groups = FailingGroups()
         self._running: dict[msg.AttemptKey, BegunAttempt] = {}
         self._deliveries: dict[msg.AttemptKey, BegunAttempt] = {}  # those of `_running` that have left their slots
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
@@ -418,7 +418,7 @@ class Worker:
             self._attempt_deadlines.clear(("grace", key))
         self._unreported_starts.pop(key, None)
         reported = running.reported_end(ended)
-        self._failing_works.on_ended(reported, running.spec, self.offer.slots)
+        self._failing_groups.on_ended(reported, running.spec)
         self._record_outcome(reported)
 
     def _record_outcome(self, ended: msg.AttemptEnded) -> None:
@@ -670,9 +670,9 @@ class Worker:
         return effects
 
     def _give_back_failing(self, now: float) -> None:
-        """Give back the waiting attempts of each sweep or handler that keeps failing here (see failing_works.py)."""
-        if works := self._failing_works.stopped(self._unacknowledged, self.term):
-            for key in self._run_queue.of_works(works):
+        """Give back the waiting attempts of each sweep or handler that keeps failing here (see failing_groups.py)."""
+        if groups := self._failing_groups.held(self._unacknowledged, self.term):
+            for key in self._run_queue.of_groups(groups):
                 self._give_back(key, now)
 
     def _give_back_beyond_bound(self, now: float) -> None:

@@ -1,0 +1,20 @@
+"""Task groups: sets of similar tasks whose failures are counted together (scheduler/leader/breakers.py)."""
+
+from __future__ import annotations
+
+from taskd.core.tasks.spec import NOTIFY, TaskSpec
+
+# The ID of a sweep or of a single command; or the owner, type and Executor function of calls.
+GroupKey = bytes | tuple[str, str, str]
+
+FAILURE_THRESHOLD = 3  # consecutive failures
+
+
+def group_of(task_id: bytes, spec: TaskSpec) -> GroupKey:
+    """Return the key of a task's group. It equals `task_id` if no other task can belong to the group."""
+    if spec.entry is not None:
+        return spec.entry.array
+    if spec.type in ("command", NOTIFY):
+        return task_id
+    function = spec.name if spec.type == "python" else ""
+    return spec.owner, spec.type, function

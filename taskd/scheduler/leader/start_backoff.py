@@ -1,0 +1,123 @@
+"""Pauses a task group on a worker that could not start one of its tasks, or whose service was unavailable.
+
+One such attempt is enough, and all workers can be paused at once, because a requeued attempt uses no retry. A paused
+worker receives single probes, with exponential backoff. returns.py decides which outcomes count. The state is in the
+leader's memory. Times are monotonic, and workers are identified by node ID.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from taskd.core.tasks.groups import GroupKey, group_of
+from taskd.core.tasks.task import Task
+from taskd.scheduler.leader.breakers import NOBODY
+from taskd.scheduler.leader.task_cache import TaskCache
+from taskd.scheduler.leader.worker_registry import KnownWorker
+
+FIRST_PAUSE_S = 2.0
+PAUSE_S_MAX = 30.0  # Probes are cheap, so a repaired worker is back well within a minute.
+KEPT_S = 300.0  # after the last use
+
+
+class _Pause(Struct):
+    probe_at: float
+    pause_s: float = FIRST_PAUSE_S
+    is_half_open: bool = False
+    probes: set[bytes] = set()  # task IDs
+
+
+class StartBackoff:
+    """The pauses of one term."""
+
+    def __init__(self, task_cache: TaskCache) -> None:
+        self._task_cache = task_cache
+        self._used_at: dict[GroupKey, float] = {}  # includes isolated tasks that are not paused anywhere
+        self.pauses: dict[GroupKey, dict[int, _Pause]] = {}  # no value is empty
+        self.has_changed = False  # A pause has ended. Placement resets this.
+        self._now = 0.0  # the time of the last tick
+
+    def key_of(self, task: Task) -> GroupKey:
+        """Return what to pause if this task cannot start: its group, or only the task if it is isolated or unique."""
+        if task.id in self._used_at or self.has_own_needs(task):
+            return task.id
+        return group_of(task.id, task.spec)
+
+    def has_own_needs(self, task: Task) -> bool:
+        """Return whether a task may need other things from a worker than the rest of its group."""
+        spec = task.spec
+        if spec.entry is None:
+            return bool(spec.cwd or spec.secrets or spec.files)
+        array = self._task_cache.tasks.get(spec.entry.array)
+        if array is None:
+            return True
+        return (spec.argv[:1], spec.cwd, spec.secrets) != (array.spec.argv[:1], array.spec.cwd, array.spec.secrets)
+
+    def isolate(self, task: Task, now: float) -> None:
+        """Give a task pauses of its own from now on, so that it cannot hold up its group."""
+        self._used_at[task.id] = now
+
+    def paused(self, task: Task) -> frozenset[int]:
+        """Return the workers that must not receive this task now."""
+        pauses = self.pauses.get(self.key_of(task)) if self.pauses else None
+        if pauses is None:
+            return NOBODY
+        return frozenset(node_id for node_id, pause in pauses.items() if not pause.is_half_open)
+
+    def on_placed(self, task: Task, worker: KnownWorker) -> None:
+        """Record a placement. On a half-open worker it is a probe, and doubles the pause."""
+        pause = self._pause_of(task, worker.node_id)
+        if pause is not None and pause.is_half_open:
+            pause.probes.add(task.id)
+            pause.is_half_open = False
+            pause.pause_s = min(2 * pause.pause_s, PAUSE_S_MAX)
+            pause.probe_at = self._now + pause.pause_s
+
+    def on_not_started(self, task: Task, now: float) -> None:
+        """Pause the worker of the task's last attempt."""
+        key = self.key_of(task)
+        self._used_at[key] = now
+        pause = self.pauses.setdefault(key, {}).setdefault(task.record.attempts[-1].worker, _Pause(now))
+        pause.probe_at = max(pause.probe_at, now + FIRST_PAUSE_S)
+        pause.is_half_open = False
+        pause.probes.clear()
+
+    def on_started(self, task: Task) -> bool:
+        """Record that the task's last attempt could start. Returns whether it was a probe, which ends the pause."""
+        node_id = task.record.attempts[-1].worker
+        pause = self._pause_of(task, node_id)
+        if pause is None or task.id not in pause.probes:
+            return False
+        key = self.key_of(task)
+        del self.pauses[key][node_id]
+        if not self.pauses[key]:
+            del self.pauses[key]
+        self.has_changed = True
+        return True
+
+    def on_recalled(self, task: Task) -> None:
+        """Record that the task's last attempt was requeued without a result. If it was a probe, another is due."""
+        pause = self._pause_of(task, task.record.attempts[-1].worker)
+        if pause is not None and task.id in pause.probes:
+            pause.probes.remove(task.id)
+            pause.pause_s /= 2
+            pause.is_half_open = True
+            self.has_changed = True
+
+    def clear(self, task: Task) -> None:
+        """End the pauses for this task on all workers, because the task itself is at fault."""
+        self.has_changed |= self.pauses.pop(self.key_of(task), None) is not None
+
+    def tick(self, now: float) -> None:
+        """Garbage-collect unused pauses, and allow the probes that are due."""
+        self._now = now
+        for key, used_at in list(self._used_at.items()):
+            if now >= used_at + KEPT_S and key not in self._task_cache.tasks:
+                del self._used_at[key]
+                self.pauses.pop(key, None)
+        for pauses in self.pauses.values():
+            for pause in pauses.values():
+                pause.is_half_open |= pause.probe_at <= now
+
+    def _pause_of(self, task: Task, node_id: int) -> _Pause | None:
+        return self.pauses.get(self.key_of(task), {}).get(node_id) if self.pauses else None

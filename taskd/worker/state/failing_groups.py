@@ -1,0 +1,50 @@
+"""Holds back a task group that keeps failing on this worker, until the leader has acknowledged the failures.
+
+The leader's circuit breaker decides what follows, but it reacts some milliseconds late. A broken service could fail
+hundreds of prefetched calls in that time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container
+
+from taskd.core.tasks.groups import FAILURE_THRESHOLD, GroupKey, group_of
+from taskd.core.tasks.retry import is_failure
+from taskd.core.tasks.spec import Outcome, TaskSpec
+from taskd.protocol.messages import AttemptEnded, AttemptKey, Term
+
+GROUPS_MAX = 1000  # Beyond this, the least recently failed group is forgotten.
+_OK = Outcome.OK  # Enum lookups are slow.
+
+
+class FailingGroups:
+    """The consecutive failures of each task group on one worker."""
+
+    def __init__(self) -> None:
+        self._failures: dict[GroupKey, int] = {}
+        self._held_by: dict[GroupKey, AttemptKey] = {}
+
+    def on_ended(self, ended: AttemptEnded, spec: TaskSpec) -> None:
+        """Count an outcome. A 503 holds the group back, and so does the failure that reaches the threshold."""
+        group = group_of(ended.key.task_id, spec)
+        if ended.outcome == _OK:
+            self._failures.pop(group, None)
+        elif ended.outcome == Outcome.UNAVAILABLE:
+            self._held_by[group] = ended.key
+        elif is_failure(Outcome(ended.outcome)) and group != ended.key.task_id:
+            self._failures[group] = self._failures.pop(group, 0) + 1
+            if self._failures[group] == FAILURE_THRESHOLD:
+                self._held_by[group] = ended.key
+            if len(self._failures) > GROUPS_MAX:
+                del self._failures[next(iter(self._failures))]
+
+    def held(self, unacknowledged: Container[AttemptKey], term: Term | None) -> Collection[GroupKey]:
+        """Return the groups that must not start now.
+
+        Failures from other terms do not count, because the leader of `term` may never learn of their tasks.
+        """
+        if self._held_by:
+            self._held_by = {
+                group: key for group, key in self._held_by.items() if key in unacknowledged and key.term == term
+            }
+        return self._held_by
