@@ -89,7 +89,7 @@ class PhpInstance:
         return (self._directory / "calls").stat().st_size
 
     def set_fault(self, fault: str) -> None:
-        """`fault` is a status, `slow`, `flaps`, or empty for none. `closed` is final, and lets running calls end."""
+        """`fault` is a status, `slow`, `flaps`, `half`, or empty. `closed` is final, and lets running calls end."""
         if fault == "closed":
             self._nginx.send_signal(signal.SIGQUIT)
         else:

@@ -31,10 +31,16 @@ CALL_MS = 20
 WARM_CALLS = 120  # Afterwards the leader knows that the calls are short, and sends work ahead.
 SHARE_BEFORE_FAULT = 0.1
 OUTAGE_S = 60.0
+BAD_INPUTS = 40
+CALLS_AFTER_BAD_INPUTS = 100
+SEQUENTIAL_CALLS = 60
 TURNS = 5
 TIMEOUT_S = 900.0
 
-Caller = Callable[[int, int], int]  # Makes this many calls of this many milliseconds, and returns how many have failed.
+GOOD = {"wait_ms": CALL_MS}
+
+Params = dict[str, int]  # `wait_ms`, or the `status` that a bad input gets
+Caller = Callable[[Sequence[Params]], int]  # Makes these calls, and returns how many have failed, without bad inputs.
 Balancer = Callable[[Path, Sequence[PhpInstance], int], AbstractContextManager[Caller]]
 
 
@@ -61,6 +67,30 @@ def slow(directory: Path, scale: float) -> Iterator[Figure]:
 def flaps(directory: Path, scale: float) -> Iterator[Figure]:
     """One instance answers 500 for a quarter of a second, works for as long, and so on."""
     return _one_breaks(directory, scale, "flaps", "one flaps")
+
+
+def half_broken(directory: Path, scale: float) -> Iterator[Figure]:
+    return _one_breaks(directory, scale, "half", "one fails half of its calls")
+
+
+def sequential(directory: Path, scale: float) -> Iterator[Figure]:
+    """Each call starts when the one before it has finished."""
+    for fault, name, retries in (
+        ("slow", "one is ten times slower, no retry", 0),
+        ("half", "one fails half of its calls, no retry", 0),
+        ("half", "one fails half of its calls, one retry", 1),
+    ):
+        measure = partial(_measure_sequential, directory, round(SEQUENTIAL_CALLS * scale), fault, retries)
+        yield from _compare(f"sequential, {name}", measure)
+
+
+def bad_inputs(directory: Path, scale: float) -> Iterator[Figure]:
+    """Bad inputs precede good calls, while one worker is full of other work. The first row is the control."""
+    for status in (0, 422, 500, 502):
+        bad = [{"status": status}] * BAD_INPUTS if status else []
+        calls = bad + [GOOD] * round(CALLS_AFTER_BAD_INPUTS * scale)
+        name = f"{BAD_INPUTS} bad inputs ({status})" if status else "no bad inputs"
+        yield from _compare(f"one is busy, {name}", partial(_measure_with_full_worker, directory, calls))
 
 
 def outage(directory: Path, scale: float) -> Iterator[Figure]:
@@ -112,7 +142,7 @@ def _measure(
             _call_healthy(call, WARM_CALLS, CALL_MS)
         calls_at_fault = sum(instance.calls() for instance in instances) + count * SHARE_BEFORE_FAULT
         begun_s = time.perf_counter()
-        failed = thread.submit(call, count, CALL_MS)
+        failed = thread.submit(call, [GOOD] * count)
         eventually(lambda: sum(instance.calls() for instance in instances) >= calls_at_fault)
         if is_everywhere:
             for instance in instances:
@@ -125,8 +155,28 @@ def _measure(
         return failed.result(), time.perf_counter() - begun_s
 
 
+def _measure_sequential(directory: Path, count: int, fault: str, retries: int, balancer: Balancer) -> tuple[int, float]:
+    with _instances(directory) as (home, instances), balancer(home, instances, retries) as call:
+        _call_healthy(call, WARM_CALLS, CALL_MS)
+        instances[0].set_fault(fault)
+        begun_s = time.perf_counter()
+        return sum(call([GOOD]) for _ in range(count)), time.perf_counter() - begun_s
+
+
+def _measure_with_full_worker(directory: Path, calls: Sequence[Params], balancer: Balancer) -> tuple[int, float]:
+    with _instances(directory) as (home, instances):
+        used = instances[1:]  # A proxy knows of no other work, so it gets one instance less.
+        if balancer is _behind_taskd:
+            balancer = partial(_behind_taskd, other_tasks=1)
+            used = instances
+        with balancer(home, used, 0) as call:
+            _call_healthy(call, WARM_CALLS, CALL_MS)
+            begun_s = time.perf_counter()
+            return call(calls), time.perf_counter() - begun_s
+
+
 def _call_healthy(call: Caller, count: int, wait_ms: int) -> None:
-    failed = call(count, wait_ms)
+    failed = call([{"wait_ms": wait_ms}] * count)
     assert failed == 0, f"{failed} calls of healthy instances have failed"
 
 
@@ -139,7 +189,8 @@ def _instances(directory: Path) -> Iterator[tuple[Path, list[PhpInstance]]]:
 
 
 @contextmanager
-def _behind_taskd(home: Path, instances: Sequence[PhpInstance], retries: int) -> Iterator[Caller]:
+def _behind_taskd(home: Path, instances: Sequence[PhpInstance], retries: int, other_tasks: int = 0) -> Iterator[Caller]:
+    """`other_tasks` is the number of long commands, each of which occupies a whole worker."""
     address = f"127.0.0.1:{free_port()}"
     with closing(Cluster(home)) as cluster:
         cluster.env = {**cluster.env, "TASKD_NETWORK_MDNS": "false"}
@@ -150,11 +201,14 @@ def _behind_taskd(home: Path, instances: Sequence[PhpInstance], retries: int) ->
             options = ("--join", address, "--config", str(config), "--node-id", str(number))
             cluster.add(f"worker{number}", "worker", *options).start(wait=False)
         cluster.wait_for_workers(len(instances))
+        for _ in range(other_tasks):
+            head.submit({"argv": ["sleep", f"{TIMEOUT_S:.0f}"], "exclusive": True})
 
-        def call(count: int, wait_ms: int) -> int:
-            task = {"type": "work", "params": {"wait_ms": wait_ms}, "retries": retries}
-            results = head.wait(head.submit(*[task] * count), TIMEOUT_S)
-            return sum(result["state"] != "succeeded" for result in results.values())
+        def call(calls: Sequence[Params]) -> int:
+            ids = head.submit(*({"type": "work", "params": params, "retries": retries} for params in calls))
+            results = head.wait(ids, TIMEOUT_S)
+            good = (task for task, params in zip(ids, calls, strict=True) if "status" not in params)
+            return sum(results[task]["state"] != "succeeded" for task in good)
 
         yield call
 
@@ -165,16 +219,16 @@ def _behind_haproxy(home: Path, instances: Sequence[PhpInstance], retries: int) 
         yield partial(_call_urls, [url] * len(instances) * SLOTS)
 
 
-def _call_urls(urls: Sequence[str], count: int, wait_ms: int) -> int:
+def _call_urls(urls: Sequence[str], calls: Sequence[Params]) -> int:
     """One caller for each item of `urls`. Each call has a connection of its own, as the call of a worker has."""
-    remaining = iter(range(count))
+    remaining = iter(calls)
 
     async def caller(session: aiohttp.ClientSession, url: str) -> int:
         failed = 0
-        for _ in remaining:
-            async with session.post(url, json={"wait_ms": wait_ms}) as answer:
+        for params in remaining:
+            async with session.post(url, json=params) as answer:
                 await answer.read()
-                if not answer.ok:
+                if not answer.ok and "status" not in params:
                     failed += 1
         return failed
 
@@ -188,4 +242,5 @@ def _call_urls(urls: Sequence[str], count: int, wait_ms: int) -> int:
 if __name__ == "__main__":
     Daemon.is_forked = True  # Each row starts four daemons.
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # PHP-FPM leaves our process group, so we must stop it.
-    figures.main("services", __doc__, [answers_500, answers_404, answers_503, closed, slow, flaps, outage, healthy])
+    one_breaks = [answers_500, answers_404, answers_503, closed, slow, flaps, half_broken]
+    figures.main("services", __doc__, [*one_breaks, sequential, bad_inputs, outage, healthy])
