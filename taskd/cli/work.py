@@ -156,7 +156,12 @@ _OPTIONS = {
         _option("--deadline", type=DURATION, metavar="TIME", help="Give up if the task has not started in time."),
     ),
     "When it fails": (
-        _option("--timeout", type=DURATION, metavar="TIME", help="Stop the task after this long, for example 90m."),
+        _option(
+            "--timeout",
+            type=DURATION,
+            metavar="TIME",
+            help="Stop the task after this long, for example 90m. HTTP calls default to 10m; 0 means no limit.",
+        ),
         _option(
             "--grace",
             type=DURATION,

@@ -53,7 +53,8 @@ class Options(TypedDict, total=False):
         at: The earliest start: a datetime, text such as "2026-03-01T09:00" or "tomorrow 09:00", or UTC seconds since
             1970. A datetime or text without a time zone is local time.
         deadline: The duration after the submission within which the task must start. Otherwise it expires.
-        timeout: The longest duration of one attempt; 0 means no limit. The default is that of the handler, or no limit.
+        timeout: The longest duration of one attempt; 0 means no limit. The default is that of the handler, ten
+            minutes for an HTTP call, and otherwise no limit.
         grace: The duration between SIGTERM and SIGKILL when the task is stopped. The default is 5 seconds, and a minute
             with `resume`.
         retries: How often a failed task is tried again. The default is that of the handler, or 0.

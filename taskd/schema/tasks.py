@@ -161,7 +161,8 @@ class Submission(RequestBody, frozen=True):
     delay: Duration = 0.0
     at: Instant = 0.0
     deadline: Duration = 0.0  # the task must start within this time after its submission
-    timeout: Duration | msgspec.UnsetType = msgspec.UNSET  # 0: no timeout; missing: the handler's timeout, if any
+    # 0: no timeout. Missing: the handler's timeout, ten minutes for an HTTP call, and otherwise none.
+    timeout: Duration | msgspec.UnsetType = msgspec.UNSET
     grace: Duration | None = None  # by default 5 s, and a minute with `resume`
     # If this field is missing, the handler's `retries` applies, or 0.
     retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET

@@ -32,7 +32,7 @@ class Service:
         self.may_answer = threading.Event()
         self.may_answer.set()
         self.most_at_once = 0
-        self._running = 0
+        self.running = 0
         self._lock = threading.Lock()
         self._server: ThreadingHTTPServer | None = None
 
@@ -59,12 +59,12 @@ class Service:
     def _answer(self, request: BaseHTTPRequestHandler) -> None:
         with self._lock:
             self.calls += 1
-            self._running += 1
-            self.most_at_once = max(self.most_at_once, self._running)
+            self.running += 1
+            self.most_at_once = max(self.most_at_once, self.running)
         body = request.rfile.read(int(request.headers["Content-Length"]))
         self.may_answer.wait()
         with self._lock:
-            self._running -= 1
+            self.running -= 1
         if self.status:
             request.send_response(self.status)
             request.end_headers()
@@ -203,6 +203,18 @@ def test_a_call_without_an_answer_says_that_the_service_may_still_be_working(mad
     assert (result["state"], result["signal"]) == ("timed_out", None)
     assert "the service may still be working" in text_of(result)
     assert "the service may still be working" in str(decode_result(json.dumps(result).encode()).exception())
+
+
+def test_a_service_whose_calls_time_out_is_a_problem_until_it_responds(made: Cluster, service: Service) -> None:
+    service.may_answer.clear()
+    service.status = 0
+    assert run(made, timeout=0.1, grace=0.5)["state"] == "timed_out"
+    eventually(lambda: problems_of(made.head) == [("service", "calls to the service 'resize' time out")])
+    service.may_answer.set()
+    eventually(lambda: not service.running)
+    service.status = 200
+    assert run(made)["state"] == "succeeded"
+    eventually(lambda: not problems_of(made.head))
 
 
 def test_an_error_of_the_application_is_only_the_task_s_own(made: Cluster, service: Service) -> None:

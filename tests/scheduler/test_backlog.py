@@ -73,7 +73,7 @@ def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, allows_failur
 # What of a spec has no part in when and where a task begins, or has a column of its own.
 ELSEWHERE = {
     "type", "name", "queue", "priority", "owner", "submitted_s", "argv", "shell", "http", "params",
-    "timeout_s", "grace_s", "retries", "backoff", "labels", "retry_of", "secrets",
+    "timeout_s", "disables_timeout", "grace_s", "retries", "backoff", "labels", "retry_of", "secrets",
     "not_before_utc", "after",  # The state says it.
     "runs_alone",  # The record says it.
     "array", "entry",  # The id says it.

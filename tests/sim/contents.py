@@ -61,6 +61,7 @@ FIELDS: dict[str, Any] = {
     "terminal": True,
     "port": True,
     "is_from_schedule": True,
+    "disables_timeout": True,
     "exec_of": ExecTarget(bytes(16), "1.1.1.1.1.00"),
 }
 

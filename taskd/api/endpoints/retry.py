@@ -488,6 +488,7 @@ def _retry_template(part: SweepPart, sweep: Sweep) -> TaskSpec:
         files=own.files,
         resources=own.resources,
         timeout_s=own.timeout_s,
+        disables_timeout=own.disables_timeout,
         constraints=own.constraints,
         origin=own.origin,
     )

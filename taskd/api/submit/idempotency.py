@@ -22,6 +22,7 @@ _NOT_COMPARED = {
     "deadline_utc",
     "retries",  # These can be defaults of handlers, and the workers may have changed since.
     "timeout_s",
+    "disables_timeout",
     "grace_s",
     "backoff",
     "after",  # `last` may refer to another task the second time.

@@ -100,7 +100,8 @@ def with_retry_options(spec: TaskSpec, retry: RetryRequest) -> TaskSpec:
         others = {name: amount for name, amount in spec.resources.items() if name != "memory"}
         spec = replace(spec, resources=others | _resources(Submission(memory=retry.memory)))
     if retry.timeout is not _UNSET:
-        spec = replace(spec, timeout_s=_timeout_s(retry.timeout, _NO_DEFAULTS))
+        timeout_s = _timeout_s(retry.timeout, _NO_DEFAULTS)
+        spec = replace(spec, timeout_s=timeout_s, disables_timeout=not timeout_s)
     if retry.constraints:
         spec = _with_constraints(spec, _constraints(retry.constraints))
     return spec
@@ -295,6 +296,7 @@ def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, de
         not_before_utc=not_before_utc,
         deadline_utc=_deadline_utc(task, now_utc, not_before_utc) if task.deadline else NO_TIME,
         timeout_s=_timeout_s(task.timeout, defaults) if has_timeout else NO_TIME,
+        disables_timeout=task.timeout is not _UNSET and not _timeout_s(task.timeout, defaults),
         grace_s=_GRACE_S if has_default_grace else _grace_s(task),
         retries=defaults.retries if task.retries is _UNSET else task.retries,
         backoff=default_backoff if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),

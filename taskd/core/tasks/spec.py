@@ -40,6 +40,7 @@ SET_BY_WORKER = re.compile(
     r"TASKD_(TASK_ID|ATTEMPT|FENCE|TASK_DIR|ERROR_FILE|RESULT_FILE|PROGRESS_FILE|WORKER)$|" + "|".join(WORKER_VARIABLES)
 )
 RESUME_GRACE_S = 60.0  # The default of `grace_s` for a task with `resume`.
+SERVICE_TIMEOUT_S = 600.0  # By default. Otherwise a frozen service would hold its calls and their slots forever.
 TERM_DELAY_PART = 0.25  # With `resume`, TERM waits for the end of a save for at most this part of `grace_s`.
 ORIGIN_START = "this attempt"  # The first words of `AttemptOrigin.text`.
 NOTIFY = "notify"  # The type, and the queue, of the tasks that send messages.
@@ -386,7 +387,8 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     not_before_utc: float = msgspec.field(default=0.0, name="not_before_s")
     # the task must have started by this time; 0: no deadline
     deadline_utc: float = msgspec.field(default=0.0, name="deadline_s")
-    timeout_s: float = 0.0  # the time limit of one attempt; 0: no limit
+    timeout_s: float = 0.0  # the time limit of one attempt; 0: none, but see `service_timeout_s`
+    disables_timeout: bool = False  # The submitter has set the timeout to 0.
     grace_s: float = 5.0  # the time between TERM and KILL
     # Retries.
     retries: int = 0
@@ -432,6 +434,11 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
         The grace period begins afterwards.
         """
         return self.grace_s * TERM_DELAY_PART if self.resumes else 0.0
+
+    @property
+    def service_timeout_s(self) -> float:
+        """The time limit of one attempt if it is an HTTP call; 0: none."""
+        return self.timeout_s or (0.0 if self.disables_timeout else SERVICE_TIMEOUT_S)
 
     @property
     def returns_files(self) -> bool:

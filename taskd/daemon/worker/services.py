@@ -41,6 +41,7 @@ class _Service:
         self.accepts_connections = False
         self.connect_error = ""  # of the last check
         self.call_error = ""  # of the last call that has shown whether the service works
+        self.has_timed_out = False  # whether `call_error` is a timeout
         self.running_calls = 0
         self.failed_at = 0.0
         self.check: asyncio.Future[str] | None = None  # the check that runs now
@@ -51,7 +52,8 @@ class _Service:
         """Whether the last check has failed, or a recent call."""
         if self.connect_error:
             return True
-        return bool(self.call_error) and monotonic() < self.failed_at + FAILED_CALL_S
+        is_recent = monotonic() < self.failed_at + FAILED_CALL_S
+        return bool(self.call_error) and (is_recent or self.running_calls > 0)
 
     @property
     def needs_check(self) -> bool:
@@ -72,11 +74,16 @@ class _Service:
         if started_at < self.failed_at:
             return  # This call says nothing about the time after the last failure.
         if result.is_unavailable and result.error is not None:
-            self.call_error = result.error.message
-            self.failed_at = monotonic()
-            self.check_due_at = 0.0
+            self.on_failed(result.error.message, has_timed_out=False)
         elif result.has_answered:
             self.call_error = ""
+
+    def on_failed(self, error: str, *, has_timed_out: bool) -> None:
+        """Record that a call has found the service unavailable, or has timed out."""
+        self.call_error = error
+        self.has_timed_out = has_timed_out
+        self.failed_at = monotonic()
+        self.check_due_at = 0.0
 
 
 class Services:
@@ -181,6 +188,12 @@ class Services:
         service.running_calls += 1
         try:
             result = await self._calls.call(key, spec)
+        except asyncio.CancelledError:
+            if 0 < spec.service_timeout_s <= monotonic() - started_at:
+                error = f"{public_url(service.url)}: no response within {spec.service_timeout_s:g} s"
+                service.on_failed(error, has_timed_out=True)
+                self._update()
+            raise
         finally:
             service.running_calls -= 1
         service.on_called(result, started_at)
@@ -212,6 +225,9 @@ def _problem(type: str, service: _Service) -> Problem:
     if service.connect_error:
         text = f"the service {type!r} accepts no connections"
         advice = "start it. Or correct its URL in [worker.services], then run on that machine: taskd reload"
+    elif service.has_timed_out:
+        text = f"calls to the service {type!r} time out"
+        advice = "restart it if it hangs, or give the calls a longer --timeout. The next response clears this problem"
     else:
         text = f"the service {type!r} was unavailable at its last call"
         advice = "read its log, and repair it. Then the next call clears this problem, or on that machine: taskd reload"

@@ -13,14 +13,17 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (
     LATE_SUCCESS,
+    SERVICE_TIMEOUT_S,
     ErrorInfo,
     Outcome,
     Report,
     TaskSpec,
     decode_report,
     encode,
+    error_info,
     is_lost_with_shared_process,
 )
+from taskd.errors import NO_ANSWER_TYPE
 from taskd.protocol.messages import AttemptEnded, AttemptProgress, CopyStatus, Phase
 from taskd.util.formats.limits import BUILT_IN_TYPES
 from taskd.worker.state.run_queue import Allocation
@@ -32,6 +35,7 @@ class BegunAttempt(Struct, eq=False):
     spec: TaskSpec
     allocation: Allocation
     begun_at: float  # when the attempt was passed to the runner
+    is_service_call: bool = False
     started_utc: float = 0.0
     terminated_at: float = math.inf  # monotonic; when TERM was first sent
     progress: AttemptProgress | None = None
@@ -50,6 +54,11 @@ class BegunAttempt(Struct, eq=False):
         if self.progress is not None:
             return self.progress.phase
         return "" if self.started_utc else "starting"
+
+    @property
+    def timeout_s(self) -> float:
+        """The time limit of this attempt; 0: none."""
+        return self.spec.service_timeout_s if self.is_service_call else self.spec.timeout_s
 
     @property
     def may_be_queued(self) -> bool:
@@ -115,6 +124,8 @@ class BegunAttempt(Struct, eq=False):
                     runner_report, error=None, warnings=(*runner_report.warnings, runner_report.error.message)
                 )
                 return replace(ended, outcome=Outcome.OK, report=encode(success))
+            if self.ends_as is Outcome.TIMEOUT and not self.spec.timeout_s:
+                ended = replace(ended, report=encode(_with_timeout_advice(runner_report)))
             return replace(ended, outcome=self.ends_as)
         if self.stalled_in is None or ended.outcome == Outcome.LOST:
             return ended
@@ -129,3 +140,10 @@ class BegunAttempt(Struct, eq=False):
         text = f"no progress for {stalled_in.idle_s} s while the worker {stalled_in.text}"
         report = encode(Report(error=ErrorInfo("NoProgress", text)))
         return replace(ended, outcome=Outcome.RETURNED, started_utc=0.0, report=report)
+
+
+def _with_timeout_advice(report: Report) -> Report:
+    error = report.error or ErrorInfo(NO_ANSWER_TYPE)
+    advice = f"service calls time out after {SERVICE_TIMEOUT_S / 60:.0f} minutes by default: set --timeout (0 for none)"
+    message = "; ".join(filter(None, (advice, error.message)))
+    return replace(report, error=error_info(error.type, message, error.traceback))

@@ -17,6 +17,7 @@ from taskd.core.tasks.groups import GroupKey, group_of
 from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, parts_by_type, slots_for
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, TaskSpec
 from taskd.protocol.messages import AttemptKey, Offer
+from taskd.util.formats.limits import BUILT_IN_TYPES
 
 SHORT_CALL_S = 0.005  # Shorter handler calls share a slot, because waking a process costs more than many such calls.
 SHARED_WORK_S = 0.01  # Each process gets about this much work in short calls at a time.
@@ -58,6 +59,7 @@ class RunQueue:
         self.offer = offer
         # Without services: their short calls would not wait for each other in a process, but all run at once.
         self._handler_types = frozenset(handler.type for handler in offer.handlers).difference(offer.types)
+        self.service_types = frozenset(offer.types).difference(BUILT_IN_TYPES) | {"http"}
         self._parts_by_type = parts_by_type(offer)
 
     # -- Waiting -------------------------------------------------------------------------------------------------------

@@ -115,7 +115,7 @@ class Worker:
         for held in event.held:
             if held.key not in self._unacknowledged:
                 self._running[held.key] = BegunAttempt(
-                    held.spec, self._run_queue.resume(held.spec), now, held.started_utc
+                    held.spec, self._run_queue.resume(held.spec), now, started_utc=held.started_utc
                 )
                 self._timers.set("idle", now + IDLE_CHECK_S)
         report = encode(Report(error=ErrorInfo(WORKER_RESTARTED, "the worker ended while the task ran")))
@@ -367,17 +367,17 @@ class Worker:
                 if self._is_registered:
                     self._send_started([started.key])
             # The shim of a command enforces its time limit, even while the worker is down.
-            if not running.spec.timeout_s or running.spec.type == "command" or not running.started_utc:
+            if not running.timeout_s or running.spec.type == "command" or not running.started_utc:
                 continue
             if running.is_in_setup:
                 self._attempt_deadlines.clear(("timeout", started.key))
             elif was_in_setup:
-                self._attempt_deadlines.set(("timeout", started.key), now + running.spec.timeout_s)
+                self._attempt_deadlines.set(("timeout", started.key), now + running.timeout_s)
             elif has_just_started:
                 # Runners report a start with a short delay. The delay counts as run time, but a step of the clock does
                 # not.
                 ran_s = min(max(0.0, self.utc(now) - started.started_utc), now - running.begun_at)
-                self._attempt_deadlines.set(("timeout", started.key), now + running.spec.timeout_s - ran_s)
+                self._attempt_deadlines.set(("timeout", started.key), now + running.timeout_s - ran_s)
         for ended in map(bounded_end, event.ended):
             self._on_ended(ended)
         if event.ended and self.is_stopping and not self._keeps_tasks:  # A delivery can outlast the grace period.
@@ -652,7 +652,7 @@ class Worker:
         fitting = self._run_queue.take_fitting(len(self._running) - len(self._deliveries))
         if fitting:
             for key, spec, allocation in fitting:
-                self._running[key] = BegunAttempt(spec, allocation, now)
+                self._running[key] = BegunAttempt(spec, allocation, now, spec.type in self._run_queue.service_types)
             self._effects.append(Start([Begin(key, spec) for key, spec, _ in fitting]))
             if self._timers.get("idle") is None:
                 self._timers.set("idle", now + IDLE_CHECK_S)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.spec import Outcome, Report, TaskSpec, decode_report, encode, to_thousandths
+from taskd.core.tasks.spec import SERVICE_TIMEOUT_S, Outcome, Report, TaskSpec, decode_report, encode, to_thousandths
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED
 from taskd.worker.state.outcomes import FINISHED_BYTES_MAX, REPORT_S
@@ -372,6 +372,40 @@ def test_a_time_limit_counts_from_the_start_and_not_from_its_report(bench: Bench
     assert of(fx.Kill, bench.settle()) == [fx.Kill(key)]
     assert finished(bench.progress(ended={key: Outcome.SIGNAL}, now=NOW + 11.0)) == {key: Outcome.TIMEOUT}
     assert bench.worker._attempt_deadlines.next() is None
+
+
+@pytest.mark.parametrize(
+    ("type", "options", "times_out"),
+    [
+        ("resize", {}, True),
+        ("http", {}, True),
+        ("resize", {"timeout_s": 3600.0}, False),
+        ("resize", {"disables_timeout": True}, False),
+        ("handler", {}, False),
+        ("python", {}, False),
+    ],
+)
+def test_only_service_calls_have_a_default_timeout(type: str, options: dict[str, object], times_out: bool) -> None:
+    handlers = (msg.HandlerInfo("resize", b"{}"), msg.HandlerInfo("handler", b"{}"))
+    bench = Bench(replace(offer(), types=("http", "python", "resize"), handlers=handlers))
+    (key,) = bench.keys()
+    bench.run(key, type=type, **options)
+    bench.progress(started=[key])
+    bench.worker.on_ticked(ev.Ticked(), NOW + SERVICE_TIMEOUT_S + 1)
+    assert bool(of(fx.Terminate, bench.settle())) == times_out
+
+
+def test_the_error_of_a_default_timeout_says_how_to_change_it(bench: Bench) -> None:
+    (key,) = bench.keys()
+    bench.run(key, type="http")
+    bench.progress(started=[key])
+    bench.worker.on_ticked(ev.Ticked(), NOW + SERVICE_TIMEOUT_S + 1)
+    (message,) = of(msg.Finished, bench.progress(ended={key: Outcome.EXCEPTION}, now=NOW + SERVICE_TIMEOUT_S + 2))
+    assert isinstance(message, msg.Finished)
+    (ended,) = message.attempts
+    error = decode_report(ended.report).error
+    assert error is not None
+    assert (ended.outcome, "set --timeout" in error.message) == (Outcome.TIMEOUT, True)
 
 
 def test_a_task_that_had_succeeded_before_the_signal_reached_it_has_succeeded(bench: Bench) -> None:
