@@ -371,6 +371,12 @@ class OfferChanged(Event, frozen=True):
     ends_running: bool = False
 
 
+class GpusRenumbered(Event, frozen=True):
+    """The current names of the GPUs that attempts hold. Names shift when another card appears or vanishes."""
+
+    names: dict[msg.AttemptKey, tuple[str, ...]]
+
+
 class UsageMeasured(Event, frozen=True):
     """The measured resource usage of this worker's machine. The core only forwards it to the leader."""
 

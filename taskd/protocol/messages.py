@@ -23,7 +23,7 @@ from taskd.util.formats.limits import (
 )
 from taskd.util.formats.problem import Problem, one_line
 
-PROTOCOL_VERSION = 21  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 22  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -51,6 +51,7 @@ StreamName = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 SignalNumber = Annotated[int, Meta(ge=1, le=SIGNAL_MAX)]
 SignalTarget = Literal["all", "script", "steps"]  # all processes of an attempt, or a part of a Slurm job
 Role = Literal["scheduler", "worker"]
+DeviceNames = Annotated[dict[PrintableName, tuple[Name, ...]], Meta(max_length=1000)]  # by resource, such as "gpus"
 
 CHUNK_BYTES_MAX = 1 << 20  # Size of one part of a relayed body: small enough that heartbeats fit between two parts.
 SCHEDULER_HINTS_MAX = 32
@@ -306,6 +307,7 @@ class Offer(Part, frozen=True):
     task_user: Name = ""  # the user of handlers, and of commands unless they run as lent users or as their submitters
     withheld_because: Text = ""  # Follows the words "GPUs are", such as "in use outside taskd by python".
     draining_gpus: Unsigned = 0  # GPUs in `capacity` that running tasks have, and that are withheld when they end.
+    devices: DeviceNames = {}  # The devices that new tasks can get. Withheld GPUs are not listed.
 
     @property
     def usable_gpus(self) -> int:
@@ -440,6 +442,13 @@ class AttemptStarted(Part, frozen=True):
     progress: AttemptProgress | None = None
     copies: CopyStatus | None = None  # None: nothing new
     memory_bytes: Unsigned = 0  # its peak in the last minutes; 0 if it has always been small
+
+
+class AttemptDevices(Part, frozen=True):
+    """The devices that a running attempt holds."""
+
+    key: AttemptKey
+    names: DeviceNames
 
 
 class AttemptEnded(Part, frozen=True):
@@ -717,6 +726,7 @@ class Register(Message, frozen=True):
     proof: Proof = b""
     newest: AttemptKey | None = None
     adoptable: Attempts[AttemptKey] = ()
+    devices: Attempts[AttemptDevices] = ()  # as in DevicesHeld
 
 
 class Inventory(Message, frozen=True):
@@ -744,6 +754,12 @@ class Offering(Message, frozen=True):
     """The worker's offer has changed (configuration, handlers)."""
 
     offer: Offer
+
+
+class DevicesHeld(Message, frozen=True):
+    """All attempts that hold devices. Sent when an attempt gets devices, and when GPUs are renumbered."""
+
+    attempts: Attempts[AttemptDevices]
 
 
 class Usage(Message, frozen=True):
@@ -860,7 +876,7 @@ _RULES: tuple[tuple[frozenset[Role], int, tuple[type[Message], ...]], ...] = (
     (_SCHEDULER, _DATA, (Preempt, Signal, Enter, DownloadAhead)),
     (_WORKER, _SELDOM, (Register, Inventory, Usage)),
     (_WORKER, _NOW_AND_THEN, (Offering,)),
-    (_WORKER, _DATA, (Started, Finished)),
+    (_WORKER, _DATA, (Started, Finished, DevicesHeld)),
 )
 
 MAY_SEND = {kind: roles for roles, _, kinds in _RULES for kind in kinds}

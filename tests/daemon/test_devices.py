@@ -1,4 +1,4 @@
-"""Which GPUs a task gets."""
+"""The physical GPUs of a worker: what is offered, and what attempts hold."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import TaskSpec, to_thousandths
 from taskd.daemon.worker.devices import UUIDS_VARIABLE, Devices, GpuSet
-from taskd.protocol.messages import AttemptKey, Offer, Term
+from taskd.protocol.messages import NOTHING_OFFERED, AttemptKey, Offer, Term
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
 GPUS = "TASKD_RESOURCE_GPUS"
@@ -16,9 +16,11 @@ def key(number: int) -> AttemptKey:
     return AttemptKey(number.to_bytes(16), 1, Term(1, 2, 3), 4)
 
 
-def begin(number: int, kind: str = "command", env: dict[str, str] | None = None, **resources: float) -> Begin:
-    amounts = {name: to_thousandths(amount) for name, amount in resources.items()}
-    return Begin(key(number), TaskSpec(kind, resources=amounts, env=env or {}))
+def begin(number: int, picked: str = "", gpus: float = 0, kind: str = "command") -> Begin:
+    """An attempt for which the run queue has picked these GPUs."""
+    if not gpus:
+        return Begin(key(number), TaskSpec(kind))
+    return Begin(key(number), TaskSpec(kind, resources={"gpus": to_thousandths(gpus)}, env={GPUS: picked}))
 
 
 def cards(uuids: str, withheld: str = "") -> GpuSet:
@@ -38,31 +40,24 @@ def worker(count: int = 0, **settings: object) -> Devices:
 
 def test_no_two_tasks_have_one_gpu_also_after_a_restart_of_the_worker() -> None:
     before = worker(2)
-    first = before.assign_to(begin(1, gpus=1))
+    first = before.assign_to(begin(1, "0", 1))
     assert before.assign_to(first) == first, "it comes twice if it waits for files in between"
-    assert first.spec.env[GPUS] == "0"
     after = worker()
-    note = TaskSpec("command", resources=first.spec.resources, env={GPUS: first.spec.env[GPUS]})
-    after.hold(first.key, note)
+    after.hold(first.key, first.spec)
     after.change_gpus(cards("ab"))
-    assert after.assign_to(begin(2, gpus=1)).spec.env[GPUS] == "1"
+    assert after.assign_to(begin(2, "0", 0.1)).type == MACHINE_ERROR
     after.release(first.key)
-    assert after.assign_to(begin(3, gpus=1)).spec.env[GPUS] == "0"
+    assert after.assign_to(begin(3, "0", 1)).spec.env[GPUS] == "0"
 
 
 def test_libraries_see_the_gpus_of_the_task_and_no_others() -> None:
     devices = worker(4)
-    devices.assign_to(begin(1, gpus=1))
-    env = devices.assign_to(begin(2, gpus=2)).spec.env
+    env = devices.assign_to(begin(2, "1,2", 2)).spec.env
     assert (env[GPUS], env["CUDA_VISIBLE_DEVICES"], env["CUDA_DEVICE_ORDER"]) == ("1,2", "1,2", "PCI_BUS_ID")
     env = devices.assign_to(begin(3)).spec.env
     assert (env.get(GPUS), env["CUDA_VISIBLE_DEVICES"]) == (None, "-1")
-    own = {"CUDA_VISIBLE_DEVICES": "3", GPUS: "3"}
-    env = devices.assign_to(begin(4, env=own, gpus=1)).spec.env
-    assert (env[GPUS], env["CUDA_VISIBLE_DEVICES"]) == ("3", "3")
-    assert devices.assign_to(begin(5, "train", gpus=0.5)).spec.env.keys() == {GPUS, UUIDS_VARIABLE}, (
-        "a handler process sees all"
-    )
+    handler_env = devices.assign_to(begin(5, "0", 0.5, "train")).spec.env
+    assert handler_env.keys() == {GPUS, UUIDS_VARIABLE}, "a handler process sees all"
 
 
 def test_a_worker_without_gpus_adds_nothing() -> None:
@@ -70,60 +65,47 @@ def test_a_worker_without_gpus_adds_nothing() -> None:
     assert worker().assign_to(plain) is plain
 
 
-def test_parts_share_a_gpu_until_it_is_full() -> None:
-    devices = worker(3)
-    taken = [
-        devices.assign_to(begin(place, gpus=part)).spec.env[GPUS] for place, part in enumerate((0.3, 1, 0.5, 0.4, 0.2))
-    ]
-    assert taken == ["0", "1", "0", "2", "0"]
-    devices.release(key(1))
-    assert devices.assign_to(begin(9, gpus=1)).spec.env[GPUS] == "1"
-
-
-def test_resources_with_names_are_picked_too() -> None:
-    devices = worker(2, resources={"fpga-x": ("a", "b"), "tape": 2.0})
-    env = [devices.assign_to(begin(place, gpus=1, tape=1, **{"fpga-x": 1})).spec.env for place in (1, 2)]
-    assert [it["TASKD_RESOURCE_FPGA_X"] + it["CUDA_VISIBLE_DEVICES"] for it in env] == ["a0", "b1"]
-    assert "TASKD_RESOURCE_TAPE" not in env[0]
-    devices.change(WorkerSection(resources={"fpga-x": ("a", "b", "c")}))
-    assert devices.assign_to(begin(3, **{"fpga-x": 1})).spec.env["TASKD_RESOURCE_FPGA_X"] == "c"
+def test_resources_with_names_are_offered_as_devices() -> None:
+    devices = worker(2, resources={"fpga": ("a", "b"), "tape": 2.0})
+    assert devices.applied(NOTHING_OFFERED).devices == {"gpus": ("0", "1"), "fpga": ("a", "b")}
+    assert worker(resources={"fpga": ("a",)}).applied(NOTHING_OFFERED).devices == {"fpga": ("a",)}
 
 
 def test_a_task_keeps_its_card_when_the_numbers_shift() -> None:
     devices = worker(2)
-    devices.assign_to(begin(1, gpus=1))
-    second = devices.assign_to(begin(2, gpus=1))
+    devices.assign_to(begin(1, "0", 1))
+    second = devices.assign_to(begin(2, "1", 1))
     devices.change_gpus(cards("bc"))
     assert devices.gpu_obstacle(second), "if it has not started yet, its number is now that of another card"
-    assert devices.assign_to(begin(3, gpus=1)).spec.env[GPUS] == "1"
+    assert devices.assign_to(begin(3, "0", 1)).type == MACHINE_ERROR, "picked before the numbers shifted"
+    devices.assign_to(begin(3, "1", 1))
     devices.change_gpus(cards("dabc"))
-    assert [devices.held[key(number)]["gpus"].names for number in (1, 2, 3)] == [("1",), ("2",), ("3",)]
+    assert [devices.held[key(number)].names for number in (1, 2, 3)] == [("1",), ("2",), ("3",)]
     restarted = worker()
     restarted.change_gpus(cards("bc"))
     restarted.hold(second.key, second.spec)
-    assert restarted.assign_to(begin(4, gpus=1)).spec.env[UUIDS_VARIABLE] == "c"
+    assert restarted.held[second.key].names == ("0",)
 
 
 def test_a_task_never_starts_without_its_gpu() -> None:
     devices = worker(2)
-    downloading = devices.assign_to(begin(1, gpus=1))
+    downloading = devices.assign_to(begin(1, "0", 0.5))
     assert devices.gpu_obstacle(downloading) is None
     devices.change_gpus(cards("ab", withheld="0"))
     assert devices.gpu_obstacle(downloading).type == MACHINE_ERROR
-    assert devices.assign_to(begin(2, gpus=2)).type == MACHINE_ERROR
-    assert worker().assign_to(begin(3, gpus=0.5)).type == MACHINE_ERROR
+    assert devices.assign_to(begin(2, "0", 0.5)).type == MACHINE_ERROR
+    assert worker().assign_to(begin(3, "", 0.5)).type == MACHINE_ERROR
 
 
-def test_a_withheld_gpu_is_neither_offered_nor_given_and_never_counts_twice() -> None:
+def test_a_withheld_gpu_is_not_offered_and_never_counts_twice() -> None:
     devices = worker(2)
-    whole = Offer(4, {"gpus": to_thousandths(2)}, {}, ())
-    assert devices.assign_to(begin(1, gpus=0.5)).spec.env[GPUS] == "0"
+    whole = Offer(4, {"gpus": 2000}, {}, (), devices={"gpus": ("0", "1")})
+    devices.assign_to(begin(1, "0", 0.5))
     devices.change_gpus(cards("ab", withheld="0"))
     assert devices.applied(whole) == Offer(
-        4, {"gpus": to_thousandths(1.5)}, {}, (), withheld_gpus=to_thousandths(0.5), draining_gpus=to_thousandths(0.5)
+        4, {"gpus": 1500}, {}, (), withheld_gpus=500, draining_gpus=500, devices={"gpus": ("1",)}
     )
-    assert devices.assign_to(begin(2, gpus=0.5)).spec.env[GPUS] == "1"
     devices.release(key(1))
-    assert devices.applied(whole).capacity == {"gpus": to_thousandths(1)}
+    assert devices.applied(whole).capacity == {"gpus": 1000}
     devices.change_gpus(cards("ab"))
     assert devices.applied(whole) == whole

@@ -242,20 +242,23 @@ def test_amd_needs_its_files_and_no_nvidia_smi(machine):
 
 
 def test_a_task_keeps_its_amd_card_when_another_card_vanishes_and_returns(machine):
-    def gpus_of_new_task(number: int) -> str:
+    def can_start_on(name: str, number: int) -> bool:
         devices.change_gpus(machine.inventory.gpu_set())
         key = AttemptKey(number.to_bytes(16), 1, Term(1, 2, 3), 4)
-        begin = Begin(key, TaskSpec("command", resources={"gpus": to_thousandths(1)}))
-        return devices.assign_to(begin).spec.env["ROCR_VISIBLE_DEVICES"]
+        spec = TaskSpec("command", resources={"gpus": to_thousandths(1)}, env={"TASKD_RESOURCE_GPUS": name})
+        assigned = devices.assign_to(Begin(key, spec))
+        return isinstance(assigned, Begin) and assigned.spec.env["ROCR_VISIBLE_DEVICES"] == name
 
     devices = Devices(WorkerSection())
     for node, size_bytes in {1: 16 << 30, 2: 1 << 29, 3: 16 << 30, 4: 16 << 30}.items():
         machine.add_amd_gpu(node, size_bytes)
     machine.assert_offers(["0", "2", "3"])
-    assert [gpus_of_new_task(1), gpus_of_new_task(2)] == ["0", "2"]
+    assert can_start_on("0", 1)
+    assert can_start_on("2", 2)
     machine.remove_amd_gpu(1)
     machine.assert_offers(["1", "2"], "GPU 0")
-    assert gpus_of_new_task(3) == "2"  # The card of the second task is now number 1.
+    assert not can_start_on("1", 3)  # The card of the second task is now number 1.
+    assert can_start_on("2", 3)
     machine.add_amd_gpu(1, 16 << 30)
     machine.assert_offers(["0", "2", "3"])
 

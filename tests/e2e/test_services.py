@@ -90,8 +90,8 @@ def service(made: Cluster) -> Iterator[Service]:
     running.stop()
 
 
-def configure(made: Cluster, **urls: str) -> Any:
-    lines = [f"{type} = {json.dumps(url)}" for type, url in urls.items()]
+def configure(made: Cluster, *other_lines: str, **urls: str) -> Any:
+    lines = [*(f"{type} = {json.dumps(url)}" for type, url in urls.items()), *other_lines]
     Path(made.directory, "taskd.toml").write_text("\n".join(["\ufeff[worker.services]", *lines]))
     return made.daemons[1].ask("POST", "/v1/node/reload")[1]
 
@@ -226,6 +226,13 @@ def test_an_error_of_the_application_is_only_the_task_s_own(made: Cluster, servi
 @pytest.mark.parametrize("option", [{"env": {"A": "b"}}, {"cwd": "/"}, {"many": True, "params": [{}]}])
 def test_what_a_service_cannot_get_is_not_ignored(made: Cluster, service: Service, option: dict[str, Any]) -> None:
     assert (run(made, **option)["error"]["type"], service.calls) == ("UnsupportedOption", 0)
+
+
+def test_a_call_can_reserve_a_named_device(made: Cluster, service: Service) -> None:
+    configure(made, "[worker.resources]", 'fpga = ["left"]', resize=service.url)
+    ids = made.head.submit(*[{"type": "resize", "resources": {"fpga": 1}}] * 4)
+    assert {result["state"] for result in made.head.wait(ids).values()} == {"succeeded"}
+    assert service.most_at_once == 1
 
 
 def test_a_reload_changes_the_types_and_names_one_that_a_handler_has_too(made: Cluster, service: Service) -> None:

@@ -24,6 +24,7 @@ TABLE = {
     "Claim": "S", "Denied": "S", "Attach": "S", "Wanted": "S", "Page": "S", "PageTaken": "S", "Replicate": "S",
     "Replicated": "S", "HandOver": "S",
     "Register": "W", "Inventory": "W", "Started": "W", "Finished": "W", "Offering": "W", "Usage": "W",
+    "DevicesHeld": "W",
     "Registered": "S", "Run": "S", "Cancel": "S", "Recall": "S", "Preempt": "S", "Signal": "S", "Enter": "S",
     "DownloadAhead": "S",
     "Acknowledged": "S",

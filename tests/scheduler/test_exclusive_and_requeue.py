@@ -50,6 +50,6 @@ def test_short_calls_and_an_exclusive_task_never_run_together() -> None:
         for attempt, spec in enumerate((first, second)):
             run_queue.add(AttemptKey(bytes([number] * 16), attempt, Term(1, 1, 1), 1), spec)
         for spec in (first, second):
-            ((_, started, allocation),) = run_queue.take_fitting(0)
+            ((key, started, allocation),) = run_queue.take_fitting(0)
             assert started.type == spec.type
-            run_queue.release(allocation)
+            run_queue.release(key, allocation)

@@ -28,7 +28,7 @@ class GpuLab(Lab):
         self.add(WORKER, "worker", offer=offer(slots, gpus=gpus))
         self.run(1.0)
 
-    def train(self, owner: str, count: int = 1, gpus: int = 1, **options: Any) -> list[bytes]:
+    def train(self, owner: str, count: int = 1, gpus: float = 1, **options: Any) -> list[bytes]:
         resources = {"gpus": to_thousandths(gpus)} if gpus else {}
         return self.submit(count, **{"owner": owner, "resources": resources, "files": RESUME, **options})
 
@@ -242,3 +242,32 @@ def test_an_exclusive_task_gets_no_machine_that_is_larger_than_user_max() -> Non
     lab.add(12, "worker", offer=offer(8, gpus=2))
     lab.run(1.0)
     assert lab.where(task) == [12]
+
+
+def test_the_victims_for_a_whole_gpu_share_one_card() -> None:
+    lab = GpuLab(2)
+    first, second, third, fourth = (_train_later(lab, "ann", 0.5) for _ in range(4))
+    lab.end(second, took_s=2.0)
+    youngest = _train_later(lab, "ann", 0.5)  # on the card of the first
+    lab.run(610.0)
+    (bobs,) = lab.train("bob")
+    lab.run(70.0)
+    assert set(lab.stopped()) == {first, youngest}
+    lab.end_stopped()
+    assert set(lab.running(WORKER)) == {third, fourth, bobs}
+
+
+def test_nothing_is_stopped_if_no_card_would_become_free() -> None:
+    lab = GpuLab(2)
+    for files in (RESUME, None, RESUME, None):
+        _train_later(lab, "ann", 0.5, files=files)
+    lab.run(610.0)
+    lab.train("bob")
+    lab.run(70.0)
+    assert lab.stopped() == []
+
+
+def _train_later(lab: GpuLab, owner: str, gpus: float, **options: Any) -> bytes:
+    lab.run(1.0)
+    (task_id,) = lab.train(owner, gpus=gpus, **options)
+    return task_id

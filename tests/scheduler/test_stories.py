@@ -843,7 +843,7 @@ def test_an_attempt_unknown_to_the_worker_is_found_by_the_inventory(world: World
     (task,) = world.submit()
     key = next(iter(world.hosts[11].running))
     worker = world.hosts[11].node.worker
-    worker._run_queue.release(worker._running.pop(key).allocation)
+    worker._run_queue.release(key, worker._running.pop(key).allocation)
     world.hosts[11].running.clear()
     world.run(11)
     assert world.outcomes(task)[0] is Outcome.LOST

@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.spec import TaskSpec
 from taskd.protocol import messages as msg
 from tests.sim.deliveries import submit_conversions
 from tests.sim.host import DEATH
@@ -34,7 +35,7 @@ _SCHEDULERS = (
 SENT: dict[int, tuple[type[msg.Message], ...]] = {
     FIRST: (*_SCHEDULERS, msg.Claim, msg.Recall, msg.Cancel, msg.Preempt, msg.Signal, msg.Enter, msg.DownloadAhead),
     SECOND: (*_SCHEDULERS, msg.Denied, msg.HandOver, msg.Wanted),
-    DRAINED: (msg.Leading, msg.Register, msg.Inventory, msg.Started, msg.Finished),
+    DRAINED: (msg.Leading, msg.Register, msg.Inventory, msg.Started, msg.Finished, msg.DevicesHeld),
     STOPPED: (msg.Offering,),
 }
 
@@ -52,6 +53,8 @@ def play_death(node_id: int, side: str, kind: type[msg.Message]) -> Result:
 def _play(world: World, node_id: int, side: str, kind: type[msg.Message]) -> None:
     first, second = (world.add(number, "scheduler", settings=SETTINGS) for number in (FIRST, SECOND))
     drained, stopped = (world.add(number, "worker", slots=1) for number in (DRAINED, STOPPED))
+    if kind is msg.DevicesHeld:
+        world.placement.add_gpus()
     lead_and_follow(world, first, second)
     drained.start()
     stopped.start()
@@ -59,6 +62,8 @@ def _play(world: World, node_id: int, side: str, kind: type[msg.Message]) -> Non
     next(host for host in world.hosts if host.node_id == node_id).dies_at(side, kind)
     if kind is msg.DownloadAhead:
         submit_conversions(world, [Plan((WORK_S,), delivery_s=WORK_S)] * 4)
+    if kind is msg.DevicesHeld:
+        world.placement.submit(TaskSpec("command", resources={"gpus": 600}), [Plan((WORK_S,))] * 4)
     for number in range(SUBMISSIONS):
         world.engine.after(number * SUBMIT_EVERY_S, _submit, world)
     wait(world, 1.0)

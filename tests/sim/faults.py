@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.tasks.spec import to_thousandths
-from taskd.protocol import messages as msg
 from tests.sim.disk import JournalFile
 from tests.sim.host import Host
 from tests.sim.network import Way
@@ -468,9 +467,7 @@ def changed_offer(world: World, random: Random) -> bool:
         return False
     host = random.choice(hosts)
     slots = random.randint(1, 3)
-    host.offer = msg.Offer(
-        slots, host.offer.capacity | {"cpus": to_thousandths(slots)}, host.offer.labels, host.offer.types
-    )
+    host.offer = replace(host.offer, slots=slots, capacity=host.offer.capacity | {"cpus": to_thousandths(slots)})
     closed = replace(host.offer, slots=0, closed="paused")
     host.is_to_move_tasks |= slots == 1
     host.hear(host.tell, ev.OfferChanged(closed, ends_running=slots == 1))

@@ -794,6 +794,12 @@ class InvariantChecker:
             raise Violation("18", f"{host.name} runs {len(specs)} attempts on {offer.slots} slots, with {cpus} cpus")
         if sum(it.resources.get("memory", 0) for it in specs) > offer.capacity.get("memory", 0):
             raise Violation("18", f"{host.name} runs attempts that need more memory than it has")
+        shares = Counter[str]()
+        for it in specs:
+            if amount := it.resources.get("gpus"):
+                shares.update(dict.fromkeys(it.env["TASKD_RESOURCE_GPUS"].split(","), min(amount, 1000)))
+        if any(share > 1000 for share in shares.values()):
+            raise Violation("18", f"{host.name} overcommits a GPU: {dict(shares)}")
 
     def on_begun(self, host: Host, begin: fx.Begin) -> None:
         """A worker starts a process."""

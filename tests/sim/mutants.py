@@ -25,6 +25,7 @@ from taskd.core.tasks import scheduling_class as class_module
 from taskd.core.tasks.arrays import array_prefix_of, number_of
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.class_queue import ClassQueue
+from taskd.core.tasks.devices import DeviceLoads
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.schedule import ScheduledRun
@@ -1009,7 +1010,23 @@ def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
 @mutant
 def counts_held_tasks_as_free_room(patch: Patch) -> None:
     """What runs since before the worker's start takes no room."""
-    patch.set(RunQueue, "resume", lambda room, spec: Allocation({}, 0))
+    patch.set(RunQueue, "resume", lambda room, key, spec: Allocation({}, 0))
+
+
+@mutant
+def counts_only_the_total_of_gpus(patch: Patch) -> None:
+    """A GPU share that fits on no card goes to the emptiest card."""
+    pick = DeviceLoads.pick
+
+    def or_emptiest(loads: DeviceLoads, amounts: dict[str, int]) -> msg.DeviceNames:
+        picked = pick(loads, amounts)
+        if picked is not None:
+            return picked
+        used = loads.used["gpus"]
+        return {"gpus": (min(used, key=used.__getitem__),)}
+
+    patch.set(DeviceLoads, "pick", or_emptiest)
+    patch.set(DeviceLoads, "shortfall", lambda *_: 0)
 
 
 @mutant

@@ -17,6 +17,7 @@ from taskd.core import events as ev
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, TaskSpec, TaskState, encode, to_thousandths
+from taskd.protocol.messages import Offer
 from taskd.scheduler.leader.stalls import stalled_tasks
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 MEMORY = to_thousandths(MEMORY_BYTES)  # Of each worker.
+GPUS = ("0", "1")  # Of each worker, in worlds with large tasks.
+GPU_AMOUNTS = (0, 0.3, 0.5, 0.6, 0.6, 1)
 SMALL_TASK_S = 1.5  # At most.
 START_S = 20.0  # For a task behind the stream: some small tasks, and a task that is sent in advance and taken back.
 SWEEP_S = 50.0  # Less than the time until the first probe.
@@ -40,6 +43,8 @@ class Placement:
     def __init__(self, world: World) -> None:
         self.world = world
         self.random = Random(world.seed ^ 0x91ACE)
+        self._gpu_random = Random(world.seed ^ 0x6B05)
+        self._has_gpus = False
         self.is_connected = False
         self.broken: set[int] = set()  # the node ids of workers on which no program starts
 
@@ -52,11 +57,24 @@ class Placement:
     def draw(self, length_s: float) -> None:
         """Add large tasks and broken workers to this world."""
         self.is_connected = True
+        self.add_gpus()
         for _ in range(self.random.choice((0, 1, 2))):
             self.world.engine.at(self.random.uniform(0.0, length_s), self._break_one)
         times = Random(self.world.seed ^ 0x707F1)
         for _ in range(times.choice((0, 0, 2))):
             self.world.engine.at(times.uniform(0.0, length_s), self._notify, times.choice((1, 7)))
+
+    def add_gpus(self) -> None:
+        """Give GPUs to all workers, including future ones. Call this before the workers start."""
+        self._has_gpus = True
+        for host in self._workers:
+            host.offer = self.with_gpus(host.offer)
+
+    def with_gpus(self, offer: Offer) -> Offer:
+        """Add GPUs to a worker's offer, if this world has GPUs."""
+        if not self._has_gpus:
+            return offer
+        return replace(offer, capacity=offer.capacity | {"gpus": to_thousandths(len(GPUS))}, devices={"gpus": GPUS})
 
     def _notify(self, count: int) -> list[bytes]:
         return self.submit(TaskSpec(NOTIFY, owner="ann", queue=NOTIFY), [Plan((SMALL_TASK_S,))] * count)
@@ -68,7 +86,7 @@ class Placement:
         self.world.engine.after(self.random.choice((2.0, 10.0, 20.0)), self.broken.discard, node_id)
 
     def dress(self, spec: TaskSpec) -> TaskSpec:
-        """A task that may need much memory, and may claim that an earlier task has submitted it."""
+        """A task that may need much memory or a GPU share, and may claim that an earlier task has submitted it."""
         if not self.is_connected:
             return spec
         memory = self.random.choice((0, MEMORY // 3, MEMORY))
@@ -76,7 +94,8 @@ class Placement:
         parent = self.random.choice(earlier) if earlier and self.random.random() < 0.3 else b""
         if len(self.world.clients.ids) % 11 == 7:
             return replace(spec, resources={"cpus": to_thousandths(1)}, exclusive=True, parent=parent)
-        return replace(spec, resources={"memory": memory} if memory else {}, parent=parent)
+        amounts = {"memory": memory, "gpus": to_thousandths(self._gpu_random.choice(GPU_AMOUNTS))}
+        return replace(spec, resources={name: amount for name, amount in amounts.items() if amount}, parent=parent)
 
     def check_no_stall(self, *, are_workers_well: bool) -> None:
         """No leader finds a task that waits although a worker has room for it."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from hashlib import sha256
+from math import ceil
 from random import Random
 from uuid import UUID
 
@@ -45,7 +46,8 @@ def info(node_id: int, *roles: msg.Role, boot: int = 1) -> msg.NodeInfo:
 
 def offer(slots: int = 2, **capacity: float) -> msg.Offer:
     amounts = {"cpus": to_thousandths(slots)} | {name: to_thousandths(amount) for name, amount in capacity.items()}
-    return msg.Offer(slots, amounts, {}, ("command", "http"))
+    devices = {"gpus": tuple(map(str, range(ceil(capacity["gpus"]))))} if "gpus" in capacity else {}
+    return msg.Offer(slots, amounts, {}, ("command", "http"), devices=devices)
 
 
 def elsewhere(task_id: bytes) -> msg.AttemptKey:

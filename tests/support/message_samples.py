@@ -27,6 +27,8 @@ offers = st.builds(
 )  # fmt: skip
 gpus = st.builds(msg.GpuUsage, names, names, st.none() | unsigned, unsigned, st.none() | st.floats(0, 1), st.booleans())
 many_gpus = st.lists(gpus, max_size=3).map(tuple)
+device_names = st.dictionaries(names, st.lists(names, max_size=3).map(tuple), max_size=2)
+held_devices = st.builds(msg.AttemptDevices, keys, device_names)
 assignments = st.builds(msg.Assignment, keys, bodies)
 moments = st.floats(0, 1e11)
 progress = st.builds(msg.AttemptProgress, st.none() | st.floats(0, 1), names)
@@ -112,6 +114,7 @@ BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
     msg.Started: st.builds(msg.Started, st.lists(started, max_size=4).map(tuple)),
     msg.Finished: st.builds(msg.Finished, st.lists(ended, max_size=4).map(tuple)),
     msg.Offering: st.builds(msg.Offering, offers),
+    msg.DevicesHeld: st.builds(msg.DevicesHeld, st.lists(held_devices, max_size=4).map(tuple)),
     msg.Usage: st.builds(
         msg.Usage, st.integers(0, 1000), st.floats(0, 1), unsigned, unsigned, st.none() | unsigned, many_gpus
     ),
@@ -161,6 +164,7 @@ ONE_OF_EACH: tuple[msg.Message, ...] = (
     msg.Started((msg.AttemptStarted(_KEYS[0], 1.0),)),
     msg.Finished((msg.AttemptEnded(_KEYS[0], 0, 1.0, 2.0),)),
     msg.Offering(_OFFER),
+    msg.DevicesHeld((msg.AttemptDevices(_KEYS[0], {"gpus": ("0",)}),)),
     msg.Usage(8, 0.5, 1 << 34, 1 << 33, 1 << 40, (msg.GpuUsage("0", "T4", 1 << 34, 0, None, True),)),
     msg.Registered(_TERM),
     msg.Run(_TERM, (msg.Assignment(_KEYS[0], b""),)),

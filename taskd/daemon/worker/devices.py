@@ -1,7 +1,7 @@
-"""Which GPUs, and other devices with names, each attempt has. The leader counts amounts, the worker picks the devices.
+"""Tracks the physical GPUs of a worker: which are on offer, which each attempt holds, and how it selects them.
 
-An attempt finds its devices in TASKD_RESOURCE_*. From these variables the next daemon of this worker knows what is
-taken.
+The worker's run queue picks an attempt's devices from the offer, and names them in TASKD_RESOURCE_*. From these
+variables the next daemon of this worker knows what is taken.
 
 Amounts are thousandths of a device. A GPU is *withheld* while new attempts must not get it, for example because it is
 broken or used outside taskd.
@@ -9,31 +9,31 @@ broken or used outside taskd.
 
 from __future__ import annotations
 
-import re
 from collections import Counter
-from math import ceil
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, ErrorInfo, TaskSpec, error_info
+from taskd.core.tasks.devices import WHOLE_DEVICE, devices_of, share_of, variable_of
+from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info
 from taskd.protocol.messages import AttemptKey, Offer
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
-WHOLE_DEVICE = THOUSANDTHS_PER_UNIT
+GPUS_VARIABLE = variable_of("gpus")
 UUIDS_VARIABLE = "TASKD_RESOURCE_GPU_UUIDS"
+_GPU_GONE = error_info(MACHINE_ERROR, "its GPU is no longer available")
 NONE = "-1"  # A GPU number that does not exist. It hides all GPUs from a task.
 
 
 class Picked(Struct, frozen=True):
-    """Devices of one kind that an attempt has, and how much it takes of each."""
+    """The GPUs that an attempt has, and how much it takes of each."""
 
     names: tuple[str, ...]
     share: int
     owner: str
-    uuids: tuple[str, ...] = ()  # of GPUs, if all are known
+    uuids: tuple[str, ...] = ()  # if all are known
 
 
 class GpuSet(Struct, frozen=True):
@@ -46,6 +46,11 @@ class GpuSet(Struct, frozen=True):
     variables: tuple[str, ...] = ()  # The environment variables by which libraries select these GPUs.
     uuids: dict[str, str] = {}  # by name, where they are known
 
+    @property
+    def available(self) -> tuple[str, ...]:
+        """The GPUs that new attempts can get."""
+        return tuple(name for name in self.names if name not in self.withheld)
+
     def uuids_of(self, names: tuple[str, ...]) -> tuple[str, ...]:
         """The UUIDs of these GPUs. Empty unless all are known."""
         if any(name not in self.uuids for name in names):
@@ -57,7 +62,7 @@ class Devices:
     """The devices of one worker."""
 
     def __init__(self, settings: WorkerSection) -> None:
-        self.held: dict[AttemptKey, dict[str, Picked]] = {}
+        self.held: dict[AttemptKey, Picked] = {}
         self._gpus = GpuSet()
         self.change(settings)
 
@@ -71,9 +76,7 @@ class Devices:
         Attempts keep their cards, even if the numbers shift because another card has come or gone.
         """
         self._gpus = gpus
-        for held in self.held.values():
-            if "gpus" in held:
-                held["gpus"] = self._renumbered(held["gpus"])
+        self.held = {key: self._renumbered(picked) for key, picked in self.held.items()}
 
     def _renumbered(self, picked: Picked) -> Picked:
         """The same GPUs under their current names, which are found by their UUIDs."""
@@ -89,17 +92,17 @@ class Devices:
         offer until they end. Otherwise that share would count twice, and another GPU would stay idle."""
         if not self._gpus.withheld:
             return 0
-        taken = self._used_by_device("gpus")
+        taken = self._used_by_gpu()
         return min(self._gpus.amount, sum(max(0, WHOLE_DEVICE - taken[name]) for name in self._gpus.withheld))
 
     def applied(self, offer: Offer) -> Offer:
-        """The offer with this worker's GPUs.
+        """The offer with this worker's GPUs and other named devices.
 
         The share of withheld GPUs that attempts still use is *draining*, and stays in the capacity until they end.
         The idle share is not offered. `Offer.withheld_gpus` counts only that idle share.
         """
         if not self._gpus.amount:
-            return offer
+            return replace(offer, devices=self._other_devices)
         withheld_total = min(self._gpus.amount, WHOLE_DEVICE * len(self._gpus.withheld))
         withheld_idle = self.unoffered_amount
         return replace(
@@ -108,10 +111,12 @@ class Devices:
             withheld_gpus=withheld_idle,
             withheld_because=self._gpus.withheld_because,
             draining_gpus=withheld_total - withheld_idle,
+            devices={"gpus": self._gpus.available, **self._other_devices},
         )
 
     def assign_to(self, begin: Begin) -> Begin | ErrorInfo:
-        """Assign devices to an attempt, and return it with the variables that name them, or an error about its GPUs.
+        """Record the GPUs of an attempt, and add the variables that select them. Returns an error if the GPUs have
+        changed since the run queue picked them.
 
         A command that has not asked for GPUs sees none, so that a forgotten --gpus fails at once. GPUs are not hidden
         from handlers, because their process may already have used one; each call has to select its own.
@@ -119,80 +124,56 @@ class Devices:
         spec = begin.spec
         if spec.http is not None or not (spec.resources or self._gpus.variables):
             return begin
-        held = self.held.get(begin.key) or self._pick(begin.key, spec.resources, spec.owner)
-        numbers = {_variable(name): ",".join(picked.names) for name, picked in held.items()}
-        if "gpus" in held and held["gpus"].uuids:
-            numbers[UUIDS_VARIABLE] = ",".join(held["gpus"].uuids)
+        names = devices_of(spec).get("gpus", ())
+        identity: dict[str, str] = {}
+        if amount := spec.resources.get("gpus"):
+            picked = Picked(names, share_of(amount), spec.owner, self._gpus.uuids_of(names))
+            if begin.key not in self.held and not self._fits(picked):
+                return _GPU_GONE
+            if uuids := self.held.setdefault(begin.key, picked).uuids:
+                identity[UUIDS_VARIABLE] = ",".join(uuids)
         visible: dict[str, str] = {}
         if spec.type in ("command", "python") and self._gpus.variables:
-            visible = dict.fromkeys(self._gpus.variables, numbers.get(_variable("gpus"), NONE))
+            visible = dict.fromkeys(self._gpus.variables, ",".join(names) or NONE)
             visible["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
-        variables = {**visible, **spec.env, **numbers}
+        variables = {**visible, **spec.env, **identity}
         if variables != spec.env:
             begin = Begin(begin.key, replace(spec, env=variables))
         return self.gpu_obstacle(begin) or begin
 
     def gpu_obstacle(self, begin: Begin) -> ErrorInfo | None:
-        """The error that returns an attempt to the leader, if it cannot use the GPUs that `assign_to` has given it."""
-        picked = self.held.get(begin.key, {}).get("gpus")
+        """The error that returns an attempt to the leader, if it can no longer use the GPUs that it holds."""
+        picked = self.held.get(begin.key)
         if picked is None:
             return None
-        are_enough = len(picked.names) * WHOLE_DEVICE >= begin.spec.resources["gpus"]
-        have_same_names = ",".join(picked.names) == begin.spec.env[_variable("gpus")]
-        if are_enough and have_same_names and self._gpus.withheld.isdisjoint(picked.names):
-            return None
-        return error_info(MACHINE_ERROR, "its GPU is no longer available")
+        have_same_names = ",".join(picked.names) == begin.spec.env[GPUS_VARIABLE]
+        return None if have_same_names and self._gpus.withheld.isdisjoint(picked.names) else _GPU_GONE
 
     def hold(self, key: AttemptKey, spec: TaskSpec) -> None:
-        """Mark as taken the devices of an attempt that has outlived the previous daemon, as its variables name them.
+        """Mark as taken the GPUs of an attempt that has outlived the previous daemon, as its variables name them.
 
-        Its GPUs count even if they have not been found yet.
+        They count even if they have not been found yet.
         """
-        for name in ("gpus", *self._other_devices):
-            if names := spec.env.get(_variable(name)):
-                share = min(spec.resources.get(name, WHOLE_DEVICE), WHOLE_DEVICE)
-                picked = Picked(tuple(names.split(",")), share, spec.owner)
-                if name == "gpus" and UUIDS_VARIABLE in spec.env:
-                    picked = self._renumbered(replace(picked, uuids=tuple(spec.env[UUIDS_VARIABLE].split(","))))
-                self.held.setdefault(key, {})[name] = picked
+        if names := devices_of(spec).get("gpus"):
+            uuids = tuple(spec.env[UUIDS_VARIABLE].split(",")) if UUIDS_VARIABLE in spec.env else ()
+            self.held[key] = self._renumbered(Picked(names, share_of(spec.resources["gpus"]), spec.owner, uuids))
 
     def release(self, key: AttemptKey) -> None:
-        """Free the devices of an attempt whose processes have ended."""
+        """Free the GPUs of an attempt whose processes have ended."""
         self.held.pop(key, None)
 
     def owners_of_gpu(self, name: str) -> tuple[str, ...]:
         """The users whose attempts have this GPU, or a part of it."""
-        picked = (held["gpus"] for held in self.held.values() if "gpus" in held)
-        return tuple(sorted({it.owner for it in picked if name in it.names}))
+        return tuple(sorted({picked.owner for picked in self.held.values() if name in picked.names}))
 
-    def _pick(self, key: AttemptKey, wanted: dict[str, int], owner: str) -> dict[str, Picked]:
-        """Choose devices for the amounts that an attempt wants, record them as held, and return them by resource."""
-        picked: dict[str, Picked] = {}
-        gpus = tuple(gpu for gpu in self._gpus.names if gpu not in self._gpus.withheld)
-        for name, offered in {"gpus": gpus, **self._other_devices}.items():
-            if name not in wanted:
-                continue
-            share = min(wanted[name], WHOLE_DEVICE)
-            used = self._used_by_device(name)
-            # Prefer the fullest device that has enough free capacity, otherwise the emptiest. The leader counts only
-            # totals, so a task can fit although no single device has enough.
-            best = sorted(
-                offered, key=lambda device: -used[device] if used[device] + share <= WHOLE_DEVICE else used[device]
-            )
-            names = tuple(best[: ceil(wanted[name] / WHOLE_DEVICE)])
-            picked[name] = Picked(names, share, owner, self._gpus.uuids_of(names) if name == "gpus" else ())
-        if picked:
-            self.held[key] = picked
-        return picked
+    def _fits(self, picked: Picked) -> bool:
+        used = self._used_by_gpu()
+        fitting = {name for name in self._gpus.available if used[name] + picked.share <= WHOLE_DEVICE}
+        return bool(picked.names) and fitting.issuperset(picked.names)
 
-    def _used_by_device(self, resource: str) -> Counter[str]:
-        """The thousandths that attempts have of each device."""
+    def _used_by_gpu(self) -> Counter[str]:
+        """The thousandths that attempts have of each GPU."""
         taken = Counter[str]()
-        for held in self.held.values():
-            if resource in held:
-                taken.update(dict.fromkeys(held[resource].names, held[resource].share))
+        for picked in self.held.values():
+            taken.update(dict.fromkeys(picked.names, picked.share))
         return taken
-
-
-def _variable(resource: str) -> str:
-    return "TASKD_RESOURCE_" + re.sub(r"\W", "_", resource).upper()

@@ -98,7 +98,7 @@ class WorkerRunners:
             settings.gpus,
             self._devices,
             self.supervisor,
-            on_change=self._report_offer_if_gpus_changed,
+            on_change=self._on_gpus_checked,
             restart_handlers=self.reload_handlers,
         )
         self._offered_gpus = NOTHING_OFFERED  # the part of the last offer that is about GPUs
@@ -162,6 +162,7 @@ class WorkerRunners:
         self._post_event = post_event
         self.output.archive.on_kept = self.evictor.on_output_kept
         post_event(self._load_journal())
+        self._report_gpu_names()
 
     def report_offer(self) -> None:
         """Send the current offer to the node. Before `connect` the node does not exist, and needs no update."""
@@ -195,6 +196,14 @@ class WorkerRunners:
                 self._report_offer_if_gpus_changed()  # before the node starts other attempts in the freed slots
         self._post_event(ev.Progressed(started, ended))
 
+    def _on_gpus_checked(self) -> None:
+        self._report_gpu_names()
+        self._report_offer_if_gpus_changed()
+
+    def _report_gpu_names(self) -> None:
+        if self._post_event is not None and self._devices.held:
+            self._post_event(ev.GpusRenumbered({key: picked.names for key, picked in self._devices.held.items()}))
+
     def _report_offer_if_gpus_changed(self) -> None:
         """Send a new offer if the GPUs or their labels have changed.
 
@@ -220,6 +229,7 @@ class WorkerRunners:
         self._current_settings = settings
         self._devices.change(settings)
         self.gpus.change(settings.gpus)
+        self._report_gpu_names()
         self.software.change(settings)
         self.services.change(settings.services)
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, Constraint, matches, mixes_size_and_number
+from taskd.core.tasks.devices import WHOLE_DEVICE
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, Outcome, TaskState, decode_report
 from taskd.core.tasks.task import Task
@@ -314,7 +315,7 @@ def _scarcest_resource(wanted: SchedulingClass, workers: list[KnownWorker]) -> s
     shortages = Counter[str]()
     for worker in workers:
         for name, amount in wanted.needs:
-            if worker.used.get(name, 0) + amount > worker.offer.capacity[name]:
+            if worker.shortfall(name, amount):
                 shortages[name] += 1
     return max(shortages, key=lambda name: (shortages[name], name == "gpus"), default="slots")
 
@@ -421,7 +422,11 @@ def _explain_rules(
     if delivering := [worker for worker, rule in rule_by_worker.items() if rule is PlacementRule.DELIVERIES]:
         return WaitReason("Deliveries", _deliveries_text(task.spec.owner, delivering), position, fits=fits)
     if reserved is not None:
-        return WaitReason("Reservation", f"{reserved.name} is being emptied for it", position, fits=fits)
+        assert task.scheduling_class is not None
+        text = f"{reserved.name} is being emptied for it"
+        if fragmented := _fragmentation_text(reserved, task.scheduling_class):
+            text += f"; {reserved.name} {fragmented}"
+        return WaitReason("Reservation", text, position, fits=fits)
     if not rule_by_worker:
         return None
     rule = next(iter(rule_by_worker.values()))
@@ -583,9 +588,28 @@ def _scarce_resources(worker: KnownWorker, scheduling_class: SchedulingClass) ->
         return worker.offer.capacity.get(name, 0) - worker.used.get(name, 0)
 
     scarce = [name for name, amount in worker.needs_of(scheduling_class) if amount > free(name)]
+    if not scarce and (fragmented := _fragmentation_text(worker, scheduling_class)):
+        return fragmented
     if not scarce:
         scarce = ["cpus"]  # A task that asks for no cpus takes one slot's share of them.
     return ", ".join(f"has {_quantity(name, max(0, free(name)))} free" for name in scarce)
+
+
+def _fragmentation_text(worker: KnownWorker, scheduling_class: SchedulingClass) -> str:
+    """Why such a task fits on no device, although enough is free in total. Empty if that is not the case."""
+    for name, amount in scheduling_class.needs:
+        free = worker.offer.capacity.get(name, 0) - worker.used.get(name, 0)
+        if amount > free or not worker.shortfall(name, amount):
+            continue
+        device = "GPU" if name == "gpus" else "device"
+        loads = worker.device_layout.loads.used[name].values()
+        idle = sum(used == 0 for used in loads)
+        if idle:
+            detail = f"only {idle} whole {device}{'s' if idle > 1 else ''}"
+        else:
+            detail = f"at most {_amount(name, WHOLE_DEVICE - min([WHOLE_DEVICE, *loads]))} on one {device}"
+        return f"has {_quantity(name, free)} free in total, but {detail}"
+    return ""
 
 
 def _why_unable(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> str:

@@ -261,6 +261,7 @@ class Leader:
         worker = self.registry.get_or_add(sender)
         worker.on_registered(node, message.offer, self.context.utc(now))
         worker.adoptable = frozenset(message.adoptable)
+        worker.set_held_devices(message.devices)
         self._grace_deadlines.clear(sender)
         self._long_task_deadlines.clear(sender)
         self.worker_expiry.remember(worker, now)
@@ -318,6 +319,11 @@ class Leader:
             worker.set_offer(message.offer)
         elif sender in self._registering:
             self._registering[sender] = replace(self._registering[sender], offer=message.offer)
+
+    def on_devices_held(self, sender: int, message: msg.DevicesHeld, now: float) -> None:
+        worker = self._connected_worker(sender)
+        if worker is not None:
+            worker.set_held_devices(message.attempts)
 
     def on_usage(self, sender: int, message: msg.Usage, now: float) -> None:
         worker = self._connected_worker(sender)
@@ -778,5 +784,6 @@ ON_WORKER: dict[type[msg.Message], Callable[[Leader, int, Any, float], None]] = 
     msg.Started: Leader.on_started,
     msg.Finished: Leader.on_finished,
     msg.Offering: Leader.on_offering,
+    msg.DevicesHeld: Leader.on_devices_held,
     msg.Usage: Leader.on_usage,
 }

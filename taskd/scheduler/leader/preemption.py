@@ -14,6 +14,7 @@ from math import ceil, inf
 
 from taskd.core.effects import Log
 from taskd.core.tasks.class_queue import ClassQueue, Rank, rank_of
+from taskd.core.tasks.devices import WHOLE_DEVICE, share_of
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import RUNNING, THOUSANDTHS_PER_UNIT
@@ -200,6 +201,7 @@ class Preemption:
         if not allowed and not is_stopping_any:
             return None
         shortfall = self._shortfall(task, worker, staying)
+        devices = _DeviceNeed(task, worker, staying, allowed)
         held_by = {candidate: self._amounts(candidate, worker) for candidate in allowed}
 
         def order(candidate: Task) -> tuple[float, float]:
@@ -210,15 +212,19 @@ class Preemption:
         victims: list[Task] = []
         freed = Counter[str]()
         for candidate in sorted(allowed, key=order, reverse=True):
-            frees_something_needed = bool(held_by[candidate] & (shortfall - freed))
-            if frees_something_needed and self._is_fair(task, [*victims, candidate]):
+            useful = set(held_by[candidate] & (shortfall - freed))
+            if devices.shortfall(victims):  # Then a freed share helps only on a device that the task can get.
+                useful -= devices.amounts.keys()
+            is_needed = bool(useful) or devices.is_helped_by(candidate, victims)
+            if is_needed and self._is_fair(task, [*victims, candidate]):
                 victims.append(candidate)
                 freed += held_by[candidate]
         for victim in victims[::-1]:  # A later choice can make an earlier one needless.
-            if shortfall <= freed - held_by[victim]:
+            others = [other for other in victims if other is not victim]
+            if shortfall <= freed - held_by[victim] and not devices.shortfall(others):
                 victims.remove(victim)
                 freed -= held_by[victim]
-        return victims if shortfall <= freed else None
+        return victims if shortfall <= freed and not devices.shortfall(victims) else None
 
     def _shortfall(self, task: Task, worker: KnownWorker, others: list[Task]) -> Counter[str]:
         """What the task would lack next to these others. Empty if it would start."""
@@ -261,6 +267,37 @@ class Preemption:
         changes = Counter(map(_class_of, (*plus, *self._rules.reservations.pinned_holders())))
         changes.subtract(map(_class_of, (*without, *self._stopping)))
         return self._policy.share_after(owner, changes)
+
+
+class _DeviceNeed:
+    """What a waiting task lacks on the devices of one worker, such as its GPUs."""
+
+    def __init__(self, task: Task, worker: KnownWorker, staying: list[Task], stoppable: list[Task]) -> None:
+        self.amounts = {name: amount for name, amount in _class_of(task).needs if name in worker.offer.devices}
+        self._devices = worker.device_layout.devices
+        self._loads = worker.device_layout.loads_of(staying)
+        # Ignore each device on which the task would not fit even after all possible preemptions.
+        unavoidable = worker.device_layout.loads_of(set(staying).difference(stoppable))
+        for resource, amount in self.amounts.items():
+            for name, used in unavoidable.used[resource].items():
+                if used + share_of(amount) > WHOLE_DEVICE:
+                    del self._loads.used[resource][name]
+
+    def shortfall(self, victims: list[Task]) -> int:
+        """The amount that is still missing after these tasks have stopped."""
+        if not self.amounts:
+            return 0
+        self._count(victims, -1)
+        missing = sum(self._loads.shortfall(resource, amount) for resource, amount in self.amounts.items())
+        self._count(victims, 1)
+        return missing
+
+    def is_helped_by(self, candidate: Task, victims: list[Task]) -> bool:
+        return candidate in self._devices and self.shortfall([*victims, candidate]) < self.shortfall(victims)
+
+    def _count(self, tasks: list[Task], sign: int) -> None:
+        for task in tasks:
+            self._loads.add(task.spec.resources, self._devices.get(task, {}), sign)
 
 
 def _class_of(task: Task) -> SchedulingClass:

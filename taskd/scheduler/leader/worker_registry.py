@@ -8,19 +8,31 @@ are still being uploaded. *Concurrent* calls of an async handler each take only 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from msgspec.structs import replace
 
 from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, matches
 from taskd.core.tasks.deliveries import owners_at_bound
+from taskd.core.tasks.devices import DeviceLoads
 from taskd.core.tasks.scheduling_class import Needs, SchedulingClass
 from taskd.core.tasks.slots import parts_by_type, slots_for
 from taskd.core.tasks.spec import ASSIGNED, NOTIFY, NOTIFYING_MAX, THOUSANDTHS_PER_UNIT, WHOLE_MACHINE
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
-from taskd.protocol.messages import ATTEMPTS_MAX, NOTHING_OFFERED, AttemptKey, NodeInfo, NodeRow, Offer, Usage
+from taskd.protocol.messages import (
+    ATTEMPTS_MAX,
+    NOTHING_OFFERED,
+    AttemptDevices,
+    AttemptKey,
+    DeviceNames,
+    NodeInfo,
+    NodeRow,
+    Offer,
+    Usage,
+)
+from taskd.scheduler.leader.device_layout import DeviceLayout
 from taskd.scheduler.leader.policy import SchedulingPolicy
 
 # A longer task gains nothing from prefetching, because sending it takes about a millisecond.
@@ -73,6 +85,8 @@ class KnownWorker:
         self.usage: Usage | None = None  # the measured usage of the worker's machine; only for display
         self._cpus_per_slot = 0  # one slot's share of the cpus; a task that asks for no cpus takes this amount
         self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that the worker had when its cpus last shrank
+        self._held_devices: dict[AttemptKey, DeviceNames] = {}  # as the worker last reported them
+        self._device_layout: DeviceLayout | None = None  # a cache; None after each change
         self._registry = registry
         self._with_new_capacity = registry.with_new_capacity
         self._policy = registry.policy
@@ -117,12 +131,26 @@ class KnownWorker:
         if self._cpus_per_slot < share_before or offer.capacity.get("cpus", 0) < cpus_before:
             self._with_more_cpus = set(self.assigned)
         self.used.clear()
+        self._device_layout = None
         self.slot_parts = parts_by_type(offer)
         self._concurrent_calls = 0
         self._concurrent_parts = 0
         for task in self.without_deliveries():
             assert task.scheduling_class is not None
             self._count_resources(task.scheduling_class, 1)
+
+    def set_held_devices(self, attempts: Iterable[AttemptDevices]) -> None:
+        """Apply the worker's report of which attempt holds which devices."""
+        self._held_devices = {attempt.key: attempt.names for attempt in attempts}
+        self._device_layout = None
+        self._with_new_capacity[self.node_id] = self
+
+    @property
+    def device_layout(self) -> DeviceLayout:
+        """Which of the assigned tasks use which devices."""
+        if self._device_layout is None:
+            self._device_layout = DeviceLayout(self.offer.devices, self._held_devices, self.without_deliveries())
+        return self._device_layout
 
     def could_run(self, scheduling_class: SchedulingClass) -> bool:
         """Whether the worker could run tasks of this class when it is idle and open."""
@@ -249,7 +277,9 @@ class KnownWorker:
     @property
     def is_overcommitted(self) -> bool:
         """Whether the worker was given more of some resource than it has, so that tasks wait there."""
-        return any(amount > self.offer.capacity.get(name, 0) for name, amount in self.used.items())
+        if any(amount > self.offer.capacity.get(name, 0) for name, amount in self.used.items()):
+            return True
+        return bool(self.offer.devices) and self.device_layout.has_waiting_tasks
 
     def could_start(self, scheduling_class: SchedulingClass) -> bool:
         """Whether a task of this scheduling class would start at once. Only for a worker that may take tasks."""
@@ -270,6 +300,8 @@ class KnownWorker:
             load = cpus if cpus > load else load  # Several times quicker than max(), and every task comes here twice.
         for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
             load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
+            if load <= 1 and name in offer.devices:
+                load = max(load, self._fragmented_load(self.device_layout.loads, name, amount))
         return load
 
     def load_with_both(self, scheduling_class: SchedulingClass, other: SchedulingClass) -> float:
@@ -279,7 +311,21 @@ class KnownWorker:
         for name, amount in self.amounts(scheduling_class).items():
             if amount:
                 load = max(load, (self.used.get(name, 0) + amount + others.get(name, 0)) / self.offer.capacity[name])
+            if load <= 1 and name in self.offer.devices and name in others:
+                loads = self.device_layout.loads_with(scheduling_class)
+                load = max(load, self._fragmented_load(loads, name, others[name]))
         return load
+
+    def _fragmented_load(self, loads: DeviceLoads, resource: str, amount: int) -> float:
+        """A load above 1 if `amount` does not fit on the devices, however much is free in total. Otherwise 0."""
+        shortfall = loads.shortfall(resource, amount)
+        return 1 + shortfall / self.offer.capacity[resource] if shortfall else 0.0
+
+    def shortfall(self, resource: str, amount: int) -> int:
+        """The least amount of a resource that the assigned tasks must free before `amount` fits."""
+        in_total = self.used.get(resource, 0) + amount - self.offer.capacity.get(resource, 0)
+        on_devices = self.device_layout.loads.shortfall(resource, amount) if resource in self.offer.devices else 0
+        return max(in_total, on_devices)
 
     def short_of(self, scheduling_class: SchedulingClass, tasks: list[Task]) -> list[str]:
         """What a task of this scheduling class would lack if the worker ran only `tasks`: "slots", or names of
@@ -294,7 +340,12 @@ class KnownWorker:
         for task in tasks:
             assert task.scheduling_class is not None
             total.update(self.amounts(task.scheduling_class))
-        return [name for name, amount in needed.items() if amount and total[name] > self.offer.capacity.get(name, 0)]
+        loads = self.device_layout.loads_of(tasks)
+        return [
+            name
+            for name, amount in needed.items()
+            if amount and (total[name] > self.offer.capacity.get(name, 0) or loads.shortfall(name, amount))
+        ]
 
     def one_for_each_slot(self, tasks: list[Task]) -> list[Task]:
         """These tasks, without those that take no slot or share the slot of an earlier one."""
@@ -381,6 +432,8 @@ class KnownWorker:
             used["cpus"] = used.get("cpus", 0) + sign * self._cpus_per_slot
         for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
             used[name] = used.get(name, 0) + sign * amount
+            if name in self.offer.devices:
+                self._device_layout = None
 
 
 def is_short(scheduling_class: SchedulingClass) -> bool:

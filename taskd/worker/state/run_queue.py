@@ -13,10 +13,11 @@ from math import ceil
 from msgspec import Struct
 from msgspec.structs import replace
 
+from taskd.core.tasks.devices import DeviceLoads, devices_of, variable_of
 from taskd.core.tasks.groups import GroupKey, group_of
 from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, parts_by_type, slots_for
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, TaskSpec
-from taskd.protocol.messages import AttemptKey, Offer
+from taskd.protocol.messages import AttemptDevices, AttemptKey, DeviceNames, Offer
 from taskd.util.formats.limits import BUILT_IN_TYPES
 
 SHORT_CALL_S = 0.005  # Shorter handler calls share a slot, because waking a process costs more than many such calls.
@@ -35,6 +36,11 @@ class Allocation(Struct, frozen=True, gc=False):
     is_concurrent: bool = False  # Concurrent calls and short calls have different processes, and so different slots.
 
 
+class _DeviceHolder(Struct, frozen=True):
+    amounts: dict[str, int]
+    devices: DeviceNames
+
+
 _NOTIFYING = Allocation({}, parts=0, is_notify=True)
 
 
@@ -42,6 +48,8 @@ class RunQueue:
     """Waiting attempts in the order in which the leader has sent them, and the amounts in use."""
 
     def __init__(self, offer: Offer) -> None:
+        self._device_holders: dict[AttemptKey, _DeviceHolder] = {}
+        self.has_device_changes = False  # whether the leader needs a new DevicesHeld
         self.set_offer(offer)
         self._waiting: deque[AttemptKey] = deque()
         self._specs: dict[AttemptKey, TaskSpec] = {}  # the specs of the waiting attempts
@@ -61,6 +69,9 @@ class RunQueue:
         self._handler_types = frozenset(handler.type for handler in offer.handlers).difference(offer.types)
         self.service_types = frozenset(offer.types).difference(BUILT_IN_TYPES) | {"http"}
         self._parts_by_type = parts_by_type(offer)
+        self._device_loads = DeviceLoads(offer.devices)
+        for holder in self._device_holders.values():
+            self._device_loads.add(holder.amounts, holder.devices)
 
     # -- Waiting -------------------------------------------------------------------------------------------------------
 
@@ -102,17 +113,19 @@ class RunQueue:
 
     # -- Running -------------------------------------------------------------------------------------------------------
 
-    def resume(self, spec: TaskSpec) -> Allocation:
+    def resume(self, key: AttemptKey, spec: TaskSpec) -> Allocation:
         """Count an attempt that runs already, whether it fits or not: the offer may have become smaller."""
         if spec.type == NOTIFY:
             self._notifying += 1
             return _NOTIFYING
         amounts = self._amounts(spec, is_short=False)
         self._used.update(amounts)
+        if devices := devices_of(spec):
+            self._hold_devices(key, amounts, devices)
         self._exclusive_count += spec.exclusive
         return Allocation(amounts, parts=0, is_exclusive=spec.exclusive)
 
-    def release(self, allocation: Allocation) -> None:
+    def release(self, key: AttemptKey, allocation: Allocation) -> None:
         """Free the slot and the resources of an attempt whose processes have ended."""
         self._notifying -= allocation.is_notify
         self._exclusive_count -= allocation.is_exclusive
@@ -120,6 +133,24 @@ class RunQueue:
             self._used[name] -= amount
         if allocation.parts:
             self._count_shared(allocation, -1)
+        if self._device_holders and (holder := self._device_holders.pop(key, None)):
+            self._device_loads.add(holder.amounts, holder.devices, -1)
+
+    def renumber_gpus(self, key: AttemptKey, names: tuple[str, ...]) -> None:
+        """Record the current names of an attempt's GPUs. Does nothing if the attempt has released them."""
+        holder = self._device_holders.get(key)
+        if holder is not None and holder.devices.get("gpus") != names:
+            self._device_loads.add(holder.amounts, holder.devices, -1)
+            self._hold_devices(key, holder.amounts, holder.devices | {"gpus": names})
+
+    def held_devices(self) -> tuple[AttemptDevices, ...]:
+        """The devices of the running attempts."""
+        return tuple(AttemptDevices(key, holder.devices) for key, holder in self._device_holders.items())
+
+    def _hold_devices(self, key: AttemptKey, amounts: dict[str, int], devices: DeviceNames) -> None:
+        self._device_holders[key] = _DeviceHolder(amounts, devices)
+        self._device_loads.add(amounts, devices)
+        self.has_device_changes = True
 
     def _count_shared(self, allocation: Allocation, sign: int) -> None:
         """Add (`sign` 1) or remove (-1) a call that shares a slot."""
@@ -139,7 +170,7 @@ class RunQueue:
         """Take the waiting attempts that fit next to `running` other attempts, in order.
 
         Smaller attempts may pass an attempt that does not fit. That attempt does not wait long, because the leader
-        sends no more than fits.
+        sends no more than fits. The returned specs name each attempt's devices in their environment.
         """
         fitting: list[tuple[AttemptKey, TaskSpec, Allocation]] = []
         running -= self._notifying
@@ -165,6 +196,15 @@ class RunQueue:
             ):
                 skipped.append(key)
                 continue
+            if spec.resources and self.offer.devices:
+                devices = self._device_loads.pick(amounts)
+                if devices is None:
+                    skipped.append(key)
+                    continue
+                if devices:
+                    self._hold_devices(key, amounts, devices)
+                    if spec.type not in self.service_types:  # A service has no environment to receive them.
+                        spec = _with_devices(spec, devices)
             del specs[key]
             for name, amount in amounts.items():
                 self._used[name] += amount
@@ -226,3 +266,8 @@ class RunQueue:
         if "cpus" not in amounts and self.offer.slots:  # A closed worker has no slots, but resumes its attempts.
             amounts["cpus"] = self.offer.capacity.get("cpus", 0) // self.offer.slots
         return amounts
+
+
+def _with_devices(spec: TaskSpec, devices: DeviceNames) -> TaskSpec:
+    variables = {variable_of(resource): ",".join(names) for resource, names in devices.items()}
+    return replace(spec, env=spec.env | variables)

@@ -115,7 +115,7 @@ class Worker:
         for held in event.held:
             if held.key not in self._unacknowledged:
                 self._running[held.key] = BegunAttempt(
-                    held.spec, self._run_queue.resume(held.spec), now, started_utc=held.started_utc
+                    held.spec, self._run_queue.resume(held.key, held.spec), now, started_utc=held.started_utc
                 )
                 self._timers.set("idle", now + IDLE_CHECK_S)
         report = encode(Report(error=ErrorInfo(WORKER_RESTARTED, "the worker ended while the task ran")))
@@ -167,14 +167,17 @@ class Worker:
             self._run_queue.discard(key)  # The leader runs attempts that Register omits on another worker.
         held = held[: msg.ATTEMPTS_MAX]
         adoptable = tuple(key for key in held if key in self._running and self._running[key].is_adoptable)
-        self._effects.append(
-            Send(
-                leader,
-                msg.Register(
-                    self._effective_offer, held, unacknowledged, term, self._term_proof, self._newest_attempt, adoptable
-                ),
-            )
+        register = msg.Register(
+            self._effective_offer,
+            held,
+            unacknowledged,
+            term,
+            self._term_proof,
+            self._newest_attempt,
+            adoptable,
+            self._report_devices(),
         )
+        self._effects.append(Send(leader, register))
 
     def on_registered(self, sender: int, message: msg.Registered, now: float) -> None:
         """The leader has accepted our registration: send it the starts, usage and outcomes that it missed."""
@@ -395,7 +398,7 @@ class Worker:
         self._has_progress |= running.advance(progress, now)
         if progress.is_delivery and key not in self._deliveries:
             self._deliveries[key] = running
-            self._run_queue.release(running.allocation)
+            self._run_queue.release(key, running.allocation)
             self._unreported_starts[key] = None
         elif progress.is_store_full != was_store_full:
             self._unreported_starts[key] = None
@@ -409,7 +412,7 @@ class Worker:
         if key in self._deliveries:
             del self._deliveries[key]
         else:
-            self._run_queue.release(running.allocation)
+            self._run_queue.release(key, running.allocation)
         if ended.started_utc:
             self._run_queue.record_duration(running.spec.type, ended.ended_utc - ended.started_utc)
         if self._attempt_deadlines:
@@ -466,6 +469,10 @@ class Worker:
             text = "handlers are not offered, because their descriptions are too large together"
             self._log("error", text, count=len(left_out), first=left_out[0].type)
         return replace(offer, handlers=handlers)
+
+    def on_gpus_renumbered(self, event: ev.GpusRenumbered, now: float) -> None:
+        for key, names in event.names.items():
+            self._run_queue.renumber_gpus(key, names)
 
     def on_usage_measured(self, event: ev.UsageMeasured, now: float) -> None:
         """Send the usage to the leader, and keep it for the next leader."""
@@ -656,6 +663,8 @@ class Worker:
             self._effects.append(Start([Begin(key, spec) for key, spec, _ in fitting]))
             if self._timers.get("idle") is None:
                 self._timers.set("idle", now + IDLE_CHECK_S)
+        if self._run_queue.has_device_changes and self.leader is not None and self._is_registered:
+            self._effects.append(Send(self.leader, msg.DevicesHeld(self._report_devices())))
         if self._newly_ended or self._newly_acknowledged:
             self._effects.append(
                 WriteJournal(None, [], self._newly_ended, self._newly_acknowledged, newest=self._newest_attempt)
@@ -668,6 +677,11 @@ class Worker:
         effects = self._effects
         self._effects = []
         return effects
+
+    def _report_devices(self) -> tuple[msg.AttemptDevices, ...]:
+        """Return the held devices for a message to the leader, and mark them as reported."""
+        self._run_queue.has_device_changes = False
+        return self._run_queue.held_devices()[: msg.ATTEMPTS_MAX]
 
     def _give_back_failing(self, now: float) -> None:
         """Give back the waiting attempts of each sweep or handler that keeps failing here (see failing_groups.py)."""
@@ -709,6 +723,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Worker, Any, float], None]] = {
     ev.Collided: Worker.on_collided,
     ev.Progressed: Worker.on_progressed,
     ev.OfferChanged: Worker.on_offer_changed,
+    ev.GpusRenumbered: Worker.on_gpus_renumbered,
     ev.UsageMeasured: Worker.on_usage_measured,
     ev.StopRequested: Worker.on_stop_requested,
     ev.StopHurried: Worker.on_stop_hurried,

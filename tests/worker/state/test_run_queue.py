@@ -20,8 +20,8 @@ def test_a_slot_takes_about_ten_milliseconds_of_short_calls() -> None:
             room.add(key(number), TaskSpec("echo"))
         begins = room.take_fitting(0)
         assert len(begins) == count
-        for _, _, place in begins:
-            room.release(place)
+        for started, _, place in begins:
+            room.release(started, place)
         for waiting in list(room):
             room.discard(waiting)
 
@@ -32,7 +32,7 @@ def test_two_notify_tasks_run_beyond_the_slots() -> None:
         room.add(key(number), TaskSpec(type))
     running = {started: allocation for started, _, allocation in room.take_fitting(0)}
     assert list(running) == [key(0), key(2), key(3)]
-    room.release(running[key(0)])
+    room.release(key(0), running[key(0)])
     assert [started for started, _, _ in room.take_fitting(2)] == [key(1)]
-    room.release(running[key(2)])
+    room.release(key(2), running[key(2)])
     assert [started for started, _, _ in room.take_fitting(2)] == [key(4)]

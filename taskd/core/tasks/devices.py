@@ -1,0 +1,82 @@
+"""Packs tasks onto devices: GPUs, and other resources that a worker lists by name.
+
+A task takes either whole devices or a share of one device, and the shares of a device never exceed it. The worker picks
+the devices. The leader runs the same algorithm, so that it sends only tasks that fit. Amounts are in thousandths.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from math import ceil
+
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, TaskSpec
+from taskd.protocol.messages import DeviceNames
+
+WHOLE_DEVICE = THOUSANDTHS_PER_UNIT
+
+
+class DeviceLoads:
+    """The used share of each device that a worker offers.
+
+    Attributes:
+        used: By resource, then by device name.
+    """
+
+    def __init__(self, offered: DeviceNames) -> None:
+        self.used = {resource: dict.fromkeys(names, 0) for resource, names in offered.items()}
+
+    def add(self, amounts: Mapping[str, int], devices: DeviceNames, sign: int = 1) -> None:
+        """Count (`sign` 1) or uncount (-1) a task that asks for `amounts`. Devices that are not offered are ignored."""
+        for resource, names in devices.items():
+            used = self.used.get(resource, {})
+            for name in names:
+                if name in used:
+                    used[name] += sign * share_of(amounts.get(resource, 0))
+
+    def pick(self, amounts: Mapping[str, int]) -> DeviceNames | None:
+        """Choose devices for a task, or return None if it does not fit.
+
+        The fullest devices that fit are chosen (best fit), which keeps whole devices free.
+        """
+        picked = {}
+        for resource, used in self.used.items():
+            amount = amounts.get(resource, 0)
+            if not amount:
+                continue
+            fitting = [name for name in used if used[name] + share_of(amount) <= WHOLE_DEVICE]
+            if len(fitting) < _device_count(amount):
+                return None
+            fitting.sort(key=used.__getitem__, reverse=True)
+            picked[resource] = tuple(fitting[: _device_count(amount)])
+        return picked
+
+    def shortfall(self, resource: str, amount: int) -> int:
+        """The least amount that other tasks must free before `amount` fits. 0 for a resource without devices."""
+        if resource not in self.used:
+            return 0
+        count = _device_count(amount)
+        emptiest = sorted(self.used[resource].values())[:count]
+        missing_devices = count - len(emptiest)
+        excess = sum(max(0, used + share_of(amount) - WHOLE_DEVICE) for used in emptiest)
+        return excess + missing_devices * share_of(amount)
+
+
+def share_of(amount: int) -> int:
+    """How much a task that asks for `amount` takes of each of its devices."""
+    return min(amount, WHOLE_DEVICE)
+
+
+def variable_of(resource: str) -> str:
+    """The environment variable that lists an attempt's devices of this resource, separated by commas."""
+    return "TASKD_RESOURCE_" + re.sub(r"\W", "_", resource).upper()
+
+
+def devices_of(spec: TaskSpec) -> DeviceNames:
+    """The devices that the worker has recorded in the environment of an attempt."""
+    listed = {resource: spec.env.get(variable_of(resource)) for resource in spec.resources}
+    return {resource: tuple(names.split(",")) for resource, names in listed.items() if names}
+
+
+def _device_count(amount: int) -> int:
+    return ceil(amount / WHOLE_DEVICE)
