@@ -147,6 +147,60 @@ def test_other_named_devices_are_shared_in_the_same_way() -> None:
     assert [begin.spec.env for _, begin in lab.started] == [{"TASKD_RESOURCE_FPGA_X": name} for name in "ab"]
 
 
+@pytest.mark.parametrize(
+    ("cards", "running", "waiting", "usable_cpus"),
+    [
+        pytest.param(1, [(1, 8)], (1, 8), 8, id="it inherits all its CPUs"),
+        pytest.param(1, [(1, 2)], (1, 8), 8, id="it inherits a part"),
+        pytest.param(2, [(1, 8), (1, 2)], (1, 6), 2, id="the smaller holder may finish first"),
+        pytest.param(2, [(1, 4), (1, 4)], (2, 8), 8, id="two holders must finish"),
+        pytest.param(2, [(0.6, 6), (0.6, 6)], (0.6, 6), 4, id="no card has enough"),
+        pytest.param(2, [(1, 8)], (1, 12), 0, id="it waits for CPUs only"),
+    ],
+)
+def test_a_task_waiting_for_a_gpu_reserves_only_the_cpus_that_it_will_not_inherit(
+    cards: int, running: list[tuple[float, int]], waiting: tuple[float, int], usable_cpus: int
+) -> None:
+    lab = gpu_lab(cards, slots=16)
+    for gpus, cpus in running:
+        train(lab, gpus, cpus=cpus)
+    train(lab, waiting[0], cpus=waiting[1])
+    small = lab.submit(20)
+    assert len(set(small) & set(lab.running(WORKER))) == usable_cpus
+
+
+def test_a_task_waiting_for_a_gpu_inherits_a_slot() -> None:
+    lab = gpu_lab(1, slots=2)
+    first, second = train(lab, 1, 2)
+    small, _ = lab.submit(2)
+    assert lab.running(WORKER) == [first, small]
+    lab.end(first, took_s=2.0)
+    assert lab.running(WORKER) == [small, second]
+
+
+@pytest.mark.parametrize("seed", range(50))
+def test_backfilled_tasks_never_delay_a_task_that_waits_for_a_gpu(seed: int) -> None:
+    """The oracle is the same history without the later tasks, which never end."""
+
+    def ends_until_start(backfill: int) -> int:
+        random = Random(seed)
+        lab = gpu_lab(3, slots=16)
+        for _ in range(8):
+            (task_id,) = train(lab, random.choice((0, 0.5, 0.6, 1)), cpus=random.randint(1, 4))
+            if task_id not in lab.running(WORKER):
+                lab.cancel(task_id)
+        earlier = lab.running(WORKER)
+        random.shuffle(earlier)
+        (waiting,) = train(lab, random.choice((0.5, 1, 2, 3)), cpus=random.randint(1, 12))
+        lab.submit(backfill)
+        while waiting not in lab.running(WORKER):
+            lab.end(earlier.pop(), took_s=2.0)
+            lab.run(1.0)
+        return len(earlier)
+
+    assert ends_until_start(backfill=20) == ends_until_start(backfill=0)
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_random_shares_never_overcommit_a_card_or_wait_at_a_worker(seed: int) -> None:
     random = Random(seed)

@@ -85,8 +85,8 @@ def test_tasks_that_fit_next_to_the_reservation_start() -> None:
     lab.submit(resources={"gpus": to_thousandths(1)})
     lab.submit(resources={"gpus": to_thousandths(2)})
     (gpu,) = lab.submit(resources={"gpus": to_thousandths(1)})
-    plain = lab.submit(3)
-    assert [lab.where(task) for task in (gpu, *plain)] == [[], [11], [11], []]
+    plain = lab.submit(4)
+    assert [lab.where(task) for task in (gpu, *plain)] == [[], [11], [11], [11], []]
 
 
 def test_cancelling_the_large_task_frees_the_worker() -> None:

@@ -258,7 +258,8 @@ class Reservations:
             return
         scheduling_class = class_queue.scheduling_class
         best = min(
-            candidates, key=lambda worker: (self._is_held_by_parents(worker, task), worker.load_with(scheduling_class))
+            candidates,
+            key=lambda worker: (self._is_held_by_parents(worker, task), worker.load_for_reservation(scheduling_class)),
         )
         self._set_reservation(class_queue, best).limit = limit
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import accumulate, islice
 
 from msgspec.structs import replace
 
@@ -304,17 +304,52 @@ class KnownWorker:
                 load = max(load, self._fragmented_load(self.device_layout.loads, name, amount))
         return load
 
-    def load_with_both(self, scheduling_class: SchedulingClass, other: SchedulingClass) -> float:
-        """As `load_with`, if a task of the scheduling class `other` were there too."""
-        others = self.amounts(other)
-        load = (self.slots_taken + 2) / self.offer.slots
+    def load_with_both(self, scheduling_class: SchedulingClass, waiting: SchedulingClass) -> float:
+        """As `load_with`, once a task of the class `waiting` has started too, and has used what it inherits."""
+        others = self.amounts(waiting)
+        inherited = self._inherited_by(waiting)
+        load = (self.slots_taken + 2 - inherited["slots"]) / self.offer.slots
         for name, amount in self.amounts(scheduling_class).items():
             if amount:
-                load = max(load, (self.used.get(name, 0) + amount + others.get(name, 0)) / self.offer.capacity[name])
+                total = self.used.get(name, 0) + amount + others.get(name, 0) - inherited[name]
+                load = max(load, total / self.offer.capacity[name])
             if load <= 1 and name in self.offer.devices and name in others:
                 loads = self.device_layout.loads_with(scheduling_class)
                 load = max(load, self._fragmented_load(loads, name, others[name]))
         return load
+
+    def load_for_reservation(self, waiting: SchedulingClass) -> float:
+        """As `load_with`, less what the task will inherit.
+
+        Tasks that are backfilled next to a reservation never raise this above 1, so they do not drive it away.
+        """
+        inherited = self._inherited_by(waiting)
+        if not inherited:
+            return self.load_with(waiting)
+        load = (self.slots_taken + 1 - inherited["slots"]) / self.offer.slots
+        for name, amount in self.amounts(waiting).items():
+            if amount:
+                load = max(load, 1 + (self.shortfall(name, amount) - inherited[name]) / self.offer.capacity[name])
+        return load
+
+    def _inherited_by(self, waiting: SchedulingClass) -> Counter[str]:
+        """The slots and resources, other than devices, that are certain to be freed before a task gets its devices.
+
+        A task that lacks a GPU cannot start until some GPU holders have finished. Nobody knows which, so this assumes
+        the fewest holders, and for each resource those that use the least of it.
+        """
+        inherited = Counter[str]()
+        for resource, amount in waiting.needs:
+            if resource not in self.offer.devices or not (missing := self.shortfall(resource, amount)):
+                continue
+            classes = (task.scheduling_class for task in self.without_deliveries() if task.spec.resources.get(resource))
+            holders = [{**self.amounts(it), "slots": 1} for it in classes if it is not None]
+            freed = accumulate(sorted((holder[resource] for holder in holders), reverse=True))
+            count = 1 + sum(total < missing for total in freed)
+            for name in {"slots", *self.used} - self.offer.devices.keys():
+                least = sum(sorted(holder.get(name, 0) for holder in holders)[:count])
+                inherited[name] = max(inherited[name], least)
+        return inherited
 
     def _fragmented_load(self, loads: DeviceLoads, resource: str, amount: int) -> float:
         """A load above 1 if `amount` does not fit on the devices, however much is free in total. Otherwise 0."""
