@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 
-from taskd.core.tasks.spec import Outcome
+from taskd.core.tasks.spec import Outcome, TaskState
 
 NAMES_MAX = 1000  # Pairs of type and queue that are counted separately. Users can make up any number of them.
 OTHER = "(other)"
@@ -32,7 +32,8 @@ class Stats:
 
     def __init__(self) -> None:
         self.submitted: Counter[tuple[str, str]] = Counter()  # (type, queue)
-        self.finished: Counter[tuple[str, str, Outcome]] = Counter()  # (type, queue, outcome of the deciding attempt)
+        # (type, queue, final state, outcome of the last attempt if there was one)
+        self.finished: Counter[tuple[str, str, TaskState, Outcome | None]] = Counter()
         self._names: set[tuple[str, str]] = set()
         self.lost: Counter[str] = Counter()  # by cause
         self.retries = 0
@@ -44,8 +45,8 @@ class Stats:
     def count_submitted(self, type: str, queue: str) -> None:
         self.submitted[self._counter_key(type, queue)] += 1
 
-    def count_finished(self, type: str, queue: str, outcome: Outcome) -> None:
-        self.finished[(*self._counter_key(type, queue), outcome)] += 1
+    def count_finished(self, type: str, queue: str, state: TaskState, outcome: Outcome | None) -> None:
+        self.finished[(*self._counter_key(type, queue), state, outcome)] += 1
 
     def _counter_key(self, type: str, queue: str) -> tuple[str, str]:
         """The key under which to count a task: its type and queue, or OTHER once NAMES_MAX such keys exist."""

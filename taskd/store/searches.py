@@ -10,14 +10,13 @@ from msgspec import Struct
 from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_array, is_entry
 from taskd.core.tasks.history import NotableRow
 from taskd.core.tasks.id_times import last_id_of
-from taskd.core.tasks.spec import NOTIFY, TaskState
+from taskd.core.tasks.spec import NOTIFY
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import DOCTOR_ID_START, Query, Store
 
 TOP = b"\xff" * 17  # Sorts after every id.
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
 NOTABLE_COLUMNS = ", ".join(NotableRow.__struct_fields__)
-UNWELL = frozenset({TaskState.FAILED, TaskState.TIMED_OUT, TaskState.EXPIRED})
 # Rows to read first. In a submitted list with dependencies, arrays can have greater ids than the last task.
 LAST_OF_LIST = 10
 CLOCK_AHEAD_S_MAX = 60.0  # The clock of the last leader may be a little ahead of ours.

@@ -109,6 +109,18 @@ def test_a_toml_file_has_one_message(head: Daemon, inbox: Inbox, tmp_path: Path)
     assert inbox.next()[0] == "taskd: echo hello: succeeded"
 
 
+def test_a_step_that_was_not_needed_is_not_a_failure(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
+    user = User(head, tmp_path)
+    user.set_address(inbox.webhook)
+    (job,) = user.taskd("submit", "--", "true").split()
+    user.taskd("submit", "--name", "alarm", "--after", f"failed:{job}", "--notify", "--", "true")
+    assert (inbox.next()[0], inbox.types[-1]) == ("taskd: alarm: cancelled", "warning")
+    (tmp_path / "steps.toml").write_text('[task.a]\nargv = ["true"]\n[task.b]\nafter = "failed:a"\nargv = ["true"]')
+    user.taskd("submit", "--notify", "--from-toml", "steps.toml")
+    assert inbox.next()[0].endswith(": 1 succeeded, 1 cancelled")
+    assert inbox.types[-1] == "success"
+
+
 def test_good_runs_of_a_schedule_and_cancelled_tasks_send_nothing(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
     user = User(head, tmp_path)
     user.set_address(inbox.webhook)

@@ -25,11 +25,15 @@ class Inbox:
     def __init__(self) -> None:
         self.messages = messages = Queue[tuple[str, str]]()
 
+        self.types: list[str] = []  # of the messages to the webhook, such as "failure"
+        types = self.types
+
         class Webhook(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 self.send_response(200)
                 self.end_headers()
+                types.append(body["type"])
                 messages.put((body["title"], body["message"]))
 
             def log_message(self, *_: Any) -> None:

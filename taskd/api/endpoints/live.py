@@ -15,7 +15,7 @@ from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import parameters_of, task_view
 from taskd.api.visibility import viewer
 from taskd.core.tasks.arrays import is_array, is_entry
-from taskd.core.tasks.spec import TaskState, decode_spec
+from taskd.core.tasks.spec import FAILED_STATES, decode_spec
 from taskd.schema.live import Failure, Failures, Me
 from taskd.schema.tasks import TaskView
 from taskd.store.base import DOCTOR_ID_START, Query
@@ -26,7 +26,6 @@ FAILURES_MAX = 1000
 FAILURES_AT_ONCE = 100  # Rows in memory at once. One row can have several MiB of params and output.
 FAILURES_AGE_S = 86_400.0
 SHARED_S = 3.0  # Requests for failures that arrive within this time share one answer.
-FAILED_STATES = (int(TaskState.FAILED), int(TaskState.TIMED_OUT), int(TaskState.EXPIRED))
 
 
 _NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+|…|\{[#\w.]+\}")  # or what `causes_of` has put in its place
@@ -84,7 +83,7 @@ async def _read_failed_tasks(service: Service, owners: tuple[str, ...]) -> _Fail
     since_utc = service.node.now_utc() - FAILURES_AGE_S
     rows_read = 0
     query = Query(
-        states=FAILED_STATES,
+        states=tuple(sorted(map(int, FAILED_STATES))),
         owners=owners,
         skips_retried=True,
         with_entries=True,

@@ -69,12 +69,15 @@ def _notify_task(tasks: list[NewTask], notification: Notification) -> NewTask:
         runs = {task.spec.labels.get("run", "") for task in tasks}
         run = runs.pop() if len(runs) == 1 else ""
         title = run or f"{len(tasks):,} tasks"
+    ids = {task.id for task in tasks}
+    is_self_contained = all(condition.id in ids for task in tasks for condition in task.spec.after)
+    subject = {"title": title[:TITLE_CHARS_MAX], "run": run, "is_self_contained": is_self_contained}
     spec = TaskSpec(
         NOTIFY,
         queue=NOTIFY,
         owner=first.owner,
         submitted_s=first.submitted_s,
-        params=msgspec.json.encode({"title": title[:TITLE_CHARS_MAX], "run": run}),
+        params=msgspec.json.encode(subject),
         timeout_s=TIMEOUT_S,
         retries=RETRIES,
         backoff=BACKOFF,

@@ -86,6 +86,7 @@ class TaskState(IntEnum):
     EXPIRED,
 ) = TaskState  # fmt: skip
 FINAL = frozenset(state for state in TaskState if state.is_final)
+FAILED_STATES = frozenset({FAILED, TIMED_OUT, EXPIRED})  # What counts as a failure. A cancellation never does.
 
 _ENDED = frozenset({SUCCEEDED, FAILED, TIMED_OUT})
 TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {

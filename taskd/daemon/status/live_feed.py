@@ -17,8 +17,7 @@ from msgspec.structs import replace
 
 from taskd.api.bodies import encode
 from taskd.api.service import Caller
-from taskd.core.tasks.retry import is_failure
-from taskd.core.tasks.spec import Outcome
+from taskd.core.tasks.spec import FAILED_STATES
 from taskd.daemon.shell import Shell
 from taskd.daemon.status.summary import TaskRates, digest, why_tasks_wait
 from taskd.scheduler.scheduler import Scheduler
@@ -145,9 +144,9 @@ class LiveFeed:
             return
         ended = 0
         failed = 0
-        for (*_, outcome), count in scheduler.stats.finished.items():
+        for (_, _, state, _), count in scheduler.stats.finished.items():
             ended += count
-            if is_failure(outcome) or outcome is Outcome.LOST:
+            if state in FAILED_STATES:
                 failed += count
         self._last_counts = _EndCounts(now, ended, failed)
         took_s = now - before.counted_at

@@ -12,7 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT
+from taskd.core.tasks.spec import CANCELLED, EXPIRED, THOUSANDTHS_PER_UNIT, Outcome, TaskState
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import gpus_outside, used_amounts
 from taskd.scheduler.leader.worker_registry import KnownWorker
@@ -86,7 +86,11 @@ class NodeCollector(Collector):
         submitted = CounterMetricFamily("taskd_tasks_submitted", "Tasks accepted.", labels=["type", "queue"])
         yield self._by_type(submitted, stats.submitted.items())
         finished = CounterMetricFamily("taskd_tasks_finished", "Tasks ended.", labels=["type", "queue", "outcome"])
-        yield self._by_type(finished, (((*names, end.word), count) for (*names, end), count in stats.finished.items()))
+        ends = (
+            ((type, queue, _outcome_label(state, outcome)), count)
+            for (type, queue, state, outcome), count in stats.finished.items()
+        )
+        yield self._by_type(finished, ends)
         lost = CounterMetricFamily("taskd_attempts_lost", "Attempts lost with their worker.", labels=["cause"])
         yield _with_samples(lost, (((cause,), count) for cause, count in stats.lost.items()))
         yield CounterMetricFamily("taskd_retries", "Attempts that were retries.", value=stats.retries)
@@ -170,6 +174,13 @@ class NodeCollector(Collector):
             reserved,
             (((worker.name, name), worker.used.get(name, 0) / THOUSANDTHS_PER_UNIT) for worker, name, _ in amounts),
         )
+
+
+def _outcome_label(state: TaskState, last_attempt: Outcome | None) -> str:
+    """The outcome of the attempt that decided a task, or its final state if no attempt did."""
+    if last_attempt is None or state in (CANCELLED, EXPIRED):
+        return state.word
+    return last_attempt.word
 
 
 def _worker_state(worker: KnownWorker) -> str:

@@ -90,7 +90,11 @@ def send(message: NotifyMessage, address: str) -> None:
         service = service_of(address)
     except ValueError as error:
         raise NotSent(error) from None
-    kind = apprise.NotifyType.SUCCESS if message.is_success else apprise.NotifyType.FAILURE
+    kind = {
+        "succeeded": apprise.NotifyType.SUCCESS,
+        "failed": apprise.NotifyType.FAILURE,
+        "cancelled": apprise.NotifyType.WARNING,
+    }[message.verdict]
     if not apprise.Apprise(service).notify(message.body, message.title, kind, apprise.NotifyFormat.TEXT):
         raise NotSent(f"{service.service_name}: {_cause(log.buffer)}")
 

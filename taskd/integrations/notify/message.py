@@ -5,23 +5,34 @@ from __future__ import annotations
 import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from typing import Literal
 
 from msgspec import Struct
 
 from taskd.client.answers import Result
 from taskd.client.arrays import short_id
 from taskd.client.result_table import failure_lines, reason_of
+from taskd.core.tasks.spec import FAILED_STATES
 
 REASONS_MAX = 3  # for one array
 TASKS_MAX = 10  # Tasks without success that one message names.
 LINE_CHARS_MAX = 300
+_FAILED_WORDS = frozenset(state.word for state in FAILED_STATES)
+
+Verdict = Literal["succeeded", "failed", "cancelled"]
 
 
 class MessageSubject(Struct, frozen=True):
-    """The params of a `notify` task. `run` is the label that the tasks of a TOML file share."""
+    """The params of a `notify` task.
+
+    Attributes:
+        run: The label that the tasks of a TOML file share.
+        is_self_contained: The tasks depend only on each other, so the cause of each skipped step is among them.
+    """
 
     title: str
     run: str = ""
+    is_self_contained: bool = False
 
 
 class NotifyMessage(Struct, frozen=True):
@@ -29,7 +40,7 @@ class NotifyMessage(Struct, frozen=True):
 
     title: str
     body: str
-    is_success: bool
+    verdict: Verdict
 
 
 def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failures: bool) -> NotifyMessage | None:
@@ -43,18 +54,27 @@ def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failu
             entries[tasks[-1].id].append(result)
     # In the counts, an array stands for its entries.
     units = [unit for task in tasks for unit in entries.get(task.id, [task])]
-    is_success = all(result.state == "succeeded" for result in (*tasks, *units))
+    # A skipped step, such as one that runs only after a failure, adds nothing to the outcome of its cause.
+    causes = [task for task in tasks if not (subject.is_self_contained and task.reason_code == "dependency")]
+    verdict = _verdict([result for task in causes for result in (task, *entries.get(task.id, ()))])
     # A sweep stays cancelled after a retry of only some of its tasks, but the end of that retry is news.
     news: list[Result] = []
-    for task in tasks:
+    for task in causes:
         retried = _uncancelled_retry(task, entries.get(task.id, ()))
         news += retried or [task]
-    if _is_cancelled_by_owner(news) or (only_failures and not any(map(_has_failed, news))):
+    if _is_cancelled_by_owner(news) or (only_failures and not any(map(_is_unexpected, news))):
         return None
     counts = _counts(units) if len(units) > 1 else _state(units[0])
-    lines = [counts, *_reasons(tasks, entries), "", *_next_commands(subject, tasks, bool(entries), is_success)]
+    lines = [counts, *_reasons(tasks, entries), "", *_next_commands(subject, tasks, bool(entries), verdict)]
     body = "\n".join(_shortened(line) for line in lines)
-    return NotifyMessage(_shortened(f"taskd: {subject.title}: {counts}"), body, is_success)
+    return NotifyMessage(_shortened(f"taskd: {subject.title}: {counts}"), body, verdict)
+
+
+def _verdict(results: Sequence[Result]) -> Verdict:
+    states = {result.state for result in results}
+    if states & _FAILED_WORDS:
+        return "failed"
+    return "succeeded" if states == {"succeeded"} else "cancelled"
 
 
 def _uncancelled_retry(array: Result, entries: Sequence[Result]) -> list[Result]:
@@ -67,10 +87,10 @@ def _uncancelled_retry(array: Result, entries: Sequence[Result]) -> list[Result]
 
 def _is_cancelled_by_owner(tasks: Sequence[Result]) -> bool:
     """Whether the owner has cancelled everything, and so already knows the end."""
-    return all(task.state == "cancelled" for task in tasks) and not all(map(_has_failed, tasks))
+    return all(task.state == "cancelled" for task in tasks) and not all(map(_is_unexpected, tasks))
 
 
-def _has_failed(task: Result) -> bool:
+def _is_unexpected(task: Result) -> bool:
     """Whether a task has not succeeded, for any reason other than a cancellation by its owner."""
     if task.state == "cancelled":
         return task.reason_code in ("dependency", "administrator")
@@ -103,11 +123,16 @@ def _reasons(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> list[
     return lines
 
 
-def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: bool, is_success: bool) -> list[str]:
+def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: bool, verdict: Verdict) -> list[str]:
     """The lines that suggest commands to look at the tasks, fetch their files, and retry them."""
     if len(tasks) == 1:
         which = short_id(tasks[0].id)
-        look = f"taskd results {which}" if has_array else f"taskd logs {which}"
+        if has_array:
+            look = f"taskd results {which}"
+        elif tasks[0].attempts:
+            look = f"taskd logs {which}"
+        else:
+            look = f"taskd show {which}"
     elif subject.run:
         which = f"--label {shlex.quote(f'run={subject.run}')}"
         look = f"taskd list {which}"
@@ -118,7 +143,9 @@ def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: 
     if len(tasks) == 1 and tasks[0].files:
         commands.append(f"Get the files: taskd fetch {which}")
     selects_only_these_tasks = len(tasks) == 1 or bool(subject.run)
-    if not is_success and selects_only_these_tasks:
+    # A retry by label skips cancelled tasks, and a task whose condition has failed may be cancelled again.
+    is_one_cancelled_task = verdict == "cancelled" and len(tasks) == 1 and tasks[0].reason_code != "dependency"
+    if (verdict == "failed" or is_one_cancelled_task) and selects_only_these_tasks:
         commands.append(f"Run again: taskd retry {which}")
     return commands
 

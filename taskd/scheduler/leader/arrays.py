@@ -16,7 +16,7 @@ from msgspec import Struct
 from taskd.core.effects import Log, ReadEntries, ReadIds
 from taskd.core.events import EntriesRead, IdsRead, NewTask
 from taskd.core.tasks.arrays import count_of, entry_id, has_number, is_entry, number_of, numbers_from
-from taskd.core.tasks.spec import CANCELLED, CANCELLING, FAILED, RUNNING, SUCCEEDED, TaskSpec, encode
+from taskd.core.tasks.spec import CANCELLED, CANCELLING, FAILED, FAILED_STATES, RUNNING, SUCCEEDED, TaskSpec, encode
 from taskd.core.tasks.sweeps import running_text
 from taskd.core.tasks.task import Task
 from taskd.scheduler.context import LeaderContext
@@ -314,8 +314,7 @@ class Arrays:
 
 
 def _failed_count(counts: Sequence[int]) -> int:
-    """How many entries have ended in any way but success or cancellation. The states from SUCCEEDED on are final."""
-    return sum(counts[SUCCEEDED:]) - counts[SUCCEEDED] - counts[CANCELLED]
+    return sum(counts[state] for state in FAILED_STATES)
 
 
 def progress_of(spec: TaskSpec, counts: Sequence[int]) -> Progress:

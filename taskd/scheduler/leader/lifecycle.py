@@ -422,7 +422,7 @@ class TaskLifecycle:
         outcome = attempts[-1].outcome if attempts else None
         spec = task.spec
         if spec.array is None:
-            self._stats.count_finished(spec.type, spec.queue, _PREEMPTED if outcome is None else outcome)
+            self._stats.count_finished(spec.type, spec.queue, state, outcome)
         else:
             self.task_cache.array_counts.close(task)
         self._outbox.update(task)

@@ -11,10 +11,10 @@ import msgspec
 from msgspec.structs import astuple
 
 from taskd.core.effects import Commit
-from taskd.core.tasks.spec import TaskState
+from taskd.core.tasks.spec import FAILED_STATES, TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, metadata_values
-from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, UNWELL
+from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS
 
 # See core/tasks/arrays.py.
 IS_ENTRY = "get_byte(id, 6) BETWEEN 136 AND 143"
@@ -247,7 +247,9 @@ def matching(query: Query) -> tuple[str, list[object]]:
         if all(state < TaskState.SUCCEEDED for state in query.states):
             conditions.append("is_open")
         elif query.skips_retried:
-            conditions.append("is_unwell" if UNWELL.issuperset(query.states) else f"(retried_as = '' OR {IS_ARRAY})")
+            conditions.append(
+                "is_unwell" if FAILED_STATES.issuperset(query.states) else f"(retried_as = '' OR {IS_ARRAY})"
+            )
     return " AND ".join(conditions), values
 
 

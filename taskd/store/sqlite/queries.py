@@ -25,10 +25,10 @@ from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, NUMBER_MAX, array_prefix
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
 from taskd.core.tasks.history import NotableRow
 from taskd.core.tasks.id_times import last_id_of
-from taskd.core.tasks.spec import TaskState
+from taskd.core.tasks.spec import FAILED_STATES, TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, read_metadata
-from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, TOP, UNWELL, has_labels, range_of, skip_array_entries
+from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, TOP, has_labels, range_of, skip_array_entries
 from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
@@ -273,7 +273,7 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
         return _BY_UNFINISHED_ID, conditions, values
     if not query.skips_retried:
         return index, conditions, values
-    is_unwell = UNWELL.issuperset(query.states)
+    is_unwell = FAILED_STATES.issuperset(query.states)
     return _BY_UNWELL_ID if is_unwell else index, f"{conditions} AND {_NOT_REPLACED}", values
 
 

@@ -99,6 +99,36 @@ def test_which_ends_send_a_message(state: str, reason_code: str, is_sent: bool, 
     assert (message_of(MessageSubject("job"), results, only_failures=True) is not None) == is_sent_by_schedule
 
 
+SKIPPED = Result("b", "cancelled", reason_code="dependency")
+
+
+@pytest.mark.parametrize(
+    ("results", "is_self_contained", "verdict", "is_sent_by_schedule"),
+    [
+        ([Result("a", "expired")], True, "failed", True),
+        ([Result("a", "timed_out")], True, "failed", True),
+        ([Result("a", "cancelled", reason_code="administrator")], True, "cancelled", True),
+        ([SKIPPED], False, "cancelled", True),
+        ([Result("a", "succeeded"), SKIPPED], False, "cancelled", True),
+        ([Result("a", "succeeded"), SKIPPED], True, "succeeded", False),
+        ([Result("a", "succeeded"), SKIPPED, Result("", "cancelled", index=1)], True, "succeeded", False),
+        ([Result("a", "failed"), SKIPPED], True, "failed", True),
+        ([Result("c", "succeeded"), Result("a", "cancelled"), SKIPPED], True, "cancelled", False),
+    ],
+)
+def test_only_a_failed_task_makes_the_message_a_failure(
+    results: list[Result], is_self_contained: bool, verdict: str, is_sent_by_schedule: bool
+) -> None:
+    subject = MessageSubject("job", "run", is_self_contained)
+    assert message_of(subject, results, only_failures=False).verdict == verdict
+    assert (message_of(subject, results, only_failures=True) is not None) == is_sent_by_schedule
+
+
+def test_a_skipped_task_gets_no_advice_that_cannot_work() -> None:
+    message = message_of(MessageSubject("alarm"), [SKIPPED], only_failures=False)
+    assert message.body.splitlines()[-1].startswith("Look: taskd show ")
+
+
 def test_the_message_about_a_large_array_is_short() -> None:
     entries = [
         Result("", "failed", index=number, reason=f"error {number}\x1b" + "x" * 1000, parameters={"n": str(number)})
@@ -134,4 +164,4 @@ def test_a_slow_server_gets_its_time() -> None:
 
     with HTTPServer(("127.0.0.1", 0), Slow) as server, ThreadPoolExecutor() as pool:
         pool.submit(server.handle_request)
-        send(NotifyMessage("title", "body", is_success=True), f"json://127.0.0.1:{server.server_port}/")
+        send(NotifyMessage("title", "body", "succeeded"), f"json://127.0.0.1:{server.server_port}/")
