@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -75,6 +76,13 @@ class PhpServer:
             process.send_signal(signal.SIGTERM)  # For both, that is the stop which does not wait for requests.
             process.wait()
 
+    @property
+    def reload_command(self) -> str:
+        """What `systemctl reload` does, and a wait until the reload is complete."""
+        count = f"grep -c 'ready to handle' {self.directory}/fpm.log"
+        reload = f"kill -USR2 {self._processes['php-fpm'].pid}"
+        return f"{{ before=$({count}); {reload}; until [ $({count}) -gt $before ]; do sleep 0.05; done; }}"
+
     def calls(self) -> list[str]:
         return (self.directory / "calls").read_text().splitlines()
 
@@ -122,7 +130,7 @@ def typed(made: Cluster, *lines: str) -> str:
 
 
 def test_the_callers_of_the_guide(made: Cluster) -> None:
-    submit, over_socket, create_token, over_https = blocks("sh")
+    submit, over_socket, create_token, over_https, _ = blocks("sh")
     (made.directory / "caller.php").write_text(blocks("php")[1])
     expected = {"path": "a.jpg", "width": 640}
     assert json.loads(typed(made, submit)) == expected
@@ -160,6 +168,55 @@ def test_a_fatal_error_arrives_with_its_reason(made: Cluster, servers: list[PhpS
         for script in scripts:
             script.write_text(whole)
     assert (failed["error"]["type"], failed["error"]["message"][:19]) == ("FatalError", "Allowed memory size")
+
+
+def test_the_caller_of_the_guide_prints_the_id_of_an_unfinished_task(made: Cluster) -> None:
+    caller = blocks("php")[1].replace("wait=30", "wait=0.1").replace("'priority' => 5", "'delay' => '1h'")
+    (made.directory / "impatient.php").write_text(caller)
+    text, _, task_id = typed(made, "php -d display_errors=1 impatient.php | tr '\\n' ' '").strip().rpartition(" ")
+    assert text == "not finished yet:"
+    assert made.head.ok("GET", f"/v1/tasks/{task_id}")["state"] == "scheduled"
+    made.head.ok("POST", "/v1/tasks/cancel", {"ids": [task_id]})
+
+
+@pytest.fixture
+def running_job(made: Cluster, servers: list[PhpServer], tmp_path: Path) -> Iterator[str]:
+    """The id of a task on web0 that runs until the file `release` exists."""
+    script = servers[0].directory / "tasks.php"
+    whole = script.read_text()
+    wait = f"touch('{tmp_path}/started'); while (!file_exists('{tmp_path}/release')) usleep(10000); "
+    script.write_text(whole.replace('return "sent', wait + 'return "sent'))
+    try:
+        (task_id,) = made.head.submit({"type": "send_mail", "params": {"to": "anna"}, "constraints": ["node=web0"]})
+        eventually((tmp_path / "started").exists)
+        yield task_id
+    finally:
+        (tmp_path / "release").touch()
+        script.write_text(whole)
+
+
+def test_a_plain_reload_kills_a_running_job(made: Cluster, servers: list[PhpServer], running_job: str) -> None:
+    typed(made, servers[0].reload_command, "echo")
+    result = made.head.wait([running_job])[running_job]
+    assert result["state"] == "failed"
+    assert "502" in result["error"]["message"]
+
+
+def test_the_deployment_of_the_guide_lets_a_running_job_finish(
+    made: Cluster, servers: list[PhpServer], running_job: str, tmp_path: Path
+) -> None:
+    commands = blocks("sh")[-1].replace("sudo systemctl reload php8.2-fpm", servers[0].reload_command)
+    with ThreadPoolExecutor() as pool:
+        deployment = pool.submit(typed, made, commands.replace("sudo ", "").replace("lab1", "web0"), "echo")
+        try:
+            eventually(lambda: "drain" in typed(made, "taskd node list | grep web0"))
+            (later,) = made.head.submit({"type": "send_mail", "params": {"to": "ben"}, "constraints": ["node=web0"]})
+            assert not deployment.done()
+        finally:
+            (tmp_path / "release").touch()
+        deployment.result()
+    results = made.head.wait([running_job, later])
+    assert [results[it].get("result") for it in (running_job, later)] == ["sent to anna", "sent to ben"]
 
 
 def submit_many(made: Cluster, count: int, retries: int) -> dict[str, Any]:
