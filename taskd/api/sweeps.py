@@ -54,6 +54,11 @@ class Sweeps:
                 await asyncio.to_thread(lambda: sweep.current)
         return self._cache[array_id]
 
+    async def reload(self, array_id: bytes) -> Sweep:
+        """Like `of`, but bypasses the cache."""
+        self._cache.pop(array_id, None)
+        return await self.of(array_id)
+
     async def _read_linked_arrays(self, array_id: bytes) -> dict[bytes, TaskRow]:
         """The rows of an array and of all arrays that retries link it to, by id. Raises NotFound."""
         rows: dict[bytes, TaskRow] = {}

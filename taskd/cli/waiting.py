@@ -24,7 +24,7 @@ from taskd.client.answers import Result, decode_result
 from taskd.client.arrays import entry_id, entry_ids, is_array
 from taskd.client.left_files import has_left_files, may_have_results
 from taskd.client.request import ENDLESS, Deadline
-from taskd.client.result_table import failure_lines, memory_advice
+from taskd.client.result_table import failure_lines, memory_advice, retry_state_options
 from taskd.client.results import MapWindow
 from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import groups_of
@@ -323,9 +323,10 @@ class Waiting:
     def _print_advice_and_failures(self) -> None:
         for advice in self._advice[:FAILURES_SHOWN_MAX]:
             note(advice)
-        if self._failures and self._run_label:
-            click.echo(f"retry the tasks that did not succeed: taskd retry --label run={self._run_label}", err=True)
         causes, effects = self._causes_and_effects()
+        if causes and self._run_label:
+            command = f"taskd retry --label run={self._run_label}{retry_state_options(self._failures)}"
+            click.echo(f"retry the tasks that did not succeed: {command}", err=True)
         if effects:
             names = short_list([clean(it.name) or short(it.id) for it in effects], CANCELLED_NAMED_MAX)
             click.echo(f"{'cancelled because of an earlier task' if causes else 'not needed'}: {names}", err=True)

@@ -196,6 +196,9 @@ class Handle(TaskReference["Client"]):
         The paths in `send`, `data` and `project` are sent as they are now, if this user has submitted the task on this
         machine. Otherwise the retry has the old files, and a warning is logged.
 
+        Failed prerequisites are retried too, and so are the dependents that these failures have cancelled. A warning
+        in the logger `taskd` names the dependents that are not retried, such as finished ones that are now stale.
+
         Args:
             same_files: Use the files that were sent before.
             memory: Memory to reserve instead of the old amount: bytes, or text such as "8GiB".

@@ -197,6 +197,17 @@ def _distinctive_parameters(failed: Sequence[Result], results: Sequence[Result])
     }
 
 
+def retry_state_options(results: Iterable[Result]) -> str:
+    """The `--state` options with which a filter retries all these unsuccessful tasks; "" if the default does.
+
+    The default omits cancelled tasks, but a retry includes those that another of these tasks has cancelled.
+    """
+    failures = [result for result in results if result.state != "succeeded"]
+    causes = [result for result in failures if result.reason_code != "dependency"] or failures
+    states = sorted({result.state for result in causes})
+    return "".join(f" --state {state}" for state in states) if "cancelled" in states else ""
+
+
 def memory_advice(results: Sequence[Result], reserved_bytes: float) -> str:
     """A sentence if each entry has reserved far more memory than any has used; otherwise empty."""
     if not all(result.is_success for result in results):

@@ -577,6 +577,9 @@ class NewStream(Answer, frozen=True):
     worker: str
 
 
+SkipReason = Literal["stale", "blocked", "other_owner", "provisional", "cancelled"]
+
+
 class AffectedTasks(Answer, frozen=True):
     """The tasks that a call changed or made. If more are selected than one call handles, `cursor`
     is for the next call; else it is null."""
@@ -585,16 +588,33 @@ class AffectedTasks(Answer, frozen=True):
     cursor: str | None = None
 
 
+class SkippedDependent(Answer, frozen=True):
+    """A task or sweep that depends on a retried task, directly or transitively, and was not retried with it.
+
+    `reason` is `stale` if it uses an earlier run of its prerequisite. For a cancelled task, it is `blocked` if another
+    dependency would cancel it again, `other_owner`, `provisional`, or `cancelled` if the cause was something else.
+    `text` explains the reason to users."""
+
+    id: str
+    name: str
+    state: str
+    reason: SkipReason
+    text: str
+
+
 class RetriedTasks(AffectedTasks, frozen=True):
     """The new tasks. `retry_of` has the old task for each of `ids`. `old_files` are the new tasks that run with the
     files that were sent before, even if these have changed since. `without_state` counts the tasks with `resume` that
     start from the beginning, because their state was deleted. `without_upstream` counts those that lack the result of a
-    task in `after`, because that task is no longer listed."""
+    task in `after`, because that task is no longer listed. `added` are the new tasks that were not selected: failed
+    prerequisites, and dependents that the failure had cancelled. `not_retried` has all other dependents."""
 
     retry_of: list[str] = []
     old_files: list[str] = []
     without_state: int = 0
     without_upstream: int = 0
+    added: list[str] = []
+    not_retried: list[SkippedDependent] = []
 
 
 class RetryPlan(Answer, frozen=True):

@@ -42,6 +42,8 @@ class Query(Struct, frozen=True):
     with_entries: bool = False  # also list the entries of all arrays
     only_arrays: bool = False
     ended_after_utc: float = 0.0  # leave out tasks that ended before this time
+    # Only tasks that depend on an id with one of these prefixes. A few other tasks may match too.
+    after_prefixes: tuple[bytes, ...] = ()
 
 
 UNFINISHED = Query(states=tuple(state for state in TaskState if not state.is_final))

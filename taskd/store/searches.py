@@ -41,6 +41,11 @@ def has_labels(spec: bytes, labels: tuple[tuple[str, str], ...]) -> bool:
     return all(found.get(key) == value for key, value in labels)
 
 
+def condition_pattern(prefix: bytes) -> bytes:
+    """The bytes that a spec contains if it depends on an id with this prefix."""
+    return b"\x93\xc4\x10" + prefix  # In msgpack, a Condition is an array of three that begins with 16 bytes.
+
+
 def range_of(array: bytes) -> tuple[bytes, bytes]:
     """The lowest id that an entry of this array can have, and an id above all its entries. Without an array, the range
     of all task ids."""

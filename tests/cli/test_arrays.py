@@ -248,7 +248,7 @@ def test_a_file_of_tasks_that_wait_for_each_other(taskd: Taskd, daemon: FakeDaem
     assert taskd("wait", "--label", f"run={run}").code == 1, "it had failed before the wait began"
     assert taskd("wait", "--label", "run=x") == (1, "", "taskd: no tasks match\n")
     taskd("retry", "--label", f"run={run}")
-    assert daemon.bodies[-1]["states"] == ["failed", "timed_out", "expired", "cancelled"]
+    assert daemon.bodies[-1]["states"] == ["failed", "timed_out", "expired"]
 
 
 def test_paths_in_a_task_file_are_relative_to_that_file(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:

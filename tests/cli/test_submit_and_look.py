@@ -630,7 +630,7 @@ def test_retry_makes_new_tasks(taskd: Taskd, daemon: FakeDaemon) -> None:
     first, *_, last = daemon.tasks
     why = "taskd: it has not ended; to wait for completion: taskd wait last\n"
     assert taskd("retry", "last") == (1, "", why)
-    assert taskd("retry", "--json", "last") == (1, '{"ids": []}\n', why)
+    assert taskd("retry", "--json", "last") == (1, '{"ids": [], "not_retried": []}\n', why)
     ran = taskd("retry", first, last)
     assert (ran.code, len(ran.out.split()), ran.err) == (0, 1, "taskd: 1 task of 2 has not ended\n")
     assert taskd("retry", "--queue", "none") == (0, "", "")

@@ -125,6 +125,18 @@ def test_a_group_of_failures_is_retried_at_once(visit: Visit, lab: Replicas) -> 
     assert all(lab.head.ok("GET", f"/v1/tasks/{task}")["retried_as"] for task in ids)
 
 
+def test_a_retry_lists_the_dependents_that_it_leaves_out(visit: Visit, lab: Replicas) -> None:
+    (first,) = lab.head.ok("POST", "/v1/tasks", {"argv": ["true"]})["ids"]
+    lab.head.ok("POST", "/v1/tasks?wait=60", {"argv": ["true"], "name": "summary", "after": [first]})
+    page = visit(f"/task/{first}").page
+    page.get_by_role("button", name="retry").click()
+    page.get_by_role("dialog").get_by_role("button", name="retry 1 task").click()
+    page.get_by_role("heading", name="1 dependent not retried").wait_for()
+    page.get_by_role("dialog").get_by_role("link", name="summary").click()
+    page.get_by_role("dialog").wait_for(state="detached")
+    page.get_by_role("heading", name="summary").wait_for()
+
+
 def test_selected_tasks_are_retried_with_the_keyboard(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
     page = visit().page
     page.keyboard.press("/")

@@ -315,10 +315,10 @@ def test_a_report_gets_one_result_of_each_number_however_they_were_retried(share
         return str(leader.ask("GET", f"/v1/tasks/{report}/output")[1])
 
     everything = f"{[*range(1, 11)]}\n"
-    (one,), (rest,) = retry(ids=[f"{sweep}.1"]), retry(ids=[sweep])
+    (one,) = retry(ids=[f"{sweep}.1"])
+    rest, again = retry(ids=[sweep])  # Only now can the report succeed, so this retry includes it.
     assert retry(states=["failed"], **{"in": sweep}) == []
     assert lines_of(*leader.submit({"shell": count, "after": [rest]})) == everything
     assert leader.ok("GET", f"/v1/tasks/{one}")["retried_as"] == rest
-    # Nothing is left of the array, so its run continues with the report.
-    (again,) = retry(states=["failed", "cancelled"], **run)
+    assert retry(states=["failed", "cancelled"], **run) == []
     assert lines_of(again) == everything

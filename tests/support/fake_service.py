@@ -663,6 +663,10 @@ def _matches(row: TaskRow, query: Query) -> bool:
         and (not query.owners or row.owner in query.owners)
         and (not query.names or row.name in query.names)
         and all(labels.get(name) == value for name, value in query.labels)
+        and (
+            not query.after_prefixes
+            or any(it.id.startswith(query.after_prefixes) for it in decode_spec(row.spec).after)
+        )
         and (not query.before or row.id < query.before)
         and (
             is_entry(row.id) and array_prefix_of(row.id) == array_prefix_of(query.array)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from taskd.core.tasks.arrays import array_id, entry_id, number_of
-from taskd.core.tasks.spec import TaskState
+from taskd.core.tasks.arrays import array_id, array_prefix_of, entry_id, number_of
+from taskd.core.tasks.spec import Condition, TaskSpec, TaskState, encode
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, Store
 from tests.support.store_samples import ALL_OLD, commit, task_row
@@ -172,3 +172,23 @@ async def test_a_task_is_old_only_if_its_commit_is_old_too(store: Store):
     assert await found(other, CommitId(term, 2)) == [BEFORE]
     assert await found(CommitId(term, 3)) == [BEFORE, AFTER]
     assert await found(CommitId(term, 4)) == [BEFORE, entry, AFTER]
+
+
+async def test_dependents_are_found_by_the_prefixes_of_their_prerequisites(store: Store):
+    def dependent(id: bytes, *upstreams: bytes) -> TaskRow:
+        spec = TaskSpec("noop", after=tuple(map(Condition, upstreams)))
+        return msgspec.structs.replace(row(id), spec=encode(spec))
+
+    of_task, of_entry, of_both = map(submission, (3, 4, 5))
+    rows = [
+        row(BEFORE),
+        dependent(SWEEP, BEFORE),
+        dependent(entry_id(SWEEP, 1), BEFORE),
+        dependent(of_task, AFTER),
+        dependent(of_entry, entry_id(SWEEP, 1)),
+        dependent(of_both, BEFORE, AFTER),
+    ]
+    await store.commit(commit(rows))
+    assert await listed(store, after_prefixes=(BEFORE,)) == [of_both, SWEEP]
+    assert await listed(store, after_prefixes=(AFTER, array_prefix_of(SWEEP))) == [of_both, of_entry, of_task]
+    assert await listed(store, after_prefixes=(SIBLING,)) == []

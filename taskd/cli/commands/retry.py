@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import shlex
 import time
-from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING
-from taskd.cli.output import clean, name_of, note, plural, print_json, short, warn
+from taskd.cli.output import clean, note, plural, print_json, warn
 from taskd.cli.parameters import DURATION, SIZE
 from taskd.cli.selection import filters, ids_argument, of_yours, selection
 from taskd.cli.session import Session, pass_session
@@ -20,7 +19,8 @@ from taskd.client.arrays import entry_ids, is_array, is_entry
 from taskd.client.errors import ApiError
 from taskd.schema.tasks import TaskDetail, TaskView
 
-CHECKED_MAX = 20  # of the tasks that a retry waits for
+if TYPE_CHECKING:
+    from taskd.client.files.retry import Retry
 
 
 @click.command(
@@ -35,8 +35,7 @@ Examples:
 
 \b
 By default, filters select your own tasks that failed, timed out or expired.
-Use --owner or --state to select others. --label run=... also selects
-cancelled tasks.""",
+Use --owner or --state to select others.""",
 )
 @ids_argument
 @filters
@@ -67,6 +66,9 @@ def retry(
 ) -> int:
     """Run finished tasks again as new tasks, and print the new ids.
 
+    Failed prerequisites are retried too. So are the dependents that these failures have cancelled, with their own
+    options and start times. A warning names all other dependents, such as finished ones that are now stale.
+
     You can fix your code first: if you submitted the task on this machine, the current files of --send, --data and
     --project are sent.
 
@@ -78,17 +80,18 @@ def retry(
     chosen = selection(ids, filters)
     begun_ns = time.time_ns()
     if not ids:
-        chosen.setdefault("states", _default_states(filters))
+        chosen.setdefault("states", RETRIED_STATES)
     options["constraints"] = options["constraints"] or None
     named_ids = session.whole_ids(ids)
-    new_ids = _retry(session, chosen, options, same_files=same_files, quiet=quiet)
+    retried = _retry(session, chosen, options, same_files=same_files, quiet=quiet)
+    new_ids = retried.ids
 
     if as_json and not wait:
-        print_json({"ids": new_ids})
+        print_json({"ids": new_ids, "not_retried": list(retried.not_retried.values())})
     elif not as_json:
         for task_id in new_ids:
             click.echo(task_id)
-    unfinished_count = len(named_ids) - _count_retried(session, new_ids, named_ids)
+    unfinished_count = len(named_ids) - _count_retried(session, retried.selected_ids, named_ids)
     if unfinished_count > 0:
         which = "it" if len(named_ids) == 1 else f"{plural(unfinished_count, 'task')} of {len(named_ids):,}"
         advice = "" if new_ids else f"; to wait for completion: taskd wait {shlex.join(ids)}"
@@ -96,20 +99,10 @@ def retry(
     elif not new_ids and not (as_json or quiet):
         note(f"nothing to run again: no such task{of_yours(chosen)} has failed, or it was retried")
 
-    if ids and len(new_ids) == 1 and _warn_of_failed_dependencies(session, new_ids[0]):
-        return 1
     if wait and new_ids:
         is_partial = "array" in filters or any(map(is_entry, named_ids))
         return _wait(session, new_ids, begun_ns, is_partial=is_partial, as_json=as_json, quiet=quiet)
     return 1 if ids and not new_ids else 0
-
-
-def _default_states(filters: dict[str, Any]) -> list[str]:
-    """The states of the tasks that filters select for a retry, unless the user names states."""
-    states = [*RETRIED_STATES]
-    if "run" in filters.get("labels", {}):
-        states.append("cancelled")  # Tasks of a run are cancelled when an earlier task fails.
-    return states
 
 
 def _count_retried(session: Session, new_ids: list[str], named: list[str]) -> int:
@@ -129,26 +122,6 @@ def _new_tasks(session: Session, new_ids: list[str]) -> list[str]:
         else:
             task_ids.append(new_id)
     return task_ids
-
-
-def _warn_of_failed_dependencies(session: Session, task_id: str) -> bool:
-    """Warn if a retry depends on tasks that have ended without success, and return whether it does.
-
-    Such a retry is cancelled. The warning has the command that retries the whole chain.
-    """
-    conditions = list(session.read(endpoints.task(task_id), TaskDetail).after)
-    names = []
-    for text in islice(conditions, CHECKED_MAX):  # The loop appends the dependencies of failed dependencies.
-        # Conditions with `any:` or `failed:` do not require success.
-        task = None if ":" in text else session.find(endpoints.task(text), TaskDetail)
-        if task is not None and task.is_finished and task.state != "succeeded":
-            names.append(name_of(task))
-            conditions += [earlier for earlier in task.after if earlier not in conditions]
-    failed = " ".join(reversed(names))
-    if failed:
-        command = f"taskd retry {failed} {short(task_id)}"
-        warn(f"the retry is cancelled, because it waits for {failed}. To run them again: {command}")
-    return bool(failed)
 
 
 def _wait(session: Session, ids: list[str], begun_ns: int, *, is_partial: bool, as_json: bool, quiet: bool) -> int:
@@ -179,8 +152,8 @@ def _wait(session: Session, ids: list[str], begun_ns: int, *, is_partial: bool, 
 
 def _retry(
     session: Session, chosen: dict[str, Any], options: dict[str, Any], *, same_files: bool, quiet: bool
-) -> list[str]:
-    """Retry all tasks of a selection, and print how their sent files have changed. Returns the new ids."""
+) -> Retry:
+    """Retry all tasks of a selection, and report changed files, added tasks and skipped dependents."""
     from taskd.cli.files import show_bytes
     from taskd.cli.work import refusal
     from taskd.client.files.retry import Retry
@@ -199,6 +172,8 @@ def _retry(
         raise
     if not quiet and (text := retried.changes_text()):
         warn(clean(text))
-    if text := retried.warning_text():
+    if not quiet and (text := retried.added_text()):
+        warn(text)
+    for text in filter(None, (retried.warning_text(), *retried.not_retried_lines())):
         warn(clean(text))
-    return retried.ids
+    return retried

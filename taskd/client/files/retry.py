@@ -28,6 +28,7 @@ from taskd.client.files.task_inputs import RetryInputs
 from taskd.errors import InvalidRequest, short_list
 
 NAMED_MAX = 8
+DEPENDENTS_NAMED_MAX = 50
 
 _log = logging.getLogger("taskd")
 
@@ -43,6 +44,8 @@ class Retry:
 
     def __init__(self, files: TaskFiles, same_files_option: str, **options: object) -> None:
         self.ids: list[str] = []  # the new tasks
+        self.added_ids: set[str] = set()  # those that retry a prerequisite or a dependent of the selection
+        self.not_retried: dict[str, dict[str, str]] = {}  # the other dependents by id, as in SkippedDependent
         self._files = files
         self._same_files_option = same_files_option
         self._options = {name: value for name, value in options.items() if value is not None}
@@ -70,9 +73,37 @@ class Retry:
         while True:
             answer = self._retry_page(request, same_files=same_files)
             self.ids += answer["ids"]
+            self.added_ids.update(answer["added"])
+            self.not_retried |= {dependent["id"]: dependent for dependent in answer["not_retried"]}
+            for old in answer["retry_of"]:  # A later page may retry a dependent that an earlier page has skipped.
+                self.not_retried.pop(old, None)
             if not answer["cursor"]:
                 return
             request["cursor"] = answer["cursor"]
+
+    @property
+    def selected_ids(self) -> list[str]:
+        """The retries of the selected tasks, without those of prerequisites and dependents."""
+        return [task_id for task_id in self.ids if task_id not in self.added_ids]
+
+    def added_text(self) -> str:
+        """One line about the prerequisites and dependents that were retried too. Empty if there are none."""
+        if not self.added_ids:
+            return ""
+        ids = [short_id(task_id) for task_id in self.ids if task_id in self.added_ids]
+        return f"also retrying failed prerequisites and cancelled dependents: {short_list(ids, NAMED_MAX)}"
+
+    def not_retried_lines(self) -> list[str]:
+        """The dependents that were not retried, with one line per reason."""
+        names_by_text: dict[str, list[str]] = {}
+        for task_id, dependent in self.not_retried.items():
+            name = f"{short_id(task_id)} ({dependent['name']})" if dependent["name"] else short_id(task_id)
+            names_by_text.setdefault(dependent["text"], []).append(name)
+        lines = []
+        for text, names in names_by_text.items():
+            count = "1 dependent was" if len(names) == 1 else f"{len(names):,} dependents were"
+            lines.append(f"{count} not retried ({text}): {short_list(names, DEPENDENTS_NAMED_MAX)}")
+        return lines
 
     def changes_text(self) -> str:
         """One line about the files that were sent again, and their directory if it is another one. May be empty."""
@@ -191,11 +222,11 @@ def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: o
     """Retry one task for the Python client, and return the new id. Raises ValueError, and what `Retry.run` raises."""
     retry = Retry(files, "same_files=True", **options)
     retry.run({"ids": [task_id]}, same_files=same_files)
-    if not retry.ids:
+    if not retry.selected_ids:
         raise ValueError(f"task {short_id(task_id)} has not ended: wait for it or cancel it before you retry it")
-    if text := retry.changes_text():
+    for text in filter(None, (retry.changes_text(), retry.added_text())):
         _log.info("%s", text)
-    if text := retry.warning_text():
+    for text in filter(None, (retry.warning_text(), *retry.not_retried_lines())):
         _log.warning("%s", text)
     # An entry is retried in a new array, under the same number: the last six hexadecimal digits of its id.
-    return entry_id(retry.ids[-1], int(task_id[-6:], 16)) if is_entry(task_id) else retry.ids[-1]
+    return entry_id(retry.selected_ids[0], int(task_id[-6:], 16)) if is_entry(task_id) else retry.selected_ids[-1]

@@ -205,7 +205,19 @@ export async function change(asked, act) {
 export const mayChange = (owner) => live.me?.may_change && (live.me.is_admin || owner === live.me.user);
 
 const RETRY_TEXT =
-  "Each runs again as a new task, with the files that were sent before. To send changed files, use taskd retry.";
+  "Each runs again as a new task, with the files that were sent before. To send changed files, use taskd retry. " +
+  "Failed prerequisites, and dependents that the failure cancelled, run again too.";
+const SKIPPED_SHOWN_MAX = 200;
+
+/** List the dependents that a retry has left out, until the user closes the dialog. */
+function showSkipped(skipped) {
+  const item = ({ id, name, text }) =>
+    html`<li><a href="#/task/${id}" @click=${() => answer(null)}>${name || shortId(id)}</a>: ${text}</li>`;
+  const more = skipped.length - SKIPPED_SHOWN_MAX;
+  const list = html`<ul>${skipped.slice(0, SKIPPED_SHOWN_MAX).map(item)}
+    ${more > 0 ? html`<li>and ${number(more)} more</li>` : ""}</ul>`;
+  changed((question = { title: `${many(skipped.length, "dependent")} not retried`, list, done() {} }));
+}
 
 /** Retry or cancel the selected tasks. `count` is a number, or text such as "more than 1,000". */
 export function changeTasks(word, selection, count) {
@@ -214,11 +226,15 @@ export function changeTasks(word, selection, count) {
   const text = word === "retry" ? RETRY_TEXT : "Running tasks are stopped.";
   return change({ title, text, action: `${word} ${tasks}` }, async () => {
     let done = 0;
+    const skipped = new Map();
     for (let cursor = ""; cursor !== null; ) {
       const answer = await ask("POST", `/v1/tasks/${word}`, { ...selection, cursor });
       [done, cursor] = [done + answer.ids.length, answer.cursor ?? null];
+      for (const dependent of answer.not_retried ?? []) skipped.set(dependent.id, dependent);
+      for (const old of answer.retry_of ?? []) skipped.delete(old); // An earlier page may have skipped it.
     }
-    // The entries of one array are submitted again as one array, so `done` can be less than `count`.
+    if (skipped.size) showSkipped([...skipped.values()]);
+    // The entries of one array are retried as one array, and a retry adds tasks, so `done` can differ from `count`.
     if (word === "cancel") return `${many(done, "task")} cancelled`;
     return done === count || !done ? `${many(done, "task")} submitted again` : `Submitted again as ${many(done, "new task")}`;
   });
@@ -234,9 +250,9 @@ const agreed = () => answer(document.getElementById("field")?.value ?? "");
 /** The open question and the notice, on top of every page. */
 export const overlay = () => html`${question && html`<dialog aria-labelledby="question" @close=${() => answer(null)}
     ${ref((element) => element && queueMicrotask(() => element.isConnected && !element.open && element.showModal()))}>
-    <h2 id="question">${question.title}</h2><p>${question.text}</p>
+    <h2 id="question">${question.title}</h2>${question.list ?? html`<p>${question.text}</p>`}
     ${question.field && html`<label>${question.field}
       <input id="field" maxlength="1000" @keydown=${(event) => event.key === "Enter" && agreed()}></label>`}
-    <div><button @click=${() => answer(null)}>leave it</button>
-      <button class="primary" @click=${agreed}>${question.action}</button></div></dialog>`}
+    <div><button @click=${() => answer(null)}>${question.action ? "leave it" : "close"}</button>
+      ${question.action && html`<button class="primary" @click=${agreed}>${question.action}</button>`}</div></dialog>`}
   <p class="notice" role="status" ?hidden=${!notice}>${notice}</p>`;

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from taskd.client.answers import Result
 from taskd.client.arrays import short_id
-from taskd.client.result_table import failure_lines, reason_of
+from taskd.client.result_table import failure_lines, reason_of, retry_state_options
 from taskd.core.tasks.spec import FAILED_STATES
 
 REASONS_MAX = 3  # for one array
@@ -143,10 +143,11 @@ def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: 
     if len(tasks) == 1 and tasks[0].files:
         commands.append(f"Get the files: taskd fetch {which}")
     selects_only_these_tasks = len(tasks) == 1 or bool(subject.run)
-    # A retry by label skips cancelled tasks, and a task whose condition has failed may be cancelled again.
-    is_one_cancelled_task = verdict == "cancelled" and len(tasks) == 1 and tasks[0].reason_code != "dependency"
-    if (verdict == "failed" or is_one_cancelled_task) and selects_only_these_tasks:
-        commands.append(f"Run again: taskd retry {which}")
+    # The retry of a task whose condition has failed would be cancelled again.
+    was_skipped = verdict == "cancelled" and all(task.is_success or task.reason_code == "dependency" for task in tasks)
+    if verdict != "succeeded" and not was_skipped and selects_only_these_tasks:
+        states = retry_state_options(tasks) if len(tasks) > 1 else ""
+        commands.append(f"Run again: taskd retry {which}{states}")
     return commands
 
 

@@ -14,11 +14,12 @@ from taskd.core.effects import Commit
 from taskd.core.tasks.spec import FAILED_STATES, TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, metadata_values
-from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS
+from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, condition_pattern
 
 # See core/tasks/arrays.py.
 IS_ENTRY = "get_byte(id, 6) BETWEEN 136 AND 143"
 IS_ARRAY = "get_byte(id, 6) BETWEEN 128 AND 135"
+IS_DEPENDENT = f"position('\\xa56166746572'::bytea IN spec) > 0 AND NOT {IS_ENTRY}"  # as in the index tasks_dependent
 
 SEARCH_PARAMETERS = 3  # Every search has these: $1 and $2 are the range of ids, and $3 is a number of rows.
 
@@ -242,6 +243,12 @@ def matching(query: Query) -> tuple[str, list[object]]:
         # Search the spec for the label's key followed by its value. The caller must check that these bytes really are a
         # label.
         add("is_labelled AND position(?::bytea IN spec) > 0", b"".join(map(_encode, label)))
+    if query.after_prefixes:
+        conditions.append(IS_DEPENDENT)
+        add(
+            "EXISTS (SELECT FROM unnest(?::bytea[]) AS pattern WHERE position(pattern IN spec) > 0)",
+            [condition_pattern(prefix) for prefix in query.after_prefixes],
+        )
     if query.states:
         add("state = ANY (?)", query.states)
         if all(state < TaskState.SUCCEEDED for state in query.states):
@@ -256,7 +263,8 @@ def matching(query: Query) -> tuple[str, list[object]]:
 def end_of_step(condition: str) -> str:
     """Return SQL that finds the id at which a step of a search ends, after examining $3 rows.
 
-    If `condition` contains the flag of a partial index, only the rows in that index are counted.
+    If `condition` contains the predicate of a partial index, only the rows in that index are counted.
     """
-    index = next((flag for flag in ("is_open", "is_unwell", "is_labelled") if flag in condition.split()), "true")
+    predicates = ("is_open", "is_unwell", "is_labelled", IS_DEPENDENT)
+    index = next((predicate for predicate in predicates if predicate in condition), "true")
     return f"SELECT id FROM taskd.tasks WHERE {index} AND id >= $1 AND id < $2 ORDER BY id DESC OFFSET $3 LIMIT 1"

@@ -28,7 +28,15 @@ from taskd.core.tasks.id_times import last_id_of
 from taskd.core.tasks.spec import FAILED_STATES, TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, read_metadata
-from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, TOP, has_labels, range_of, skip_array_entries
+from taskd.store.searches import (
+    COLUMNS,
+    NOTABLE_COLUMNS,
+    TOP,
+    condition_pattern,
+    has_labels,
+    range_of,
+    skip_array_entries,
+)
 from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
@@ -56,6 +64,7 @@ _NOT_REPLACED = "(retried_as = x'' OR substr(id, 7, 1) BETWEEN x'80' AND x'87')"
 _BY_UNWELL_ID = f"INDEXED BY tasks_unwell WHERE state > 20 AND state != 22 AND {_NOT_REPLACED}"
 _BY_LABELLED_ID = "INDEXED BY tasks_labelled WHERE instr(spec, x'a66c6162656c73')"
 _NO_ENTRIES = "AND substr(id, 7, 1) NOT BETWEEN x'88' AND x'8f'"  # See arrays.is_entry.
+_BY_DEPENDENT_ID = f"INDEXED BY tasks_dependent WHERE instr(spec, x'a56166746572') {_NO_ENTRIES}"
 _ONLY_ARRAYS = "AND substr(id, 7, 1) BETWEEN x'80' AND x'87'"
 _FINISHED = f"SELECT finished_s FROM tasks {_BY_ID} AND id >= ? AND id < ? LIMIT 1"
 
@@ -265,6 +274,10 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
         conditions += " AND instr(spec, ?)"
         values.append(b"".join(map(_encode, label)))
     index = _BY_LABELLED_ID if query.labels else _BY_ID
+    if query.after_prefixes:
+        index = _BY_DEPENDENT_ID
+        conditions += f" AND ({' OR '.join('instr(spec, ?)' for _ in query.after_prefixes)})"
+        values += map(condition_pattern, query.after_prefixes)
     if not query.states:
         return index, conditions, values
     conditions = " AND state IN carray(?)" + conditions

@@ -1,0 +1,1 @@
+"""Manual retries: which tasks run again, and the specs of the new tasks."""

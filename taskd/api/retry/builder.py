@@ -1,0 +1,499 @@
+"""Builds the new tasks of a retry request.
+
+A sweep is retried by adding an array, a new *part* of the sweep, with the numbers of the entries to run again. A task
+with `resume` passes its saved *state* on to its retry. A *repair* is a change that a user has made to that state with
+`taskd exec`. It exists only in the directory on one worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from graphlib import TopologicalSorter
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.api.conditions import conditions
+from taskd.api.endpoints.checkpoint import find_repairs, without_deleted_copies
+from taskd.api.ids import RequestIds
+from taskd.api.selection import ROWS_AT_ONCE
+from taskd.api.service import ApiRequest, Service
+from taskd.api.submit.arrays import RANGES_MAX, array_ids
+from taskd.api.submit.replaced_files import by_task, has_sent_files, with_replaced_files
+from taskd.api.submit.validate import NO_TIME, with_retry_options
+from taskd.api.sweeps import Sweeps
+from taskd.api.unwritten_entries import rows_of
+from taskd.core.tasks.arrays import (
+    BLOCK_ITEMS,
+    count_of,
+    entry_id,
+    has_number,
+    is_array,
+    is_entry,
+    number_of,
+    numbers_from,
+)
+from taskd.core.tasks.bounds import ARRAY_SPEC_BYTES_MAX
+from taskd.core.tasks.checkpoints import after_repairs, state_for_retry
+from taskd.core.tasks.id_times import last_id_of
+from taskd.core.tasks.spec import (
+    CANCELLED,
+    FINAL,
+    SUCCEEDED,
+    WAITING,
+    ResumeState,
+    TaskSpec,
+    decode_record,
+    decode_spec,
+    encode,
+)
+from taskd.core.tasks.sweeps import Sweep, SweepPart
+from taskd.errors import Conflict, Forbidden, TooLarge
+from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.tasks import RetryRequest
+from taskd.util.formats.limits import IDS_MAX
+
+ADDED_BYTES_MAX = 256 << 20  # Total size of the specs of the prerequisites and dependents in one request.
+# Each request about a sweep reads all its arrays, with their ranges of numbers.
+SWEEP_RETRIES_MAX = 1000
+SWEEP_RANGES_MAX = 100_000
+
+Ranges = list[tuple[int, int]]
+EntryNumbers = dict[bytes, set[int] | None]  # by the id of the sweep; None stands for all entries
+
+
+class RetryBuilder:
+    """Builds the new tasks of one retry request, in three steps: `add_*`, `inherit_states` and `link_dependencies`.
+
+    After a change of leaders, the request may be answered a second time, and more tasks may be selected by then.
+    `earlier` has the tasks that were already made. They keep their ids, and the others get the next ids.
+    """
+
+    def __init__(
+        self, request: ApiRequest, service: Service, earlier: list[tuple[bytes, TaskSpec]], wanted: RetryRequest
+    ) -> None:
+        self.new: dict[bytes, TaskSpec] = {}
+        self.selected: set[bytes] = set()  # the retries of the selected tasks, including those in `earlier`
+        self.replaceable: dict[str, str | None] = {}  # see RetryPlan
+        self.replacements = by_task(wanted.files)
+        self.without_state = 0  # see RetriedTasks, like the next one
+        self.without_upstream = 0
+        self._options = wanted
+        self._user = request.caller.user
+        self.earlier = dict(earlier)
+        self.retry_ids = {spec.retry_of: task_id for task_id, spec in earlier}  # from old ids to new ids
+        self.retried_failures = Counter[bytes]()  # by sweep: how many of its unsuccessful entries `new` retries
+        self._added_bytes = 0  # the size of the specs of the tasks that were not selected
+        self._service = service
+        self._origin = request.origin
+        self._now_utc = service.node.now_utc()
+        self._ids = RequestIds(request.first_id, self._now_utc)
+        self.sweeps = Sweeps(service)
+        self._first_submitted_utc = self._now_utc  # of the old tasks
+        self._repairs: dict[str, int] = {}  # see `find_repairs`
+
+    async def add_selected(self, rows: list[TaskRow], *, are_named: bool) -> str:
+        """Add a retry for each of these tasks, with entries grouped into arrays. Returns why one was skipped, or "".
+
+        `are_named` means that the user gave ids rather than filters, so that even successful entries run again.
+        """
+        entries: EntryNumbers = {}
+        skip_reason = ""
+        for row in rows:
+            await asyncio.sleep(0)
+            spec = decode_spec(row.spec)
+            if spec.exec_of is not None:  # It would change the same files again, and lack its terminal.
+                entered = id_text(spec.exec_of.task)
+                skip_reason = f"`taskd exec` started this task. To run the original task again: taskd retry {entered}"
+            elif spec.entry is not None or spec.array is not None:
+                await self.pick_entries(row, entries)
+            else:
+                skip_reason = await self._add_selected_task(row, spec) or skip_reason
+        for sweep_id, numbers in entries.items():
+            sweep = await self.sweeps.of(sweep_id)
+            self.selected.update(part.id for part in sweep.parts if part.id in self.earlier)
+            skip_reason = await self.add_array(sweep, numbers, are_named=are_named, is_selected=True) or skip_reason
+        self.selected.update(self.new)
+        if not are_named:  # A filter no longer finds the tasks that are already retried.
+            self.selected.update(self.earlier)
+        return skip_reason
+
+    async def _add_selected_task(self, row: TaskRow, spec: TaskSpec) -> str:
+        """Retry a task that is not part of a sweep. Returns the reason if that is not possible now.
+
+        If its newest retry has ended, that one is repeated: it has the newest state, and dependents wait for it.
+        """
+        newest = await self._newest_run(row) if row.retried_as else row
+        if newest.id in self.earlier:
+            self.selected.add(newest.id)
+            return ""
+        if newest.state in FINAL:
+            row = newest
+        elif spec.resumes:
+            return f"it is being retried as {id_text(newest.id)[-8:]}"
+        if row.id not in self.retry_ids:
+            self.add_task(row, is_selected=True)
+        return ""
+
+    async def pick_entries(self, row: TaskRow, entries: EntryNumbers) -> None:
+        """Add an entry, or all entries of an array's sweep, to `entries`."""
+        sweep = await self.sweeps.of_row(row)
+        if is_array(row.id):
+            entries[sweep.id] = None
+        elif (numbers := entries.setdefault(sweep.id, set())) is not None:
+            numbers.add(number_of(row.id))
+
+    async def _newest_run(self, row: TaskRow) -> TaskRow:
+        rows = await self._service.tasks.rows([await self.sweeps.current(row)])
+        return rows[0] if rows else row
+
+    def add_task(self, row: TaskRow, *, is_selected: bool) -> None:
+        """Add a retry of a task that is not part of a sweep. Raises TooLarge."""
+        if not is_selected:
+            self._added_bytes += len(row.spec)
+            if self._added_bytes > ADDED_BYTES_MAX:
+                raise TooLarge("these tasks have too many prerequisites and dependents for one retry: select fewer")
+        keeps_options = not is_selected and was_cancelled_by_dependency(row)
+        self._add_retry(row.id, self._with_requested_changes(row.id, decode_spec(row.spec), keeps_options))
+
+    def add_notifications(self, notifications: dict[bytes, TaskSpec]) -> None:
+        """Retry these `notify` tasks, given by id, unless the tasks that they report on are retried too."""
+        for old, spec in notifications.items():
+            # The retry of a task brings a new message, which replaces the old message.
+            is_replaced = any(after.id in self.retry_ids for after in spec.after)
+            if old not in self.retry_ids and not is_replaced:
+                self._add_retry(old, spec)
+            if old in self.retry_ids:
+                self.selected.add(self.retry_ids[old])
+
+    async def add_array(
+        self, sweep: Sweep, picked: set[int] | None, *, are_named: bool = False, is_selected: bool = False
+    ) -> str:
+        """Add arrays that retry the `picked` numbers (None: all), except those that this request already retries.
+
+        Returns the reason if nothing can be retried.
+        """
+        if any(part.id in self.earlier for part in sweep.parts):
+            return ""
+        wait_command = f"taskd wait {id_text(sweep.id)[-8:]}"
+        if picked is None and any(part.was_cancelled for part in sweep.unfinished):
+            return f"the sweep is still stopping its tasks, and a retry would leave those out. First: {wait_command}"
+        if not sweep.has_all_arrays:
+            return "a part of this sweep was deleted, or is on a scheduler that is offline: submit it again"
+        why_nothing = _all_succeeded(sweep)
+        # Each task keeps the options and the files of its own last run. So one retry may need several arrays.
+        groups: list[tuple[TaskSpec, Ranges]] = []
+        ranges_by_part: dict[SweepPart, Ranges] = {}
+        added = [array for new in self.new_arrays(sweep) if (array := self.new[new].array)]
+        async for number, state in self.sweeps.states(sweep, sweep.numbers() if picked is None else sorted(picked)):
+            if added and any(has_number(array, number) for array in added):
+                continue
+            if state not in FINAL:
+                why_nothing = f"the remaining tasks have not ended yet; to wait for them: {wait_command}"
+            elif state != SUCCEEDED or (picked and are_named):
+                part = sweep.part_with(number)
+                if part not in ranges_by_part:
+                    keeps_options = not is_selected and was_cancelled_by_dependency(part.row)
+                    template = self._with_requested_changes(
+                        sweep.newest.id, _retry_template(part, sweep), keeps_options
+                    )
+                    ranges_by_part[part] = _group_of(template, groups)
+                _append_number(ranges_by_part[part], number)
+                if state != SUCCEEDED:
+                    self.retried_failures[sweep.id] += 1
+        if not groups:
+            return why_nothing
+        _check_size(sweep, [ranges for _, ranges in groups])
+        self._append_arrays(sweep, groups)
+        return ""
+
+    def _append_arrays(self, sweep: Sweep, groups: list[tuple[TaskSpec, Ranges]]) -> None:
+        """Extend the sweep by an array for each template and its entry numbers. Each array retries the array before."""
+        self._first_submitted_utc = min(self._first_submitted_utc, sweep.first.spec.submitted_s)
+        old = [sweep.newest.id, *self.new_arrays(sweep)][-1]
+        for spec, ranges in groups:
+            new = self._add_retry(old, _with_entries(spec, ranges, sweep))
+            if old in self.replacements:
+                self.replacements[new] = self.replacements[old]
+            old = new
+
+    def new_arrays(self, sweep: Sweep) -> list[bytes]:
+        """The arrays in `new` that extend this sweep, oldest first."""
+        arrays = []
+        array = sweep.newest.id
+        while array := self.retry_ids.get(array, b""):
+            arrays.append(array)
+        return arrays
+
+    def _with_requested_changes(self, old: bytes, spec: TaskSpec, keeps_options: bool) -> TaskSpec:
+        """The spec of the task `old`, with the new files and options that the request asks for, and without a delay.
+
+        With `keeps_options`, only the files are replaced. Also notes in `replaceable` whether the caller could replace
+        the files. Raises Forbidden, InvalidRequest.
+        """
+        changes_constraints = self._options.constraints and not keeps_options
+        if self._is_less_trusted_than(spec.origin) and (old in self.replacements or changes_constraints):
+            raise Forbidden(  # The retry's files and results take the place of the task's.
+                "the task was submitted on a machine with a scheduler, so its files and constraints can be changed "
+                "only there. Here: taskd retry --same-files, without --constraint"
+            )
+        if has_sent_files(spec) and spec.owner == self._user:
+            original = spec.array.sweep if spec.array is not None and spec.retry_of else spec.retry_of
+            self.replaceable[id_text(old)] = id_text(original) if original else None
+        if old in self.replacements:
+            spec = with_replaced_files(spec, self.replacements[old], self._user)
+        if keeps_options:
+            return spec
+        return replace(with_retry_options(spec, self._options), not_before_utc=NO_TIME)
+
+    def _is_less_trusted_than(self, origin: str) -> bool:
+        """Whether this request comes from a machine with only the worker key, and a task of this origin did not."""
+        return self._origin == "worker" and origin != "worker"
+
+    def _add_retry(self, old: bytes, spec: TaskSpec) -> bytes:
+        """Add a retry of the task `old`, and return its id. Its deadline counts from now."""
+        task_id = self._ids.id(len(self.retry_ids))
+        new = task_id if spec.array is None else array_ids(task_id, self._service)[0]
+        self.retry_ids[old] = new
+        self._first_submitted_utc = min(self._first_submitted_utc, spec.submitted_s)
+        self.new[new] = replace(
+            spec,
+            submitted_s=self._now_utc,
+            parent=b"",
+            is_from_schedule=False,
+            not_before_utc=spec.not_before_utc if spec.not_before_utc > self._now_utc else NO_TIME,
+            deadline_utc=self._now_utc + (spec.deadline_utc - spec.submitted_s) if spec.deadline_utc else NO_TIME,
+            retry_of=old,
+            # A retry never gets a more trusted origin than the old task had.
+            origin=spec.origin if self._origin == "scheduler" else self._origin,
+        )
+        return new
+
+    async def inherit_states(self) -> None:
+        """Give each new task with `resume` the state of its old one. Raises Conflict, Forbidden, TooLarge."""
+        resuming = {new: spec for new, spec in self.new.items() if spec.resumes}
+        if owners := {spec.owner for spec in resuming.values()}:
+            self._repairs = await find_repairs(owners, self._first_submitted_utc, self._service)
+        of_singles = await self._resume_states_of([spec.retry_of for spec in resuming.values() if spec.array is None])
+        for new, spec in resuming.items():
+            assert spec.files is not None
+            if spec.array is None:
+                state = of_singles.get(spec.retry_of)
+                self._check_keeps_repairs(spec, filter(None, [state]))
+                self.new[new] = replace(spec, files=replace(spec.files, inherited=state))
+                continue
+            sweep = await self.sweeps.of(spec.array.sweep)
+            inherited = await self._states_of_entries(sweep, list(numbers_from(spec.array, 0)))
+            self._check_keeps_repairs(spec, inherited.values())
+            self.new[new] = replace(spec, array=replace(spec.array, inherited=inherited))
+            if len(encode(self.new[new])) > ARRAY_SPEC_BYTES_MAX:
+                text = f"one retry cannot carry over the saved states of {len(inherited):,} tasks"
+                raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-1000")
+
+    def _check_keeps_repairs(self, spec: TaskSpec, states: Iterable[ResumeState]) -> None:
+        """Raise Conflict if the options of this request exclude a worker that alone has a repair."""
+        if not self._options.constraints and self._options.memory is msgspec.UNSET:
+            return
+        cluster = self._service.cluster
+        for worker in {state.only_on for state in states if state.is_repaired}:
+            if cluster.is_excluded(worker, spec):
+                raise Conflict(
+                    f"the changes of `taskd exec` are only on {cluster.node_name(worker)}, where this retry cannot "
+                    "run. Retry without the new options first. Once the task runs, cancel it, and retry with them"
+                )
+
+    async def _states_of_entries(self, sweep: Sweep, numbers: list[int]) -> dict[int, ResumeState]:
+        """The saved state from which each of these entries resumes, by number.
+
+        An entry that has no row has never run, so it passes on what its array has inherited for it.
+        """
+        parts = await self._service.time_slicer.each(sweep.part_with, numbers)
+        ids = [entry_id(part.id, number) for part, number in zip(parts, numbers, strict=True)]
+        states = await self._resume_states_of(ids)
+        passed_on = []
+        origins = {}
+        for part, number, task_id in zip(parts, numbers, ids, strict=True):
+            if task_id not in states and number in part.array.inherited:
+                passed_on.append((task_id, part.array.inherited[number]))
+                origins[task_id] = part.spec.origin
+        for start in range(0, len(passed_on), ROWS_AT_ONCE):
+            states |= await self._usable_states(dict(passed_on[start : start + ROWS_AT_ONCE]), origins)
+        return {number_of(task_id): state for task_id, state in states.items() if state is not None}
+
+    async def _resume_states_of(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
+        """The saved state that each of these tasks passes on to its retry, or None if there is none.
+
+        Tasks without a row are left out. Raises Forbidden.
+        """
+        states: dict[bytes, ResumeState | None] = {}
+        for start in range(0, len(ids), ROWS_AT_ONCE):
+            rows = await self._service.tasks.rows(ids[start : start + ROWS_AT_ONCE])
+            recorded = {row.id: state for row in rows if (state := state_for_retry(row))}
+            origins = {row.id: decode_spec(row.spec).origin for row in rows if row.id in recorded}
+            states |= dict.fromkeys(row.id for row in rows) | await self._usable_states(recorded, origins)
+        return states
+
+    async def _usable_states(
+        self, recorded: dict[bytes, ResumeState], origins: Mapping[bytes, str]
+    ) -> dict[bytes, ResumeState]:
+        """The recorded states of old tasks, corrected for later repairs and for copies that were deleted.
+
+        `origins` has the origin of each of these tasks. States of which nothing is left are dropped, and counted in
+        `without_state`. Raises Forbidden.
+        """
+        repaired = {task_id: after_repairs(state, self._repairs) for task_id, state in recorded.items()}
+        usable = await without_deleted_copies(repaired, origins, self._service)
+        self.without_state += len(recorded) - len(usable)
+        for task_id, state in usable.items():
+            if state.only_on and self._is_less_trusted_than(origins[task_id]):
+                raise Forbidden(
+                    "the newest state of the task is only in its directory, which a retry from here may not enter: "
+                    "retry it on a machine with a scheduler"
+                )
+        return usable
+
+    async def with_coming_message(self) -> set[bytes]:
+        """The new arrays that need no `notify` task of their own, because another will report the end of their sweep.
+
+        Either the sweep's old `notify` task is still waiting, or this request adds a later array to the same sweep.
+        """
+        messages = {new: spec.notify.task for new, spec in self.new.items() if spec.array and spec.notify}
+        states = await self._service.tasks.states(list(filter(None, messages.values()))) if messages else {}
+        return {new for new, message in messages.items() if new in self.retry_ids or states.get(message) == WAITING}
+
+    async def link_dependencies(self) -> list[tuple[bytes, TaskSpec]]:
+        """Make the new tasks wait for the newest retries of their upstream tasks, and return them, upstream first."""
+        if not any(spec.after for spec in self.new.values()):
+            return list(self.new.items())
+        await self._drop_fulfilled_conditions()
+        named = {after.id for spec in self.new.values() for after in spec.after}
+        newest = {old: await self.newest_retry(old) for old in named}
+        for task_id, spec in self.new.items():
+            self.new[task_id] = replace(spec, after=conditions(replace(it, id=newest[it.id]) for it in spec.after))
+        upstreams = {task_id: [condition.id for condition in spec.after] for task_id, spec in self.new.items()}
+        order = TopologicalSorter(upstreams).static_order()
+        return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]
+
+    async def _drop_fulfilled_conditions(self) -> None:
+        """Remove conditions on upstream tasks that have been purged, if the old task had already got past them.
+
+        Some tasks are kept longer than those they waited for, and a retry cannot wait for a task that no longer exists.
+        Raises Conflict if the retry needs the files of such a task.
+        """
+        age_max_s = self._service.cluster.finished_age_max_s()
+        last_purgeable_id = last_id_of(self._now_utc - age_max_s) if age_max_s else b""
+        purgeable = {after.id for spec in self.new.values() for after in spec.after if after.id <= last_purgeable_id}
+        purged = purgeable.difference(await self._service.tasks.states(list(purgeable))) if purgeable else purgeable
+        for task_id, spec in self.new.items():
+            remaining = tuple(after for after in spec.after if after.id not in purged)
+            if remaining == spec.after or not await self._has_been_released(spec):
+                continue
+            if spec.files is not None and spec.files.after_files:
+                raise Conflict("a task whose files this task needs is no longer listed: submit both again")
+            self.new[task_id] = replace(spec, after=remaining)
+            self.without_upstream += 1
+
+    async def _has_been_released(self, retry: TaskSpec) -> bool:
+        """Whether the task that `retry` repeats had stopped waiting for its upstream tasks."""
+        old_id = retry.retry_of if retry.array is None else retry.array.sweep
+        rows = await self._service.tasks.rows([old_id])
+        if not rows:
+            return False
+        if is_array(old_id):
+            return SweepPart(rows[0]).has_opened
+        return bool(decode_record(rows[0].record).attempts)
+
+    async def newest_retry(self, old: bytes) -> bytes:
+        """The id of the newest retry of a task, including the retries of this request. Its own id if there is none."""
+        rows = await rows_of([old], self._service)
+        if not rows:
+            return old
+        current = await self.sweeps.current(rows[0])
+        # Follow the retries of this request. For an entry they are arrays, which count only if they have its number.
+        retry = (await self.sweeps.of_row(rows[0])).newest.id if is_entry(old) else current
+        while retry := self.retry_ids.get(retry, b""):
+            if not is_entry(old):
+                current = retry
+            elif retry in self.new and (array := self.new[retry].array) and has_number(array, number_of(old)):
+                current = entry_id(retry, number_of(old))
+        return current
+
+
+def was_cancelled_by_dependency(row: TaskRow) -> bool:
+    """Whether the leader has cancelled this task or array because of a dependency, and it has never started."""
+    if row.state != CANCELLED:
+        return False
+    record = decode_record(row.record)
+    return record.reason_code == "dependency" and not record.may_have_begun
+
+
+def _retry_template(part: SweepPart, sweep: Sweep) -> TaskSpec:
+    """The spec for retrying entries that last ran in the array `part`, still without their numbers and items.
+
+    The options that a retry can change come from `part`, and all others from the newest array of the sweep.
+    """
+    own = part.spec
+    return replace(
+        sweep.newest.spec,
+        array=replace(part.array, numbers=(), items=(), sweep=sweep.first.id, inherited={}),
+        files=own.files,
+        resources=own.resources,
+        timeout_s=own.timeout_s,
+        disables_timeout=own.disables_timeout,
+        constraints=own.constraints,
+        not_before_utc=own.not_before_utc,
+        origin=own.origin,
+    )
+
+
+def _group_of(spec: TaskSpec, groups: list[tuple[TaskSpec, Ranges]]) -> Ranges:
+    """The list that collects the numbers to retry with this spec. Adds an empty group to `groups` if needed."""
+    for other, ranges in groups:
+        if other == spec:
+            return ranges
+    groups.append((spec, []))
+    return groups[-1][1]
+
+
+def _append_number(ranges: Ranges, number: int) -> None:
+    """Extend the last range if the number follows it directly. Else begin a new range."""
+    if ranges:
+        first, last = ranges[-1]
+        if number == last + 1:
+            ranges[-1] = (first, number)
+            return
+    ranges.append((number, number))
+
+
+def _check_size(sweep: Sweep, retries: list[Ranges]) -> None:
+    """Raise TooLarge if new arrays with these ranges would give the sweep too many arrays or ranges."""
+    count = sum(map(len, retries))
+    if count > RANGES_MAX:
+        text = f"the tasks that did not succeed form {count:,} separate ranges, more than {RANGES_MAX:,}"
+        raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-10000")
+    if len(sweep.parts) + len(retries) > 1 + SWEEP_RETRIES_MAX or sweep.range_count + count > SWEEP_RANGES_MAX:
+        text = f"a sweep can be retried {SWEEP_RETRIES_MAX:,} times, with {SWEEP_RANGES_MAX:,} ranges of numbers in all"
+        raise TooLarge(f"{text}: submit these tasks as a new sweep")
+
+
+def _with_entries(spec: TaskSpec, ranges: Ranges, sweep: Sweep) -> TaskSpec:
+    """The array `spec` with these entry numbers, and with their items from the first array of the sweep.
+
+    Items are stored in blocks of BLOCK_ITEMS. Blocks that the retry does not need are left empty, to save space.
+    """
+    assert spec.array is not None
+    needed_blocks = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
+    items = tuple(block if place in needed_blocks else b"" for place, block in enumerate(sweep.first.array.items))
+    return replace(spec, array=replace(spec.array, numbers=tuple(ranges), items=items))
+
+
+def _all_succeeded(sweep: Sweep) -> str:
+    """The reason why a sweep is not retried, with a command that runs its first range of entries again."""
+    first, last = sweep.first.array.numbers[0]
+    last = min(last, first + IDS_MAX - 1)
+    example = f"taskd retry {id_text(sweep.id)[-8:]}.{first}-{last}"
+    return (
+        f"all {count_of(sweep.first.array):,} have succeeded. To run tasks again, name their numbers, as in: {example}"
+    )

@@ -1,0 +1,138 @@
+"""Finds the direct and transitive dependents of the tasks that a request retries.
+
+A dependent names one particular run of its prerequisite, which may have been retried since. So a node of the graph is
+a task with all its earlier runs, or a sweep with all its arrays.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Iterable
+from graphlib import TopologicalSorter
+
+from msgspec import Struct
+
+from taskd.api.selection import ROWS_AT_ONCE, scan_rows
+from taskd.api.service import Service
+from taskd.api.sweeps import Sweeps
+from taskd.core.tasks.arrays import array_prefix_of, has_number, is_array, is_entry, number_of
+from taskd.core.tasks.spec import NOTIFY, ArraySpec, TaskSpec, decode_spec
+from taskd.errors import NotFound, TooLarge
+from taskd.store.base import Query
+
+DEPENDENTS_MAX = 200_000
+PREFIXES_MAX = 8  # The store compares each prefix with each task that has dependencies.
+
+
+class _Node(Struct):
+    """A task or a sweep whose dependents are wanted."""
+
+    id: bytes  # the newest run, or the id of the sweep
+    arrays: list[ArraySpec] = []  # If only some entries of a sweep are retried: the new arrays.
+
+    def is_affected(self, upstream: bytes) -> bool:
+        """Whether the retry concerns `upstream`, which is one of this node's runs, arrays or entries."""
+        if not (self.arrays and is_entry(upstream)):
+            return True
+        return any(has_number(array, number_of(upstream)) for array in self.arrays)
+
+
+async def find_dependents(retries: Collection[TaskSpec], sweeps: Sweeps, service: Service) -> list[bytes]:
+    """Return the dependents of the tasks that `retries` repeat, each after its own prerequisites.
+
+    A dependent is represented by its newest run, or by the id of its sweep. Notifications are left out, and so are
+    tasks that the caller may not see.
+
+    Raises:
+        TooLarge: There are more than DEPENDENTS_MAX.
+    """
+    level = await _roots(retries, sweeps)
+    expanded = {node.id for node in level if not node.arrays}
+    prerequisites = defaultdict[bytes, list[bytes]](list)
+    while level:
+        upstreams = await _by_key(level, sweeps, service)
+        level = []
+        async for dependent, nodes in _direct_dependents(upstreams, sweeps, service):
+            prerequisites[dependent] += [node.id for node in nodes]
+            if len(prerequisites) > DEPENDENTS_MAX:
+                raise TooLarge(f"more than {DEPENDENTS_MAX:,} tasks depend on these tasks: select fewer")
+            if dependent not in expanded:
+                expanded.add(dependent)
+                level.append(_Node(dependent))
+    return [task_id for task_id in TopologicalSorter(prerequisites).static_order() if task_id in prerequisites]
+
+
+async def _roots(retries: Iterable[TaskSpec], sweeps: Sweeps) -> list[_Node]:
+    roots: dict[bytes, _Node] = {}
+    for spec in retries:
+        if spec.array is not None:
+            sweep = await sweeps.of(spec.array.sweep)
+            roots.setdefault(sweep.id, _Node(sweep.id)).arrays.append(spec.array)
+        elif spec.type != NOTIFY:
+            roots[spec.retry_of] = _Node(spec.retry_of)
+    return list(roots.values())
+
+
+async def _by_key(nodes: list[_Node], sweeps: Sweeps, service: Service) -> dict[bytes, _Node]:
+    """Index the nodes by the `_key` of every id that a dependent could have named."""
+    index: dict[bytes, _Node] = {}
+    runs: list[bytes] = []
+    for node in nodes:
+        if is_array(node.id):
+            for part in (await sweeps.of(node.id)).parts:
+                index[part.id] = node
+                index[array_prefix_of(part.id)] = node
+        else:
+            index[node.id] = node
+            runs.append(node.id)
+    while runs:
+        batch = runs[-ROWS_AT_ONCE:]
+        del runs[-ROWS_AT_ONCE:]
+        for row in await service.tasks.rows(batch):
+            earlier = decode_spec(row.spec).retry_of
+            if earlier and earlier not in index:
+                index[earlier] = index[row.id]
+                runs.append(earlier)
+        await asyncio.sleep(0)
+    return index
+
+
+def _key(task_id: bytes) -> bytes:
+    """All entries of an array share one key: the common prefix of their ids."""
+    return array_prefix_of(task_id) if is_entry(task_id) else task_id
+
+
+async def _direct_dependents(
+    upstreams: dict[bytes, _Node], sweeps: Sweeps, service: Service
+) -> AsyncIterator[tuple[bytes, list[_Node]]]:
+    """Yield each direct dependent with those of its prerequisites that are among `upstreams`."""
+    query = Query(after_prefixes=await asyncio.to_thread(covering_prefixes, upstreams))
+    async for row in scan_rows(query, service.tasks):
+        if row.type == NOTIFY or (row.retried_as and not is_array(row.id)):
+            continue  # A retry has the same prerequisites, so it is found too.
+        nodes = [
+            node
+            for condition in decode_spec(row.spec).after
+            if (node := upstreams.get(_key(condition.id))) and node.is_affected(condition.id)
+        ]
+        if not nodes:
+            continue
+        try:
+            dependent = (await sweeps.of(row.id)).id if is_array(row.id) else row.id
+        except NotFound:
+            continue  # The sweep is being purged.
+        yield dependent, nodes
+
+
+def covering_prefixes(keys: Iterable[bytes]) -> tuple[bytes, ...]:
+    """Shorten the keys until at most PREFIXES_MAX distinct prefixes remain.
+
+    Ids begin with their time, so even short prefixes exclude most other tasks.
+    """
+    prefixes = set(keys)
+    length = max(map(len, prefixes))
+    while len(prefixes) > PREFIXES_MAX:
+        length -= 1
+        prefixes = {prefix[:length] for prefix in prefixes}
+    return tuple(sorted(prefixes))

@@ -1,0 +1,218 @@
+"""Extends a retry to failed prerequisites, and to the dependents that these failures have cancelled.
+
+See docs/decisions/0009-retry-makes-a-new-task.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from itertools import chain
+from time import monotonic
+
+from taskd.api.retry.builder import EntryNumbers, RetryBuilder, was_cancelled_by_dependency
+from taskd.api.retry.dependents import find_dependents
+from taskd.api.service import Service
+from taskd.api.unwritten_entries import rows_of
+from taskd.core.tasks.arrays import (
+    entry_id,
+    is_array,
+    is_entry,
+    number_of,
+)
+from taskd.core.tasks.spec import (
+    CANCELLED,
+    FINAL,
+    SUCCEEDED,
+    WAITING,
+    Condition,
+    TaskState,
+    decode_spec,
+)
+from taskd.core.tasks.sweeps import Sweep
+from taskd.errors import Conflict
+from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.tasks import SkippedDependent, SkipReason
+
+# The leader cancels dependents shortly after a failure, and then replicates that. One request waits this long for it.
+SETTLE_S = 2.0
+
+_CANCELLED_OTHERWISE: tuple[SkipReason, str] = ("cancelled", "cancelled for another reason")
+
+
+class RelatedTasks:
+    """Adds the prerequisites and dependents of the retries in `builder` to it."""
+
+    def __init__(self, builder: RetryBuilder, service: Service) -> None:
+        self._builder = builder
+        self._service = service
+        self._sweeps = builder.sweeps
+        self._not_retried: list[SkippedDependent] = []
+        self._settle_deadline = 0.0
+
+    async def add_prerequisites(self) -> None:
+        """Retry, transitively, the same owner's unsuccessful tasks that the retries need."""
+        entries: EntryNumbers = {}
+        checked: set[tuple[str, bytes]] = set()
+        unchecked = [spec for spec in (*self._builder.earlier.values(), *self._builder.new.values()) if spec.after]
+        while unchecked:
+            await asyncio.sleep(0)
+            spec = unchecked.pop()
+            for condition in spec.after:
+                if condition.allows_failure or (spec.owner, condition.id) in checked:
+                    continue
+                checked.add((spec.owner, condition.id))
+                row = await self._failed_run(condition.id)
+                if row is None or row.owner != spec.owner:
+                    continue
+                if is_array(row.id) or is_entry(row.id):
+                    await self._builder.pick_entries(row, entries)
+                else:
+                    self._builder.add_task(row, is_selected=False)
+                unchecked.append(decode_spec(row.spec))
+        for sweep_id, numbers in entries.items():
+            await self._builder.add_array(await self._sweeps.of(sweep_id), numbers)
+
+    async def add_dependents(self) -> list[SkippedDependent]:
+        """Retry the dependents that the retried failures have cancelled, and return the others."""
+        retries = [*self._builder.earlier.values(), *self._builder.new.values()]
+        dependents = await find_dependents(retries, self._sweeps, self._service)
+        self._settle_deadline = monotonic() + SETTLE_S
+        for task_id in dependents:
+            await asyncio.sleep(0)
+            if is_array(task_id):
+                await self._add_dependent_sweep(task_id)
+            elif task_id not in self._builder.retry_ids and task_id not in self._builder.earlier:
+                for row in await self._settled(await self._service.tasks.rows([task_id])):
+                    if skipped := await self._why_not_retried(row):
+                        await self._note_skipped(row, *skipped)
+                    else:
+                        self._builder.add_task(row, is_selected=False)
+        return self._not_retried
+
+    async def _add_dependent_sweep(self, sweep_id: bytes) -> None:
+        """Retry the entries of a sweep whose arrays were cancelled by a retried failure."""
+        sweep = await self._sweeps.of(sweep_id)
+        rows = [part.row for part in sweep.current]
+        if await self._settled(rows) != rows:
+            sweep = await self._sweeps.reload(sweep_id)
+        reasons = {part: await self._why_not_retried(part.row) for part in sweep.current}
+        parts = [part for part, reason in reasons.items() if reason is None]
+        skipped = next(filter(None, reasons.values()), None)
+        if parts:
+            numbers = {number for part in parts for number in chain(*sweep.current[part])} if skipped else None
+            if text := await self._builder.add_array(sweep, numbers):
+                skipped = ("blocked", text)
+        if skipped and not self._is_retried(sweep):
+            await self._note_skipped(await self._sweeps.with_sweep_state(sweep.root.row), *skipped, task_id=sweep.id)
+
+    async def _settled(self, rows: list[TaskRow]) -> list[TaskRow]:
+        """Read these dependents again if their cancellation is imminent, or has not been replicated yet."""
+        unsettled = [row.id for row in rows if await self._is_unsettled(row)]
+        if not unsettled:
+            return rows
+        with closing(await self._service.tasks.watch(unsettled)) as watch:
+            while await watch.next(self._settle_deadline - monotonic()) and watch.open:
+                pass
+        return await self._service.tasks.rows([row.id for row in rows])
+
+    async def _is_unsettled(self, row: TaskRow) -> bool:
+        if row.state != WAITING:
+            return was_cancelled_by_dependency(row) and self._service.tasks.is_provisional(row.commit_id)
+        for condition in decode_spec(row.spec).after:
+            for upstream in await rows_of([condition.id], self._service):
+                state = (await self._sweeps.with_sweep_state(upstream)).state
+                if state in FINAL and not condition.holds(state == SUCCEEDED):
+                    return True
+        return False
+
+    async def _why_not_retried(self, row: TaskRow) -> tuple[SkipReason, str] | None:
+        """Why a dependent task or array is not retried, as a code and a text. None if it is to be retried."""
+        if not was_cancelled_by_dependency(row):
+            return _CANCELLED_OTHERWISE if row.state == CANCELLED else ("stale", "stale: it uses an earlier run")
+        if self._service.tasks.is_provisional(row.commit_id):
+            return "provisional", "cancelled while a scheduler was offline, so it may have run there"
+        spec = decode_spec(row.spec)
+        owners = {owner for condition in spec.after if (owner := await self._owner_of_retried_failure(condition))}
+        if owners and row.owner not in owners:
+            return "other_owner", f"cancelled, and belongs to {row.owner}"
+        for condition in spec.after:
+            if await self._is_unsatisfiable(condition):
+                upstream = await self._builder.newest_retry(condition.id)
+                return "blocked", f"would be cancelled again because of {_short_id(upstream)}"
+        return None if owners else _CANCELLED_OTHERWISE
+
+    async def _owner_of_retried_failure(self, condition: Condition) -> str:
+        """If a failure has violated this condition and this request retries it: the failed task's owner. Else ""."""
+        rows = [] if condition.allows_failure else await rows_of([condition.id], self._service)
+        if not rows:
+            return ""
+        (row,) = rows
+        runs = [part.row for part in (await self._sweeps.of(row.id)).parts] if is_array(row.id) else rows
+        if all(run.state == SUCCEEDED for run in runs):
+            return ""
+        retry = await self._builder.newest_retry(row.id)
+        if is_entry(retry):
+            arrays = [*self._builder.earlier, *self._builder.new_arrays(await self._sweeps.of_row(row))]
+            is_retried = any(entry_id(array, number_of(retry)) == retry for array in filter(is_array, arrays))
+        else:
+            is_retried = retry in self._builder.new or retry in self._builder.earlier
+        return row.owner if is_retried else ""
+
+    async def _is_unsatisfiable(self, condition: Condition) -> bool:
+        """Whether a new task with this condition would be cancelled, despite the retries of this request."""
+        if not await rows_of([condition.id], self._service):
+            return not condition.holds(None)
+        if await self._failed_run(condition.id) is not None:
+            return not condition.holds(False)
+        if condition.allows_success:
+            return False
+        newest = await rows_of([await self._builder.newest_retry(condition.id)], self._service)
+        return bool(newest) and (await self._sweeps.with_sweep_state(newest[0])).state == SUCCEEDED
+
+    async def _failed_run(self, task_id: bytes) -> TaskRow | None:
+        """The newest run of a task, if it has ended without success and is not retried by this request so far.
+
+        For a sweep, this is its newest array if that holds for any of its entries.
+        """
+        if is_array(task_id):
+            if not await self._service.tasks.states([task_id]):
+                return None
+            sweep = await self._sweeps.of(task_id)
+            count = await self._sweeps.count(sweep)
+            has_failures = count["failed"] + count["cancelled"] > self._builder.retried_failures[sweep.id]
+            return sweep.newest.row if has_failures else None
+        rows = await rows_of([await self._builder.newest_retry(task_id)], self._service)
+        if not rows or rows[0].id in self._builder.earlier:
+            return None
+        return rows[0] if rows[0].state in FINAL and rows[0].state != SUCCEEDED else None
+
+    async def check_prerequisites(self) -> None:
+        """Raise Conflict if a new task needs a failed task that was not added, because it would be cancelled again."""
+        needed = {after.id for spec in self._builder.new.values() for after in spec.after if not after.allows_failure}
+        for task_id in needed:
+            await asyncio.sleep(0)
+            if (row := await self._failed_run(task_id)) is not None:
+                name = _short_id(row.id)
+                raise Conflict(
+                    f"the retry would be cancelled, because it depends on {name}, which has not succeeded and cannot "
+                    f"be retried with it. Its owner {row.owner} must retry it first: taskd retry {name}"
+                )
+
+    async def _note_skipped(self, row: TaskRow, reason: SkipReason, text: str, task_id: bytes = b"") -> None:
+        if row.state == WAITING:
+            # It also waits for the retries of a sweep, so it is only stale if another prerequisite was replaced.
+            runs = [after.id for after in decode_spec(row.spec).after if not is_array(after.id)]
+            if runs == [await self._builder.newest_retry(run) for run in runs]:
+                return
+        state = TaskState(row.state).word
+        self._not_retried.append(SkippedDependent(id_text(task_id or row.id), row.name, state, reason, text))
+
+    def _is_retried(self, sweep: Sweep) -> bool:
+        """Whether this request retries any entry of the sweep."""
+        return any(part.id in self._builder.retry_ids for part in sweep.parts)
+
+
+def _short_id(task_id: bytes) -> str:
+    """An id that commands accept. The end of an entry's id is not unique."""
+    return id_text(task_id) if is_entry(task_id) else id_text(task_id)[-8:]

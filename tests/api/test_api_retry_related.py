@@ -1,0 +1,199 @@
+"""Which prerequisites and dependents a retry includes, and which it reports."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import pytest
+
+from taskd.api.dispatch import dispatch
+from taskd.api.retry import dependents
+from taskd.api.service import ApiRequest, Caller
+from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState, decode_spec
+from taskd.protocol.messages import id_text
+from tests.support.fake_service import ALICE, BOB, ROOT, TERM, FakeService, raw_id
+
+
+async def add(service: FakeService, *after: str, caller: Caller = ALICE, **fields: Any) -> str:
+    return await service.add({"argv": ["true"], "after": after, **fields}, caller)
+
+
+def fail(service: FakeService, task: str) -> str:
+    service.end(task, outcome=Outcome.EXIT_NONZERO, state=TaskState.FAILED)
+    return task
+
+
+def cancel(service: FakeService, task: str) -> str:
+    """Cancel a task as the leader does after its prerequisite has failed."""
+    service.change(task, TaskState.CANCELLED, reason="its prerequisite failed", reason_code="dependency")
+    return task
+
+
+async def retry(service: FakeService, *ids: str, caller: Caller = ALICE, **fields: Any) -> Any:
+    status, answer = await service.ask("POST", "/v1/tasks/retry", {"ids": ids, **fields}, caller)
+    assert status == 200, answer
+    return answer
+
+
+def reasons(answer: Any) -> dict[str, str]:
+    return {dependent["id"]: dependent["reason"] for dependent in answer["not_retried"]}
+
+
+def specs(service: FakeService, answer: Any) -> list[TaskSpec]:
+    return [decode_spec(service.stored[raw_id(task)].spec) for task in answer["ids"]]
+
+
+async def test_cancelled_dependents_keep_their_options_and_start_times(service: FakeService) -> None:
+    first = fail(service, await add(service, delay=50))
+    second = cancel(service, await add(service, first, timeout=10, delay=500))
+    third = cancel(service, await add(service, second, timeout=20, delay=600, array={"numbers": "1-2"}))
+    submitted_utc = service.now
+    service.now += 10
+    answer = await retry(service, first, timeout=99)
+    assert answer["retry_of"] == [first, second, third]
+    assert (answer["added"], answer["not_retried"]) == (answer["ids"][1:], [])
+    new = specs(service, answer)
+    assert [spec.timeout_s for spec in new] == [99, 10, 20]
+    assert [spec.not_before_utc for spec in new] == [0, submitted_utc + 500, submitted_utc + 600]
+    assert [id_text(spec.after[0].id) for spec in new[1:]] == answer["ids"][:2]
+
+
+async def test_all_other_dependents_are_reported(service: FakeService) -> None:
+    first = fail(service, await add(service))
+    other_failure = fail(service, await add(service))
+    unfinished = await add(service)
+    handler = await add(service, f"failed:{first}")
+    service.end(handler)
+    after_handler = await add(service, handler, array={"numbers": "1-2"})
+    service.change(after_handler, TaskState.SUCCEEDED)
+    by_user = await add(service, first)
+    service.change(by_user, TaskState.CANCELLED)
+    started = await add(service, first)
+    service.start(started)
+    blocked = cancel(service, await add(service, first, other_failure))
+    expected = {
+        handler: "stale",
+        after_handler: "stale",
+        await add(service, f"any:{first}", unfinished): "stale",
+        by_user: "cancelled",
+        cancel(service, started): "cancelled",
+        cancel(service, await add(service, first, caller=BOB)): "other_owner",
+        blocked: "blocked",
+        cancel(service, await add(service, first, blocked)): "blocked",
+        cancel(service, await add(service, first, f"failed:{handler}")): "blocked",
+    }
+    answer = await retry(service, first)
+    assert (answer["retry_of"], reasons(answer)) == ([first], expected)
+
+
+async def test_a_rerun_of_a_success_includes_no_dependent(service: FakeService) -> None:
+    first = await add(service)
+    service.end(first)
+    handler = cancel(service, await add(service, f"failed:{first}"))
+    answer = await retry(service, first)
+    assert (answer["retry_of"], reasons(answer)) == ([first], {handler: "cancelled"})
+
+
+async def test_a_provisional_cancellation_is_not_retried(service: FakeService) -> None:
+    first = fail(service, await add(service))
+    second = cancel(service, await add(service, first))
+    service.doubted.add(TERM.node_id)
+    answer = await retry(service, first)
+    assert (answer["retry_of"], reasons(answer)) == ([first], {second: "provisional"})
+
+
+async def test_a_dependent_is_included_only_once(service: FakeService) -> None:
+    first = fail(service, await add(service))
+    cancel(service, await add(service, first))
+    new_first, new_second = (await retry(service, first))["ids"]
+    service.end(new_first)
+    service.end(new_second)
+    answer = await retry(service, first)
+    assert (answer["retry_of"], reasons(answer)) == ([new_first], {new_second: "stale"})
+
+
+async def test_a_retry_awaits_the_imminent_cancellation_of_a_dependent(service: FakeService) -> None:
+    first = fail(service, await add(service))
+    second = await add(service, first)
+    async with asyncio.TaskGroup() as group:
+        request = group.create_task(retry(service, first))
+        await service.looked.wait()
+        cancel(service, second)
+    assert request.result()["retry_of"] == [first, second]
+
+
+async def test_a_partial_retry_reports_only_the_dependents_that_it_makes_stale(service: FakeService) -> None:
+    sweep = await add(service, array={"numbers": "1-3"})
+    one, two, _ = service.write(sweep, 1, 2, 3)
+    service.end(one)
+    service.end(two)
+    await add(service, sweep)  # It also waits for the retry.
+    after_one, after_two = await add(service, one), await add(service, two)
+    service.end(after_one)
+    service.end(after_two)
+    assert reasons(await retry(service, one)) == {after_one: "stale"}
+
+
+async def test_an_administrator_retries_the_dependents_of_the_owner(service: FakeService) -> None:
+    first = fail(service, await add(service))
+    second = cancel(service, await add(service, first))
+    own = cancel(service, await add(service, first, caller=ROOT))
+    answer = await retry(service, first, caller=ROOT)
+    assert (answer["retry_of"], reasons(answer)) == ([first, second], {own: "other_owner"})
+
+
+async def test_hidden_dependents_are_not_revealed(service: FakeService) -> None:
+    service.reads_own = True
+    first = fail(service, await add(service))
+    cancel(service, await add(service, first, caller=BOB))
+    assert reasons(await retry(service, first)) == {}
+
+
+async def test_a_selected_task_retries_its_failed_prerequisites(service: FakeService) -> None:
+    done = await add(service)
+    service.end(done)
+    optional = fail(service, await add(service))
+    first = fail(service, await add(service, done))
+    second = cancel(service, await add(service, first, f"any:{optional}"))
+    third = cancel(service, await add(service, second))
+    answer = await retry(service, third)
+    assert (answer["retry_of"], answer["added"]) == ([first, second, third], answer["ids"][:2])
+
+
+async def test_a_failed_prerequisite_of_another_user_is_a_conflict(service: FakeService) -> None:
+    first = fail(service, await add(service, caller=BOB))
+    second = cancel(service, await add(service, first))
+    status, answer = await service.ask("POST", f"/v1/tasks/{second}/retry")
+    assert (status, len(service.stored)) == (409, 2)
+    assert answer["error"]["message"].endswith(f"bob must retry it first: taskd retry {first[-8:]}")
+    await retry(service, first, caller=BOB)
+    assert (await retry(service, second))["retry_of"] == [second]
+
+
+@pytest.mark.parametrize("kept", [1, 2, 3, 4])
+async def test_the_next_leader_completes_a_retry_without_duplicates(service: FakeService, kept: int) -> None:
+    first = fail(service, await add(service))
+    second = cancel(service, await add(service, first, array={"numbers": "1-2"}))
+    third = cancel(service, await add(service, second))
+    cancel(service, await add(service, third))
+    body = json.dumps({"ids": [first]}).encode()
+    request = ApiRequest("POST", "/v1/tasks/retry", {}, ALICE, body, first_id=service.new_task_id())
+    before = dict(service.stored)
+    answer = json.loads((await dispatch(request, service.api, is_relayed=True)).body)
+    service.stored = before
+    await service.submit(service.submissions[-1][:kept])
+    again = json.loads((await dispatch(request, service.api, is_relayed=True)).body)
+    assert len(service.stored) == 8
+    assert (set(again["ids"]), set(again["added"])) == (set(answer["ids"]), set(answer["added"]))
+    assert again["not_retried"] == []
+
+
+async def test_many_failures_share_one_search(service: FakeService) -> None:
+    count = 4 * dependents.PREFIXES_MAX
+    failed = [fail(service, await add(service)) for _ in range(count)]
+    cancelled = [cancel(service, await add(service, task)) for task in failed]
+    answer = await retry(service, *failed[::2])
+    assert set(answer["retry_of"]) == {*failed[::2], *cancelled[::2]}
+    assert len([query for query in service.queries if query.after_prefixes]) == 2  # one for each level

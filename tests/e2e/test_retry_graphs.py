@@ -1,0 +1,173 @@
+"""Repeated retries finish random dependency graphs with random failures, and never repeat a success."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+from collections import Counter
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd.cli import main
+from taskd.client import AsyncClient, Client
+from tests.support.cluster import Cluster
+
+NODES = 10
+ENTRIES = (1, 2, 3)
+# Logs each run, and fails as often as the unit's file says.
+PROGRAM = """unit=$NODE.${TASKD_INDEX:-0}; echo $unit >>$STATE/runs
+[ $(grep -cxF $unit $STATE/runs) -gt $(cat $STATE/$unit) ]"""
+
+Unit = tuple[int, int]  # a node and an entry number, which is 0 for a plain task
+
+
+@dataclass
+class Node:
+    """A task or a sweep in the model."""
+
+    units: list[Unit]
+    needs: set[Unit] = field(default_factory=set)  # must succeed first
+    id: str = ""
+
+
+class Graph:
+    """A random graph on a real cluster, next to a model that predicts how often each unit runs."""
+
+    def __init__(self, cluster: Cluster, seed: int, directory: Path) -> None:
+        self.api = cluster.head
+        self.chance = random.Random(seed)
+        self.directory = directory
+        self.labels = {"graph": str(seed)}
+        self.nodes: list[Node] = []
+        self.failures: dict[Unit, int] = {}  # how many runs fail
+        self.runs = Counter[Unit]()
+        for index in range(NODES):
+            self._submit(index)
+        self._predict(set(self.failures))
+
+    def _submit(self, index: int) -> None:
+        is_sweep = self.chance.random() < 0.4
+        node = Node([(index, number) for number in (ENTRIES if is_sweep else (0,))])
+        after = []
+        for upstream in self.chance.sample(self.nodes, min(index, self.chance.choice((0, 1, 1, 2, 3)))):
+            unit = self.chance.choice(upstream.units)
+            kind = self.chance.random()
+            if kind < 0.15:
+                after.append(f"any:{upstream.id}")
+            elif kind < 0.45:
+                after.append(self._name(unit))
+                node.needs.add(unit)
+            else:
+                after.append(upstream.id)
+                node.needs.update(upstream.units)
+        for unit in node.units:
+            self.failures[unit] = self.chance.choice((0, 0, 0, 1, 2))
+            (self.directory / f"{index}.{unit[1]}").write_text(str(self.failures[unit]))
+        task: dict[str, Any] = {"shell": PROGRAM, "after": after, "labels": self.labels}
+        task["env"] = {"NODE": str(index), "STATE": str(self.directory)}
+        if is_sweep:
+            task["array"] = {"numbers": f"1-{len(ENTRIES)}"}
+        (node.id,) = self.api.ok("POST", "/v1/tasks", task)["ids"]
+        self.nodes.append(node)
+
+    def _name(self, unit: Unit) -> str:
+        index, number = unit
+        return f"{self.nodes[index].id}.{number}" if number else self.nodes[index].id
+
+    def has_succeeded(self, unit: Unit) -> bool:
+        return self.runs[unit] > self.failures[unit]
+
+    @property
+    def unfinished(self) -> list[Unit]:
+        return [unit for unit in self.failures if not self.has_succeeded(unit)]
+
+    def _predict(self, retried: set[Unit]) -> None:
+        """The retried units run, and so does each unit that has never run, once its prerequisites have succeeded."""
+        for node in self.nodes:
+            if all(map(self.has_succeeded, node.needs)):
+                self.runs.update(unit for unit in node.units if unit in retried or not self.runs[unit])
+
+    def _with_failed_prerequisites(self, units: set[Unit]) -> set[Unit]:
+        for node in reversed(self.nodes):
+            if units.intersection(node.units):
+                units = units | node.needs.intersection(self.unfinished)
+        return units
+
+    def retry(self) -> None:
+        """Retry by filter, or name one unfinished unit or node by its first id."""
+        unit = self.chance.choice(self.unfinished)
+        node = self.nodes[unit[0]]
+        kind = self.chance.random()
+        if kind < 0.25:
+            selection: dict[str, Any] = {"states": ["failed"], "labels": self.labels}
+            units = {unit for unit in self.unfinished if self.runs[unit]}
+        elif kind < 0.6:
+            selection = {"ids": [node.id]}
+            units = set(node.units).intersection(self.unfinished)
+        else:
+            selection = {"ids": [self._name(unit)]}
+            units = {unit}
+        self.api.ok("POST", "/v1/tasks/retry", selection)
+        self._predict(self._with_failed_prerequisites(units))
+
+    def check(self) -> None:
+        query = f"/v1/tasks?state=unfinished&label=graph={self.labels['graph']}"
+        while tasks := self.api.ok("GET", query)["tasks"]:
+            self.api.ok("POST", "/v1/tasks/wait", {"ids": [task["id"] for task in tasks]})
+        runs = Counter((self.directory / "runs").read_text().split())
+        assert runs == {f"{index}.{number}": count for (index, number), count in self.runs.items()}
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_repeated_retries_finish_a_random_graph(shared: Cluster, seed: int, tmp_path: Path) -> None:
+    graph = Graph(shared, seed, tmp_path)
+    graph.check()
+    while graph.unfinished:
+        graph.retry()
+        graph.check()
+    assert graph.runs == {unit: failures + 1 for unit, failures in graph.failures.items()}
+
+
+def test_the_clients_return_the_selected_retry_and_name_stale_dependents(
+    shared: Cluster, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with Client(shared.head.socket) as client:
+        first = client.submit_command(["false"], name="first")
+        client.submit_command(["true"], after=[first]).wait()
+        handler = client.submit_command(["true"], after=[first.ended], name="handler")
+        handler.wait()
+        warning = f"1 dependent was not retried (stale: it uses an earlier run): {handler.id[-8:]} (handler)"
+
+        async def retry_async() -> str:
+            async with AsyncClient(shared.head.socket) as async_client:
+                handle = await async_client.handle(first.id)
+                return (await handle.retry()).id
+
+        for retry in (lambda: first.retry().id, lambda: asyncio.run(retry_async())):
+            caplog.clear()
+            new = client.handle(retry())
+            assert (new.info().name, caplog.messages) == ("first", [warning])
+            new.wait()
+
+    assert main.run(["retry", "--socket", str(shared.head.socket), "-q", first.id]) == 0
+    out, err = capsys.readouterr()
+    assert (len(out.split()), " ".join(err.split())) == (2, f"taskd: {warning}")
+
+
+def test_the_suggested_command_finishes_a_run_with_a_cancelled_step(
+    shared: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def taskd(command: str, *words: str) -> int:
+        return main.run([command, "--socket", str(shared.head.socket), *words])
+
+    step = {"argv": ["true"], "labels": {"run": "stopped"}}
+    first, _ = shared.head.submit({**step, "name": "step", "delay": "1h"}, {**step, "after": ["@step"]})
+    taskd("cancel", first)
+    assert taskd("wait", "--label", "run=stopped") == 1
+    (options,) = re.findall(r"did not succeed: taskd retry (.*)", capsys.readouterr().err)
+    assert taskd("retry", *options.split(), "--wait") == 0
+    assert len(capsys.readouterr().out.split()) == 2
