@@ -7,21 +7,20 @@ from __future__ import annotations
 
 from hashlib import blake2s
 
+from taskd.core.tasks.id_times import KEY_WINDOW_MS
 from taskd.errors import InvalidRequest
 
 FUTURE_S_MAX = 3600.0  # How far a client's own id may be ahead of the leader's clock.
 
-# An Idempotency-Key is remembered for a day. Task ids made from a key contain the quarter of an hour (the window) in
-# which the key was first used. The leader at that time may have had a clock that was ahead of ours.
-KEY_WINDOW_MS = 15 * 60 * 1000
-KEY_WINDOWS = 97
-KEY_WINDOWS_AHEAD = 4  # FUTURE_S_MAX, counted in windows.
+KEY_AGE_MS = 24 * 3600 * 1000  # An Idempotency-Key is remembered for at least this long.
 
 _HYPHENS = slice(8, 24, 5)
 _VERSION_7 = 0x70
 _VARIANT = 0x80
 _LOW_BITS = (1 << 62) - 1  # Mask for the bits below the variant, in the second half of an id.
-_INDEX_BITS = 17  # Bits for a task's index in its submission. Above them, 57 bits of the key's digest keep keys apart.
+# Version 0.11 derived other ids from a key. They are still looked up, so that its keys survive an upgrade.
+_OLD_WINDOW_MS = 15 * 60 * 1000
+_OLD_INDEX_BITS = 17
 
 
 def parse_id(text: str) -> bytes | None:
@@ -90,46 +89,40 @@ def run_ids(digest: bytes, at_utc: float) -> RequestIds:
     return RequestIds(round(at_utc * 1000).to_bytes(6) + bits + digest[3:10], at_utc)
 
 
-class KeyedIds:
-    """The ids for an Idempotency-Key. If a user sends the same key again within a day, the ids are the same.
+def keyed_id(digest: bytes, now_utc: float) -> bytes:
+    """The id of the first task for an Idempotency-Key that is first used now.
 
-    Keys are not stored. The ids are computed from the key and from the *window*, the quarter of an hour, in which it
-    was first used. So a repeated request is recognised by looking for its first id in each window of the last day.
-
-    If a first request is sent twice exactly when a window ends, both copies may be accepted.
+    Keys are not stored. The id is a UUIDv7 with the start of the current window as its time, and a hash as its random
+    bits, so every scheduler derives the same id. `digest` is a hash of the user and the key that only schedulers can
+    compute, so a user cannot predict an id, even from the ids of another window.
     """
+    return _keyed_id_in(digest, int(now_utc * 1000) // KEY_WINDOW_MS)
 
-    def __init__(self, digest: bytes, now_utc: float) -> None:
-        """`digest` is a hash of the user and the key.
 
-        Only schedulers can compute it, so a user cannot predict an id, even from the ids of another window.
-        """
-        self._digest = digest
-        self._window = int(now_utc * 1000) // KEY_WINDOW_MS
-        self._first = self._first_id_in(self._window)
+def earlier_keyed_ids(digest: bytes, now_utc: float) -> list[bytes]:
+    """All ids that the first task can have if this key is still remembered."""
+    ids = [_keyed_id_in(digest, window) for window in _windows(KEY_WINDOW_MS, now_utc)]
+    return ids + [_old_keyed_id_in(digest, window) for window in _windows(_OLD_WINDOW_MS, now_utc)]
 
-    def candidates(self) -> list[bytes]:
-        """The id of the first task for each remembered window in which the key may have been used first."""
-        first = max(0, self._window - KEY_WINDOWS + 1)
-        last = self._window + KEY_WINDOWS_AHEAD
-        return [self._first_id_in(window).to_bytes(16) for window in range(last, first - 1, -1)]
 
-    def adopt(self, known: bytes) -> None:
-        """Make all further ids from `known`, an id from `candidates` that belongs to an existing task."""
-        self._first = int.from_bytes(known)
+def _windows(window_ms: int, now_utc: float) -> range:
+    """The windows of the last day, newest first, and those that a leader with a fast clock may have used."""
+    now_ms = int(now_utc * 1000)
+    first = max(0, now_ms - KEY_AGE_MS) // window_ms
+    last = (now_ms + int(FUTURE_S_MAX * 1000)) // window_ms
+    return range(last, first - 1, -1)
 
-    def id(self, index: int) -> bytes:
-        """The id of the task at this place in the submission."""
-        assert index < 1 << _INDEX_BITS
-        return (self._first | index).to_bytes(16)
 
-    def _first_id_in(self, window: int) -> int:
-        """The id of the first task, as an integer, if the key was first used in this window.
+def _keyed_id_in(digest: bytes, window: int) -> bytes:
+    hashed = int.from_bytes(blake2s(digest + window.to_bytes(8)).digest()[:10])
+    return _version_7(window * KEY_WINDOW_MS, hashed & 0xFFF, hashed >> 12)
 
-        It is a UUIDv7 with the start of the window as its time, and a hash as its random bits. The lowest bits are
-        zero, to leave room for the index of a task.
-        """
-        hashed = int.from_bytes(blake2s(self._digest + window.to_bytes(8)).digest()[:8])
-        high = window * KEY_WINDOW_MS << 16 | _VERSION_7 << 8 | hashed & 0xFFF
-        low = _VARIANT << 56 | (hashed >> 12 & (1 << (62 - _INDEX_BITS)) - 1) << _INDEX_BITS
-        return high << 64 | low
+
+def _old_keyed_id_in(digest: bytes, window: int) -> bytes:
+    hashed = int.from_bytes(blake2s(digest + window.to_bytes(8)).digest()[:8])
+    return _version_7(window * _OLD_WINDOW_MS, hashed & 0xFFF, hashed >> 12 << _OLD_INDEX_BITS)
+
+
+def _version_7(time_ms: int, high_bits: int, low_bits: int) -> bytes:
+    high = time_ms << 16 | _VERSION_7 << 8 | high_bits
+    return (high << 64 | _VARIANT << 56 | low_bits & _LOW_BITS).to_bytes(16)

@@ -257,7 +257,7 @@ async def _find_by_digits(text: str, request: ApiRequest, service: Service, fiel
 
 async def _find_by_name(name: str, request: ApiRequest, service: Service, *, only_arrays: bool) -> bytes | None:
     """The caller's newest task with this name."""
-    query = Query(owners=(request.caller.user,), names=(name,), limit=1, only_arrays=only_arrays)
+    query = Query(owners=(request.caller.user,), names=(name,), limit=1, only_arrays=only_arrays, by_position=True)
     rows = await service.tasks.list(query) if name and name.isprintable() else []
     return rows[0].id if rows else None
 

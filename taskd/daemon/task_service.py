@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 
 from msgspec.structs import asdict, replace
 
-from taskd.api.ids import KEY_WINDOW_MS
 from taskd.api.service import (
     Receipt,
     Watch,
@@ -315,7 +314,7 @@ class DaemonTasks:
         return self.progress(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
 
     async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
-        return await self._store.newest(owner, KEY_WINDOW_MS, self._shell.utc(), only_arrays=only_arrays)
+        return await self._store.newest(owner, self._shell.utc(), only_arrays=only_arrays)
 
     async def watch(self, ids: list[bytes]) -> Watch:
         """Return a watch for the ends of these tasks, including those that have already ended. It must be closed.

@@ -44,6 +44,8 @@ class Query(Struct, frozen=True):
     ended_after_utc: float = 0.0  # leave out tasks that ended before this time
     # Only tasks that depend on an id with one of these prefixes. A few other tasks may match too.
     after_prefixes: tuple[bytes, ...] = ()
+    # Order by `list_position` instead of the id, as users expect. Then `before` is a position too.
+    by_position: bool = False
 
 
 UNFINISHED = Query(states=tuple(state for state in TaskState if not state.is_final))
@@ -142,12 +144,11 @@ class Store(Protocol):
     async def list(self, query: Query) -> list[TaskRow]:
         """One page of tasks, newest first, however long the search takes."""
 
-    async def newest(self, owner: str, window_ms: int, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
+    async def newest(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
         """Return the id of the task or array that this owner submitted last, if any.
 
-        That need not be the greatest id: the time in an id that was made from an idempotency key is rounded down to a
-        multiple of `window_ms`. Entries of arrays and `notify` tasks do not count, and neither do tasks that a wrong
-        clock has dated well after `now_utc`.
+        Entries of arrays and `notify` tasks do not count, and neither do tasks that a wrong clock has dated well after
+        `now_utc`.
         """
 
     def size_bytes(self) -> int:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-
 import msgspec
 from msgspec import Struct
 
 from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_array, is_entry
 from taskd.core.tasks.history import NotableRow
-from taskd.core.tasks.id_times import last_id_of
+from taskd.core.tasks.id_times import last_id_of, list_position
 from taskd.core.tasks.spec import NOTIFY
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import DOCTOR_ID_START, Query, Store
@@ -70,41 +68,33 @@ async def page_of(store: Store, query: Query) -> list[TaskRow]:
     return rows
 
 
-async def newest_of(
-    store: Store,
-    owner: str,
-    window_ms: int,
-    now_utc: float,
-    *,
-    only_arrays: bool,
-    submitted_last: Callable[[str, bytes, bytes], Awaitable[Sequence[bytes]]],
-) -> bytes | None:
-    """Return the id of the task or array that this owner submitted last. This implements `Store.newest`.
+def merge_slices(
+    keyed: tuple[list[TaskRow], bytes], others: tuple[list[TaskRow], bytes], limit: int
+) -> tuple[list[TaskRow], bytes]:
+    """Merge a slice of keyed tasks and a slice of other tasks by their list positions, newest first.
 
-    The first six bytes of an id are its time in milliseconds, so the greatest ids are the first candidates. But in an
-    id made from an idempotency key, the time is rounded down to a multiple of `window_ms`. So `submitted_last`, which
-    searches a range of ids, adds candidates from the start of the same window, and of the previous one because clocks
-    differ. The latest submission time wins.
+    Both slices begin at the same position. Each has its rows and its cursor, which is empty at the end. The result
+    stops at the higher cursor, because below that, one slice is incomplete.
     """
+    cursor = max(keyed[1], others[1])
+    rows = [row for row in (*keyed[0], *others[0]) if list_position(row) >= cursor]
+    rows.sort(key=list_position, reverse=True)
+    if len(rows) > limit:
+        return rows[:limit], list_position(rows[limit - 1])
+    return rows, cursor
+
+
+async def newest_of(store: Store, owner: str, now_utc: float, *, only_arrays: bool) -> bytes | None:
+    """Return the id of the task or array that this owner submitted last. This implements `Store.newest`."""
     latest_utc = now_utc + CLOCK_AHEAD_S_MAX
     before = last_id_of(now_utc + ID_AHEAD_S_MAX)
-    candidates: list[bytes] = []
-    limit = LAST_OF_LIST
-    while not candidates:
-        page = await store.list(Query(owners=(owner,), limit=limit, only_arrays=only_arrays, before=before))
-        if not page:
-            return None
-        by_user = [row for row in page if not _is_made_by_taskd(row.id, row.type)]
-        candidates = [row.id for row in by_user if row.submitted_s <= latest_utc]
-        before = page[-1].id
-        limit = FUTURE_ROWS
-    window = int.from_bytes(candidates[0][:6]) // window_ms
-    for begin_ms in (window * window_ms, max(window - 1, 0) * window_ms):
-        candidates += await submitted_last(owner, begin_ms.to_bytes(6), (begin_ms + 1).to_bytes(6))
-    rows = [row for row in await store.rows(candidates) if row.submitted_s <= latest_utc]
-    if only_arrays:
-        rows = [row for row in rows if is_array(row.id)]
-    return max(rows, key=lambda row: (row.submitted_s, not is_array(row.id), row.id)).id
+    query = Query(owners=(owner,), limit=LAST_OF_LIST, only_arrays=only_arrays, before=before, by_position=True)
+    while page := await store.list(query):
+        rows = [row for row in page if not _is_made_by_taskd(row.id, row.type) and row.submitted_s <= latest_utc]
+        if rows:
+            return max(rows, key=lambda row: (row.submitted_s, not is_array(row.id), row.id)).id
+        query = msgspec.structs.replace(query, before=list_position(page[-1]), limit=FUTURE_ROWS)
+    return None
 
 
 def _is_made_by_taskd(task_id: bytes, task_type: str) -> bool:

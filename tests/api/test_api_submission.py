@@ -10,9 +10,10 @@ import msgspec
 import pytest
 
 from taskd.api.bodies import TASKS_MAX, refuse_duplicates, split_list
-from taskd.api.ids import KEY_WINDOW_MS, KEY_WINDOWS
+from taskd.api.ids import KEY_AGE_MS
 from taskd.api.service import HandlerDefaults
 from taskd.api.submit.validate import ARGUMENT_BYTES_MAX, ARGUMENTS_BYTES_MAX
+from taskd.core.tasks.id_times import KEY_WINDOW_MS
 from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec
 from taskd.errors import InvalidRequest, Overloaded, TooLarge
 from taskd.protocol.messages import id_text
@@ -208,7 +209,7 @@ async def test_a_client_supplied_id_makes_no_second_task(service: FakeService) -
 async def test_a_key_names_the_same_tasks_for_a_day(service: FakeService) -> None:
     tasks = [{"argv": ["true"]}] * 3
     _, first = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", tasks)
-    service.now += (KEY_WINDOWS - 2) * KEY_WINDOW_MS / 1000
+    service.now += KEY_AGE_MS / 1000
     _, again = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", tasks)
     assert again["ids"] == first["ids"] == sorted(first["ids"])
     assert again["existing"] == 3
@@ -217,11 +218,44 @@ async def test_a_key_names_the_same_tasks_for_a_day(service: FakeService) -> Non
     assert not set(later["ids"]) & set(first["ids"])
 
 
+async def test_a_key_of_version_0_11_names_the_same_tasks(service: FakeService) -> None:
+    ids = ["01a3185c-5000-7335-883b-4830c4aa0000", "01a3185c-5000-7335-883b-4830c4aa0001"]
+    await service.ask("POST", "/v1/tasks", [{"argv": ["true"], "id": task_id} for task_id in ids])
+    service.now += 23 * 3600
+    _, again = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", [{"argv": ["true"]}] * 2)
+    assert (again["ids"], again["existing"]) == (ids, 2)
+
+
+async def test_two_leaders_derive_the_same_ids_from_a_key(service: FakeService) -> None:
+    other = FakeService()
+    other.now += 5
+    target = "/v1/tasks?idempotency_key=nightly"
+    (_, one), (_, two) = [await it.ask("POST", target, {"argv": ["true"]}) for it in (service, other)]
+    assert one["ids"] == two["ids"]
+
+
+async def test_keyed_tasks_are_listed_in_submission_order_with_distinct_short_ids(service: FakeService) -> None:
+    ids = []
+    for number in range(600):
+        service.now += 2.5
+        query = f"?idempotency_key={number}" if number % 10 else ""
+        ids += (await service.ask("POST", f"/v1/tasks{query}", {"argv": ["true"], "name": "mail"}))[1]["ids"]
+    assert len({task_id[-8:] for task_id in ids}) == len(ids)
+    listed = []
+    cursor = ""
+    while cursor is not None:
+        _, page = await service.ask("GET", f"/v1/tasks?limit=70&cursor={cursor}")
+        listed += [task["id"] for task in page["tasks"]]
+        cursor = page["cursor"]
+    assert listed == ids[::-1]
+    assert (await service.ask("GET", "/v1/tasks/mail"))[1]["id"] == ids[-1]
+
+
 async def test_used_keys_do_not_reveal_their_future_ids(service: FakeService) -> None:
     """Everybody sees the ids of alice's tasks. With tonight's id, bob could have her nightly build refused."""
     build = {"argv": ["make"]}
     _, first = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", build)
-    service.now += 2 * KEY_WINDOWS * KEY_WINDOW_MS / 1000
+    service.now += 2 * KEY_AGE_MS / 1000
     time_ms = int(service.now * 1000) // KEY_WINDOW_MS * KEY_WINDOW_MS
     guess = id_text(time_ms.to_bytes(6) + bytes.fromhex(first["ids"][0].replace("-", ""))[6:])
     await service.ask("POST", "/v1/tasks", {"argv": ["true"], "id": guess}, BOB)

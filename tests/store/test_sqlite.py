@@ -155,6 +155,29 @@ def test_lists_by_state_walk_along_the_smallest_index(
             assert f"INDEX {index} (id" in plan[0], plan
 
 
+@pytest.mark.parametrize(
+    "query",
+    [
+        Query(),
+        Query(states=(TaskState.QUEUED,)),
+        Query(states=(TaskState.FAILED,), skips_retried=True),
+        Query(labels=(("a", "b"),)),
+    ],
+    ids=["all", "unfinished", "failed", "labelled"],
+)
+def test_a_page_by_position_needs_no_sorting(path: Path, query: Query):
+    fill(path, task_row(1))
+    statements = []
+    with contextlib.closing(schema.open_reader(path)) as connection:
+        connection.exec_trace = lambda cursor, sql, values: statements.append((sql, values)) or True
+        queries.scan(connection, replace(query, by_position=True), 10)
+        connection.exec_trace = None
+        for sql, values in statements:
+            plan = [row[-1] for row in connection.execute(f"EXPLAIN QUERY PLAN {sql}", values)]
+            assert plan[0].startswith("SEARCH tasks USING"), plan
+            assert not any("TEMP B-TREE" in step for step in plan), plan
+
+
 Slice = tuple[list[TaskRow] | list[bytes], bytes]
 
 
@@ -167,10 +190,10 @@ Slice = tuple[list[TaskRow] | list[bytes], bytes]
         ),
         lambda connection, end: queries.scan(connection, Query(states=(TaskState.QUEUED,), before=end), 10),
         lambda connection, end: queries.scan_ids(connection, "0", end, 10),
-        lambda connection, end: queries.submitted_last(connection, "ann", b"", end or queries.TOP),
+        lambda connection, end: queries.scan(connection, Query(before=end, by_position=True), 10),
         lambda connection, end: queries.ended(connection, 1e9, ALL_OLD, end, 10),
     ],
-    ids=["list", "failed", "unfinished", "short ids", "newest", "purge"],
+    ids=["list", "failed", "unfinished", "short ids", "by position", "purge"],
 )
 def test_fifty_thousand_entries_are_passed_over_in_one_step(
     path: Path, monkeypatch: pytest.MonkeyPatch, read: Callable[[apsw.Connection, bytes], Slice]

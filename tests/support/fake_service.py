@@ -32,6 +32,7 @@ from taskd.core.events import NewTask
 from taskd.core.tasks.archives import AbsentArchives
 from taskd.core.tasks.arrays import Entries, array_prefix_of, entry_id, is_array, is_entry
 from taskd.core.tasks.checkpoints import record_copies
+from taskd.core.tasks.id_times import list_position
 from taskd.core.tasks.queue_settings import decode_queue_settings
 from taskd.core.tasks.schedule import Access, ScheduledRun, watermark_name
 from taskd.core.tasks.spec import (
@@ -636,11 +637,11 @@ class FakeService:
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         rows = await self.list(query)
-        return rows, rows[-1].id if len(rows) == query.limit else None
+        return rows, _sort_key(rows[-1], query) if len(rows) == query.limit else None
 
     async def list(self, query: Query) -> list[TaskRow]:
         self.queries.append(query)
-        rows = [self.stored[task_id] for task_id in sorted(self.stored, reverse=True)]
+        rows = sorted(self.stored.values(), key=lambda row: _sort_key(row, query), reverse=True)
         return [row for row in rows if _matches(row, query)][: query.limit]
 
 
@@ -650,6 +651,10 @@ AsyncBytes = Callable[[int, bool], AsyncIterator[bytes | int]]  # A number is th
 def _usage_columns(row: TaskRow, query: UsageQuery) -> UsageColumns:
     spec, record = (row.spec, row.record) if query.owner in ("", row.owner) else (None, None)
     return row.id, row.owner, row.queue, row.type, row.finished_s, spec, record
+
+
+def _sort_key(row: TaskRow, query: Query) -> bytes:
+    return list_position(row) if query.by_position else row.id
 
 
 def _matches(row: TaskRow, query: Query) -> bool:
@@ -667,7 +672,7 @@ def _matches(row: TaskRow, query: Query) -> bool:
             not query.after_prefixes
             or any(it.id.startswith(query.after_prefixes) for it in decode_spec(row.spec).after)
         )
-        and (not query.before or row.id < query.before)
+        and (not query.before or _sort_key(row, query) < query.before)
         and (
             is_entry(row.id) and array_prefix_of(row.id) == array_prefix_of(query.array)
             if query.array

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import random
+from collections.abc import Callable
 
 import msgspec
 import pytest
@@ -11,6 +13,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from taskd.core.events import Loaded
+from taskd.core.tasks.arrays import array_id, entry_id
+from taskd.core.tasks.id_times import KEY_WINDOW_MS
 from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskState, encode
 from taskd.errors import StoreError
 from taskd.protocol.messages import NodeRow, TaskRow, Term
@@ -19,7 +23,6 @@ from tests.store.conftest import OpenStore
 from tests.support.store_samples import commit, node_row, numbers, task_id, task_row, unfinished
 
 S = TaskState
-WINDOW_MS = 900_000
 LATER_S = 1e11  # after the time of every task here
 UNFINISHED = [state for state in S if not state.is_final]
 
@@ -351,8 +354,8 @@ async def test_a_few_tasks_among_many_are_found_however_deep(store: Store):
     assert numbers(await store.list(Query(states=(S.FAILED,)))) == [3]
     assert numbers(await store.list(Query(labels=(("rare", "yes"),), limit=1))) == [3]
     assert numbers(await store.list(Query(states=(S.QUEUED,)))) == [many // 2]
-    assert await store.newest("eve", WINDOW_MS, LATER_S) == task_id(3)
-    assert await store.newest("nobody", WINDOW_MS, LATER_S) is None
+    assert await store.newest("eve", LATER_S) == task_id(3)
+    assert await store.newest("nobody", LATER_S) is None
     assert await store.ending_in(task_id(2).hex()[-12:]) == [task_id(2)]
 
 
@@ -398,26 +401,67 @@ async def test_ids_by_their_end(store: Store, suffix: str, limit: int, expected:
 
 async def test_the_newest_task_of_a_user(store: Store):
     await store.commit(commit([task_row(1, owner="ann"), task_row(2, owner="bob"), task_row(3, owner="ann")]))
-    assert await store.newest("ann", WINDOW_MS, LATER_S) == task_id(3)
-    assert await store.newest("bob", WINDOW_MS, LATER_S) == task_id(2)
-    assert await store.newest("eve", WINDOW_MS, LATER_S) is None
+    assert await store.newest("ann", LATER_S) == task_id(3)
+    assert await store.newest("bob", LATER_S) == task_id(2)
+    assert await store.newest("eve", LATER_S) is None
 
 
 async def test_a_notify_task_is_never_the_newest(store: Store):
     await store.commit(commit([task_row(1), *(task_row(number, type="notify") for number in range(2, 20))]))
-    assert await store.newest("ann", WINDOW_MS, LATER_S) == task_id(1)
+    assert await store.newest("ann", LATER_S) == task_id(1)
 
 
-@pytest.mark.parametrize("made_ms", [7 * WINDOW_MS + 100, 8 * WINDOW_MS + 100], ids=["same window", "clock ahead"])
+@pytest.mark.parametrize(
+    "made_ms", [7 * KEY_WINDOW_MS + 100, 8 * KEY_WINDOW_MS + 100], ids=["same window", "clock ahead"]
+)
 async def test_a_task_whose_id_carries_the_beginning_of_a_window_can_be_the_newest(store: Store, made_ms: int):
     plain, *keyed = (time_ms.to_bytes(6) + bytes([number] * 10) for number, time_ms in enumerate(
-        [made_ms, 7 * WINDOW_MS, 7 * WINDOW_MS, 7 * WINDOW_MS]
+        [made_ms, 7 * KEY_WINDOW_MS, 7 * KEY_WINDOW_MS, 7 * KEY_WINDOW_MS]
     ))  # fmt: skip
     rows = [task_row(1, submitted_s=50.0), task_row(2, submitted_s=40.0), task_row(3, submitted_s=60.0)]
     rows = [replace(row, id=id) for row, id in zip(rows, [plain, *keyed], strict=False)]
     other = replace(task_row(4, submitted_s=70.0, owner="bob"), id=keyed[2])
     await store.commit(commit([*rows, other]))
-    assert await store.newest("ann", WINDOW_MS, LATER_S) == keyed[1]
+    assert await store.newest("ann", LATER_S) == keyed[1]
+
+
+async def test_pages_by_position_are_in_submission_order(store: Store):
+    """Keyed and ordinary tasks alternate in runs, some longer than a slice. Each submission has three tasks."""
+    chance = random.Random(0)
+    rows: list[TaskRow] = []
+    entries: list[TaskRow] = []
+    time_ms = 1_767_225_600_000
+    for is_keyed, count in [(True, 7000), (False, 7000), *((chance.random() < 0.5, 2) for _ in range(100))]:
+        for _ in range(count):
+            time_ms += chance.randrange(2, 1000)
+            id_ms = time_ms // KEY_WINDOW_MS * KEY_WINDOW_MS if is_keyed else time_ms
+            first = id_ms << 80 | 0x7 << 76 | chance.getrandbits(76)
+            ids = [(first + index).to_bytes(16) for index in range(3)]
+            if chance.random() < 0.01:
+                ids = [array_id(ids[0], chance.randbytes(16))]
+                entries.append(replace(task_row(1, submitted_s=time_ms / 1000), id=entry_id(ids[0], 1)))
+            state = chance.choices([TaskState.SUCCEEDED, TaskState.FAILED, TaskState.QUEUED], [98, 1, 1])[0]
+            labels = {"a": "b"} if chance.random() < 0.01 else {}
+            name = "rare" if chance.random() < 0.002 else ""
+            row = task_row(1, state, submitted_s=time_ms / 1000, name=name, labels=labels)
+            rows += [replace(row, id=id) for id in ids]
+    await store.commit(commit([*rows, *entries]))
+    cases: list[tuple[Query, Callable[[TaskRow], bool]]] = [
+        (Query(limit=997), lambda row: True),
+        (Query(names=("rare",), limit=7), lambda row: row.name == "rare"),
+        (Query(names=("rare",), limit=1000), lambda row: row.name == "rare"),
+        (Query(states=(TaskState.QUEUED,), limit=7), lambda row: row.state == TaskState.QUEUED),
+        (Query(states=(TaskState.FAILED,), skips_retried=True, limit=7), lambda row: row.state == TaskState.FAILED),
+        (Query(labels=(("a", "b"),), limit=7), lambda row: b"labels" in row.spec),
+    ]
+    for query, matches in cases:
+        found: list[bytes] = []
+        before: bytes | None = b""
+        while before is not None:
+            page, before = await store.scan(replace(query, before=before, by_position=True))
+            assert len(page) <= query.limit
+            found += [row.id for row in page]
+        assert found == [row.id for row in reversed(rows) if matches(row)], query
 
 
 @pytest.mark.parametrize("ahead_s", [600, 365 * 86_400], ids=["minutes", "a year"])
@@ -429,8 +473,8 @@ async def test_tasks_from_a_clock_that_was_ahead_are_not_the_newest(store: Store
         for at_utc in times_s
     ]
     await store.commit(commit(rows))
-    assert await store.newest("ann", WINDOW_MS, now_utc) == rows[1].id
-    assert await store.newest("ann", WINDOW_MS, now_utc - 100) is None
+    assert await store.newest("ann", now_utc) == rows[1].id
+    assert await store.newest("ann", now_utc - 100) is None
 
 
 async def test_size_and_free_space_are_reported(store: Store):

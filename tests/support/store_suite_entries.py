@@ -12,7 +12,6 @@ from tests.support.store_samples import ALL_OLD, commit, task_row
 
 S = TaskState
 MADE_S = 1_790_000_000.0
-WINDOW_MS = 900_000
 LATER_S = 1e11  # after the time of every task here
 
 
@@ -100,11 +99,11 @@ async def test_short_ids_and_the_newest_task_mean_the_array(store: Store):
     await store.commit(commit([row(BEFORE, submitted_s=MADE_S), *(row(id, submitted_s=MADE_S + 1) for id in ids)]))
     assert await store.ending_in(SWEEP.hex()[-6:]) == [SWEEP]
     assert await store.ending_in("000001") == []
-    assert await store.newest("ann", WINDOW_MS, LATER_S) == SWEEP
+    assert await store.newest("ann", LATER_S) == SWEEP
     await store.commit(commit([row(AFTER, submitted_s=MADE_S + 2)]))
-    assert await store.newest("ann", WINDOW_MS, LATER_S) == AFTER
-    assert await store.newest("ann", WINDOW_MS, LATER_S, only_arrays=True) == SWEEP
-    assert await store.newest("bob", WINDOW_MS, LATER_S, only_arrays=True) is None
+    assert await store.newest("ann", LATER_S) == AFTER
+    assert await store.newest("ann", LATER_S, only_arrays=True) == SWEEP
+    assert await store.newest("bob", LATER_S, only_arrays=True) is None
 
 
 # -- Purging -----------------------------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import (
     is_array,
 )
+from taskd.core.tasks.id_times import list_position
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
@@ -64,7 +65,7 @@ async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
     selection = decode(_selection, request.body)
     rows, _ = await _find_retryable(selection, request, service)
     repeats = RetryBuilder(request, service, [], RetryRequest())
-    await _collect(rows[::-1], repeats, service, are_named=bool(selection.ids))
+    await _collect(rows, repeats, service, are_named=bool(selection.ids))
     return answer(RetryPlan(repeats.replaceable))
 
 
@@ -92,7 +93,7 @@ async def _find_retryable(
 async def _submit_retries(
     rows: list[TaskRow], request: ApiRequest, service: Service, wanted: RetryRequest, cursor: bytes | None = None
 ) -> ApiResponse:
-    """Submit these tasks again, which are given newest first. Raises Conflict if the user has named the tasks by their
+    """Submit these tasks again. Raises Conflict if the user has named the tasks by their
     ids and nothing is left to run."""
     are_named = bool(wanted.ids)
     each = service.time_slicer.each
@@ -100,7 +101,7 @@ async def _submit_retries(
     async with service.time_slicer.list_memory.hold(request.caller.user, USER_LISTS_BYTES_MAX):
         earlier = await _already_made(request, service)
         repeats = RetryBuilder(request, service, earlier, wanted)
-        why, not_retried = await _collect(rows[::-1], repeats, service, are_named=are_named)
+        why, not_retried = await _collect(rows, repeats, service, are_named=are_named)
         if why and are_named and not (earlier or repeats.new):
             raise Conflict(why)
         await repeats.inherit_states()
@@ -134,6 +135,7 @@ async def _collect(
 
     Returns why a selected task was skipped (or ""), and the dependents that are not retried.
     """
+    rows = sorted(rows, key=list_position)  # The retries are queued in the order of the original submissions.
     skip_reason = await builder.add_selected([row for row in rows if row.type != NOTIFY], are_named=are_named)
     related = RelatedTasks(builder, service)
     await related.add_prerequisites()

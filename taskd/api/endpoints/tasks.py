@@ -39,6 +39,7 @@ from taskd.api.visibility import check_visible, viewer
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import Entries, count_of, is_array, is_entry, number_of, numbers_from
 from taskd.core.tasks.history import HISTORY_ROWS_MAX
+from taskd.core.tasks.id_times import list_position
 from taskd.core.tasks.spec import FINAL, NOTIFY, TaskSpec, TaskState, decode_record
 from taskd.core.tasks.sweeps import running_text
 from taskd.errors import Conflict, DiskFull, InvalidRequest, NotFound, TaskdError, TooLarge, Unavailable
@@ -223,6 +224,7 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
         before=find_cursor(CURSOR.read(request.query)),
         array=await find_array(IN.read(request.query), request, service),
         only_arrays=ARRAYS.read(request.query),
+        by_position=True,
         limit=min(limit + 1, LISTED_AT_ONCE),  # One extra row shows whether another page follows.
     )
     if (ended_within_s := ENDED_WITHIN.read(request.query)) is not None:
@@ -248,7 +250,7 @@ async def _page(query: Query, limit: int, search_s: float | None, service: Servi
             if len(views) == limit:
                 return answer(TaskPage(views, cursor))
             views.append(await _list_view(row, sweeps, service))
-            cursor = id_text(row.id)
+            cursor = id_text(list_position(row))
         if before is None:
             return answer(TaskPage(views, None))
         if search_s is not None and perf_counter() > began_at + search_s:

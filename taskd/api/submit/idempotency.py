@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec.structs import asdict
 
-from taskd.api.ids import KeyedIds
+from taskd.api.ids import RequestIds, earlier_keyed_ids, keyed_id
 from taskd.api.service import Service
 from taskd.api.submit.arrays import array_ids
 from taskd.core.events import NewTask
@@ -45,15 +45,16 @@ async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tupl
     again. After a change of the cluster key, the ids under the previous cluster key are looked up too.
     """
     may_be_array = b'"array"' in body  # If the first task is an array, it has another id.
-    found = [KeyedIds(digest, service.node.now_utc()) for digest in service.node.digests(f"{user}\0{key}")]
-    for ids in found:
-        first_id_by_row_id = {first: first for first in ids.candidates()}
+    now_utc = service.node.now_utc()
+    digests = service.node.digests(f"{user}\0{key}")
+    for digest in digests:
+        candidates = earlier_keyed_ids(digest, now_utc)
+        first_id_by_row_id = {first: first for first in candidates}
         if may_be_array:
-            first_id_by_row_id |= {array: first for first in ids.candidates() for array in array_ids(first, service)}
+            first_id_by_row_id |= {array: first for first in candidates for array in array_ids(first, service)}
         if earlier := await service.tasks.rows(list(first_id_by_row_id)):
-            ids.adopt(first_id_by_row_id[earlier[0].id])
-            return ids.id, True
-    return found[0].id, False
+            return RequestIds(first_id_by_row_id[earlier[0].id], now_utc).id, True
+    return RequestIds(keyed_id(digests[0], now_utc), now_utc).id, False
 
 
 async def count_known(tasks: list[NewTask], service: Service) -> int:

@@ -20,6 +20,9 @@ from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, condition_pattern
 IS_ENTRY = "get_byte(id, 6) BETWEEN 136 AND 143"
 IS_ARRAY = "get_byte(id, 6) BETWEEN 128 AND 135"
 IS_DEPENDENT = f"position('\\xa56166746572'::bytea IN spec) > 0 AND NOT {IS_ENTRY}"  # as in the index tasks_dependent
+# See is_keyed and list_position in core/tasks/id_times.py. The indexes tasks_keyed* have the same expressions.
+IS_KEYED = f"substr(id, 5, 2) = '\\x0000' AND NOT {IS_ENTRY}"
+POSITION = "(int8send(trunc(submitted_s * 65536000)::int8) || substr(id, 9))"
 
 SEARCH_PARAMETERS = 3  # Every search has these: $1 and $2 are the range of ids, and $3 is a number of rows.
 
@@ -198,8 +201,6 @@ NOTABLE = f"""SELECT {NOTABLE_COLUMNS} FROM taskd.tasks WHERE notability > 0 AND
 ENDING = f"""SELECT id FROM taskd.tasks
     WHERE substr(id, $1) = $2 AND right(encode(id, 'hex'), $3) = $4 AND NOT {IS_ENTRY}
     ORDER BY id DESC LIMIT $5"""
-SUBMITTED_LAST = f"""SELECT id FROM taskd.tasks WHERE id >= $1 AND id < $2 AND owner = $3 AND NOT {IS_ENTRY}
-    AND type != 'notify' ORDER BY submitted_s DESC, id DESC LIMIT 1"""
 
 # One slice of store/usage.py: up to $2 tasks after the id $1, and about $3 bytes. $4 is `since_utc`, and $5 the owner.
 USAGE = """WITH slice AS (
@@ -215,10 +216,10 @@ USAGE = """WITH slice AS (
     FROM placed WHERE coalesce(bytes_before, 0) < $3 ORDER BY id"""
 
 
-def matching(query: Query) -> tuple[str, list[object]]:
+def matching(query: Query, key: str) -> tuple[str, list[object]]:
     """Translate a query into an SQL condition and the values of its parameters, which are numbered from $4.
 
-    The caller supplies the first three: the range of ids as $1 and $2, and a number of rows as $3.
+    The caller supplies the first three: the range of the sort key `key` as $1 and $2, and a number of rows as $3.
     """
     values: list[object] = []
 
@@ -226,9 +227,13 @@ def matching(query: Query) -> tuple[str, list[object]]:
         values.append(value)
         conditions.append(condition.replace("?", f"${SEARCH_PARAMETERS + len(values)}"))
 
-    conditions = ["id >= $1 AND id < $2"]
+    conditions = [f"{key} >= $1 AND {key} < $2"]
     if not (query.array or query.with_entries):
         conditions.append(IS_ARRAY if query.only_arrays else f"NOT {IS_ENTRY}")
+    if key == POSITION:
+        conditions.append(IS_KEYED)
+    elif query.by_position:
+        conditions.append(f"NOT ({IS_KEYED})")
     if query.ended_after_utc:
         add("(finished_s = 0 OR finished_s >= ?)", query.ended_after_utc)
     for column, wanted in (
@@ -260,11 +265,14 @@ def matching(query: Query) -> tuple[str, list[object]]:
     return " AND ".join(conditions), values
 
 
-def end_of_step(condition: str) -> str:
-    """Return SQL that finds the id at which a step of a search ends, after examining $3 rows.
+def end_of_step(condition: str, key: str) -> str:
+    """Return SQL that finds the sort key at which a step of a search ends, after examining $3 rows.
 
     If `condition` contains the predicate of a partial index, only the rows in that index are counted.
     """
     predicates = ("is_open", "is_unwell", "is_labelled", IS_DEPENDENT)
     index = next((predicate for predicate in predicates if predicate in condition), "true")
-    return f"SELECT id FROM taskd.tasks WHERE {index} AND id >= $1 AND id < $2 ORDER BY id DESC OFFSET $3 LIMIT 1"
+    if key == POSITION:
+        index += f" AND {IS_KEYED}"
+    return f"""SELECT {key} FROM taskd.tasks WHERE {index} AND {key} >= $1 AND {key} < $2
+        ORDER BY {key} DESC OFFSET $3 LIMIT 1"""

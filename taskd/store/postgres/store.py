@@ -25,7 +25,7 @@ from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_entry, number_of
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
 from taskd.core.tasks.history import NotableRow
-from taskd.core.tasks.id_times import last_id_of
+from taskd.core.tasks.id_times import last_id_of, list_position
 from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable, read_metadata
@@ -36,7 +36,16 @@ from taskd.store.postgres.queries import commit_id_values, read_commit_id
 from taskd.store.postgres.repair import plan_repair
 from taskd.store.postgres.schema import prepare_tables
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
-from taskd.store.searches import COLUMNS, TOP, has_labels, newest_of, page_of, range_of, skip_array_entries
+from taskd.store.searches import (
+    COLUMNS,
+    TOP,
+    has_labels,
+    merge_slices,
+    newest_of,
+    page_of,
+    range_of,
+    skip_array_entries,
+)
 from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSlice, add_up
 
 VERSION_MIN = 15
@@ -411,27 +420,36 @@ class PostgresStore:
 
         A step examines about SCANNED tasks, because a search for something rare would read the whole table.
         """
-        condition, values = queries.matching(query)
+        if query.by_position and not query.array:
+            keyed = await self._scan_by(queries.POSITION, query)
+            others = await self._scan_by("id", query, lowest=keyed[1])
+            rows, before = merge_slices(keyed, others, query.limit)
+        else:
+            rows, before = await self._scan_by("id", query)
+        return rows, before or None
+
+    async def _scan_by(self, key: str, query: Query, lowest: bytes = b"") -> tuple[list[TaskRow], bytes]:
+        """One step of a search in the order of the SQL expression `key`, which ends at `lowest` at the latest.
+
+        Returns the matches, and the next `before`, which is empty at the end.
+        """
+        condition, values = queries.matching(query, key)
         first, top = range_of(query.array)
         before = min(query.before or top, top)
-        ends = await self._fetch(queries.end_of_step(condition), first, before, SCANNED)
-        end = ends[0]["id"] if ends else first
-        sql = f"SELECT {COLUMNS} FROM taskd.tasks WHERE {condition} ORDER BY id DESC LIMIT $3"
+        lowest = max(first, lowest)
+        size = SCANNED if key == "id" else SCANNED // 10  # Keyed tasks are read again if other tasks fill the page.
+        ends = await self._fetch(queries.end_of_step(condition, key), lowest, before, size)
+        end = ends[0][0] if ends else lowest
+        sql = f"SELECT {COLUMNS} FROM taskd.tasks WHERE {condition} ORDER BY {key} DESC LIMIT $3"
         found = [TaskRow(*row) for row in await self._fetch(sql, end, before, query.limit, *values)]
         if len(found) == query.limit:
-            end = found[-1].id
-        elif not (query.array or query.with_entries):
+            end = found[-1].id if key == "id" else list_position(found[-1])
+        elif key == "id" and not (query.array or query.with_entries):
             end = skip_array_entries(end)
-        return [row for row in found if has_labels(row.spec, query.labels)], end if end > first else None
+        return [row for row in found if has_labels(row.spec, query.labels)], end if end > first else b""
 
-    async def newest(self, owner: str, window_ms: int, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
-        return await newest_of(
-            self, owner, window_ms, now_utc, only_arrays=only_arrays, submitted_last=self._submitted_last
-        )
-
-    async def _submitted_last(self, owner: str, first: bytes, before: bytes) -> Sequence[bytes]:
-        """The id of this owner's last submitted task in a range of ids, as a list that is empty if there is none."""
-        return [row["id"] for row in await self._fetch(queries.SUBMITTED_LAST, first, before, owner)]
+    async def newest(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
+        return await newest_of(self, owner, now_utc, only_arrays=only_arrays)
 
     def size_bytes(self) -> int:
         """Always 0, because the database is not on this node's disk."""

@@ -153,8 +153,6 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                     return wire.Ids(*queries.scan_ids(connection, suffix, before, limit))
                 case wire.Count(before, array):
                     return wire.Counts(*queries.count(connection, before, array))
-                case wire.SubmittedLast(owner, first, before):
-                    return wire.Ids(*queries.submitted_last(connection, owner, first, before))
                 case wire.Unfinished(after):
                     return wire.Waiting(*queries.backlog(connection, after))
                 case wire.Lacking(version_vector, after):

@@ -24,7 +24,7 @@ from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, NUMBER_MAX, array_prefix, entry_id, is_array, is_entry
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
 from taskd.core.tasks.history import NotableRow
-from taskd.core.tasks.id_times import last_id_of
+from taskd.core.tasks.id_times import last_id_of, list_position
 from taskd.core.tasks.spec import FAILED_STATES, TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, read_metadata
@@ -34,12 +34,14 @@ from taskd.store.searches import (
     TOP,
     condition_pattern,
     has_labels,
+    merge_slices,
     range_of,
     skip_array_entries,
 )
 from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
+KEYED_SLICE_DIVISOR = 10  # A slice of keyed tasks is smaller, because it is read again if other tasks fill the page.
 SLICE_IDS = 100_000  # Tasks in one slice if only their ids are needed, which come from the index alone.
 SLICE_BYTES = 4 << 20  # Bytes of specs and records in one slice. A single row may be larger.
 UNFINISHED_ROWS = 10_000  # Unfinished tasks in one answer: about 30 ms.
@@ -61,11 +63,21 @@ _BY_ID = "INDEXED BY sqlite_autoindex_tasks_1 WHERE true"
 # SQLite uses a partial index only if the query repeats its condition word for word (sql/*.sql).
 _BY_UNFINISHED_ID = "INDEXED BY tasks_unfinished WHERE state < 20"
 _NOT_REPLACED = "(retried_as = x'' OR substr(id, 7, 1) BETWEEN x'80' AND x'87')"  # See Query.skips_retried.
-_BY_UNWELL_ID = f"INDEXED BY tasks_unwell WHERE state > 20 AND state != 22 AND {_NOT_REPLACED}"
+_IS_UNWELL = f"state > 20 AND state != 22 AND {_NOT_REPLACED}"
+_BY_UNWELL_ID = f"INDEXED BY tasks_unwell WHERE {_IS_UNWELL}"
 _BY_LABELLED_ID = "INDEXED BY tasks_labelled WHERE instr(spec, x'a66c6162656c73')"
 _NO_ENTRIES = "AND substr(id, 7, 1) NOT BETWEEN x'88' AND x'8f'"  # See arrays.is_entry.
 _BY_DEPENDENT_ID = f"INDEXED BY tasks_dependent WHERE instr(spec, x'a56166746572') {_NO_ENTRIES}"
 _ONLY_ARRAYS = "AND substr(id, 7, 1) BETWEEN x'80' AND x'87'"
+# See is_keyed and list_position. The position is hexadecimal text, because SQLite cannot turn a number into bytes.
+_IS_KEYED = f"substr(id, 5, 2) = x'0000' {_NO_ENTRIES}"
+_POSITION = "printf('%016X', CAST(submitted_s * 65536000 AS INTEGER)) || hex(substr(id, 9))"
+_KEYED_COUNTERPART = {
+    _BY_UNFINISHED_ID: f"INDEXED BY tasks_keyed_unfinished WHERE {_IS_KEYED} AND state < 20",
+    _BY_UNWELL_ID: f"INDEXED BY tasks_keyed_unwell WHERE {_IS_KEYED} AND {_IS_UNWELL}",
+    _BY_LABELLED_ID: f"INDEXED BY tasks_keyed_labelled WHERE {_IS_KEYED} AND instr(spec, x'a66c6162656c73')",
+}
+_BY_KEYED_POSITION = f"INDEXED BY tasks_keyed WHERE {_IS_KEYED}"
 _FINISHED = f"SELECT finished_s FROM tasks {_BY_ID} AND id >= ? AND id < ? LIMIT 1"
 
 _BACKLOG = f"""SELECT id, state, priority, queue, type, owner, submitted_s, spec, record
@@ -181,24 +193,57 @@ def cover(version_vector: Sequence[CommitId]) -> bytes:
 def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[TaskRow], bytes]:
     """One slice of the matching tasks, newest first, at most `limit`; and `before` of the next slice, empty at the
     end."""
+    if not query.by_position or query.array:
+        return _scan_by_id(connection, query, limit)
+    keyed = _scan_keyed(connection, query, limit)
+    others = _scan_by_id(connection, query, limit, lowest=keyed[1], extra=f"AND NOT ({_IS_KEYED})")
+    return merge_slices(keyed, others, limit)
+
+
+def _scan_by_id(
+    connection: apsw.Connection, query: Query, limit: int, lowest: bytes = b"", extra: str = ""
+) -> tuple[list[TaskRow], bytes]:
+    """One slice in the order of ids, which ends at `lowest` at the latest. `extra` is a further condition."""
     index_and_where, conditions, values = _conditions(query)
     first, top = range_of(query.array)
     before = min(query.before or TOP, top)
-    end = max(first, _end_of_slice(connection, index_and_where, before, SLICE_TASKS))  # the lowest id of this slice
-    sql = f"SELECT {COLUMNS} FROM tasks {index_and_where} AND id < ? AND id >= ? {conditions} ORDER BY id DESC"
+    end = max(first, lowest, _end_of_slice(connection, index_and_where, before, SLICE_TASKS))
+    sql = f"SELECT {COLUMNS} FROM tasks {index_and_where} AND id < ? AND id >= ? {extra} {conditions} ORDER BY id DESC"
+    rows, is_cut = _matching_rows(connection.execute(sql, (before, end, *values)), query, limit)
+    if is_cut:
+        return rows, rows[-1].id
+    if not (query.array or query.with_entries):
+        end = skip_array_entries(end)
+    return rows, end if end > first else b""
+
+
+def _scan_keyed(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[TaskRow], bytes]:
+    """One slice of the keyed tasks, in the order of their list positions."""
+    by_id, conditions, values = _conditions(query)
+    source = f"FROM tasks {_KEYED_COUNTERPART.get(by_id, _BY_KEYED_POSITION)} AND {_POSITION} < ?"
+    order = f"ORDER BY {_POSITION} DESC"
+    before = (query.before or TOP).hex().upper()
+    size = SLICE_TASKS // KEYED_SLICE_DIVISOR
+    end = connection.execute(f"SELECT {_POSITION} {source} {order} LIMIT 1 OFFSET ?", (before, size - 1)).get or ""
+    assert isinstance(end, str)
+    sql = f"SELECT {COLUMNS} {source} AND {_POSITION} >= ? {conditions} {order}"
+    rows, is_cut = _matching_rows(connection.execute(sql, (before, end, *values)), query, limit)
+    return rows, list_position(rows[-1]) if is_cut else bytes.fromhex(end)
+
+
+def _matching_rows(found: apsw.Cursor, query: Query, limit: int) -> tuple[list[TaskRow], bool]:
+    """The rows that have the labels of the query, and whether their number or size has cut the result short."""
     rows: list[TaskRow] = []
     size_bytes = 0
-    for values_of_row in connection.execute(sql, (before, end, *values)):
-        row = TaskRow(*values_of_row)
+    for values in found:
+        row = TaskRow(*values)
         if not has_labels(row.spec, query.labels):
             continue
         rows.append(row)
         size_bytes += len(row.spec) + len(row.record)
         if len(rows) >= limit or size_bytes >= SLICE_BYTES:
-            return rows, row.id
-    if not (query.array or query.with_entries):
-        end = skip_array_entries(end)
-    return rows, end if end > first else b""
+            return rows, True
+    return rows, False
 
 
 def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int) -> tuple[list[bytes], bytes]:
@@ -219,17 +264,6 @@ def count(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[dic
     end = max(first, _end_of_slice(connection, _BY_ID, before, SLICE_TASKS))
     sql = f"SELECT state, count(*) FROM tasks {_BY_ID} AND id < ? AND id >= ? GROUP BY state"
     return dict(connection.execute(sql, (before, end))), end if end > first else b""
-
-
-def submitted_last(connection: apsw.Connection, owner: str, first: bytes, before: bytes) -> tuple[list[bytes], bytes]:
-    """The task that this owner submitted last, within one slice of the ids from `first` on; and `before` of the next
-    slice, empty at the end."""
-    end = _end_of_slice(connection, _BY_ID, before, SLICE_TASKS)
-    sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? {_NO_ENTRIES} AND owner = ?
-        AND type != 'notify' ORDER BY submitted_s DESC, id DESC LIMIT 1"""
-    found = connection.execute(sql, (before, max(first, end), owner))
-    end = skip_array_entries(end)
-    return [id for (id,) in found], end if end > first else b""
 
 
 def notable(connection: apsw.Connection, notability: int, before: bytes) -> tuple[list[NotableRow], bytes]:

@@ -345,21 +345,9 @@ class SQLiteStore:
         """One page of tasks, newest first, however long the search takes. Raises StoreError, Overloaded."""
         return await page_of(self, query)
 
-    async def newest(self, owner: str, window_ms: int, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
+    async def newest(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
         """The task, or array, that this owner submitted last. Raises StoreError, Overloaded."""
-        return await newest_of(
-            self, owner, window_ms, now_utc, only_arrays=only_arrays, submitted_last=self._submitted_last
-        )
-
-    async def _submitted_last(self, owner: str, first: bytes, before: bytes) -> Sequence[bytes]:
-        """Return candidates for this owner's last submitted task in a range of ids: the latest of each slice."""
-        found: Sequence[bytes] = []
-        while before:
-            answer = await self._searches.ask(wire.SubmittedLast(owner, first, before))
-            assert isinstance(answer, wire.Ids), answer
-            found = [*found, *answer.ids]
-            before = answer.next
-        return found
+        return await newest_of(self, owner, now_utc, only_arrays=only_arrays)
 
     # -- Files ---------------------------------------------------------------------------------------------------------
 

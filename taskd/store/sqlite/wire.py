@@ -65,14 +65,6 @@ class Count(_Value, frozen=True):
     array: bytes = b""
 
 
-class SubmittedLast(_Value, frozen=True):
-    """Read which task this owner submitted last, in one slice of the ids from `first` on."""
-
-    owner: str
-    first: bytes
-    before: bytes
-
-
 class Unfinished(_Value, frozen=True):
     """Read one slice of the unfinished tasks, by id, as a Backlog."""
 
@@ -208,7 +200,6 @@ Read = (
     Scan
     | ScanIds
     | Count
-    | SubmittedLast
     | Unfinished
     | Lacking
     | Fetch
