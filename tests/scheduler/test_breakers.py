@@ -13,7 +13,7 @@ from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.retry import UNAVAILABLE_S_MAX
 from taskd.core.tasks.spec import Outcome, Report, TaskState, encode, to_thousandths
 from taskd.protocol.messages import AttemptEnded
-from taskd.scheduler.leader.breakers import FIRST_PAUSE_S_MAX, SUCCESSES_PER_PROBE
+from taskd.scheduler.leader.breakers import FIRST_PAUSE_S_MAX, PROBE_PAUSE_S_MAX, SUCCESSES_PER_PROBE
 from taskd.scheduler.leader.failing_workers import CALLS_LISTED_S
 from taskd.scheduler.leader.prefetch import RECALL_WAITED_S
 from taskd.scheduler.leader.returns import GATEWAY_ERRORS_MAX
@@ -222,7 +222,7 @@ def test_a_worker_that_breaks_in_a_sweep_is_not_excused_by_the_tasks_that_starte
     lab.end_round(took_s=3600.0)
     lab.broken.add(12)
     lab.finish(array, took_s=3600.0)
-    assert lab.record(array).reason == "56 succeeded, 4 failed"
+    assert lab.record(array).reason == "54 succeeded, 6 failed", "three, and a probe for each other running task"
 
 
 def test_failed_probes_do_not_hide_that_long_tasks_succeed_elsewhere() -> None:
@@ -254,6 +254,29 @@ def test_bad_inputs_idle_a_worker_for_at_most_a_minute_while_long_tasks_run() ->
     assert (lab.running(12), lab.failing()) == ([], [12])
     lab.run(FIRST_PAUSE_S_MAX)
     assert lab.running(12)
+
+
+def test_bad_inputs_delay_a_sweep_only_linearly_while_the_other_worker_is_busy() -> None:
+    lab = Lab(2, slots=1)
+    lab.submit()
+    lab.work = lambda begin: Outcome.EXIT_NONZERO if number_of(begin.key.task_id) <= 9 else None
+    submit(lab, 12)
+    lab.run(6 * PROBE_PAUSE_S_MAX)
+    assert lab.running(12)
+
+
+def test_a_worker_that_fails_new_tasks_gets_a_probe_for_each_earlier_task_that_succeeds() -> None:
+    lab = Lab(2, slots=4)
+    submit(lab, 60)
+    lab.run(100.0)
+    lab.broken.add(12)
+    for _ in range(2):
+        lab.end(lab.running(12)[0], took_s=100.0)
+        lab.run(1.0)
+    lab.broken.clear()
+    lab.end(lab.running(12)[0], took_s=100.0)
+    lab.run(1.0)
+    assert len(lab.running(12)) == 2
 
 
 # -- Unavailable services ----------------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.retry import UNAVAILABLE_S_MAX
 from taskd.core.tasks.spec import ArraySpec, Backoff, Outcome, TaskSpec, TaskState
-from taskd.scheduler.leader.breakers import CALLS_PAUSE_S_MAX
+from taskd.scheduler.leader.breakers import PROBE_PAUSE_S_MAX
 from taskd.scheduler.leader.prefetch import RECALL_WAITED_S
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
@@ -152,7 +152,7 @@ class Services:
     def _expect_comeback(self, healed: Host) -> None:
         self._starts.clear()
         slots = sum(host.offer.slots for host in self._workers)
-        end = self._world.engine.now + CALLS_PAUSE_S_MAX
+        end = self._world.engine.now + PROBE_PAUSE_S_MAX
         while self._starts_on(healed) < FAILURE_THRESHOLD:
             if self._world.engine.now > end:
                 raise Violation("46", f"{healed.name} has healed, and gets no calls")

@@ -23,7 +23,7 @@ from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
 PAUSE_S_MIN = 2.0
 FIRST_PAUSE_S_MAX = 60.0
-CALLS_PAUSE_S_MAX = 300.0  # A sweep ends, so its pauses have no limit.
+PROBE_PAUSE_S_MAX = 300.0  # Does not apply to a sweep that is making progress on another worker.
 SUCCESSES_PER_PROBE = 20  # Applies while no task waits. Otherwise every one of a few calls a day would be a probe.
 CALLS_KEPT_S = 7 * 86_400.0
 
@@ -47,6 +47,7 @@ class Breaker:
         """Schedule the first probe, after about the duration of a task."""
         duration_s = inf if self.success_s is None else self.success_s
         self.pause_s = min(max(duration_s, PAUSE_S_MIN), FIRST_PAUSE_S_MAX)
+        self.backoff_started_at = now
         self.probe_at = now + self.pause_s
         self.is_half_open = False
         self.probes: set[bytes] = set()  # task IDs
@@ -106,14 +107,15 @@ class Breakers:
 
     def baseline(self, group: Group, task: Task) -> float:
         """Return the consecutive failures of the best peer for this task; infinite if there is no peer."""
-        assert task.scheduling_class is not None
+        if task.scheduling_class is None:  # A finished task may have lost it.
+            return inf
         best = inf
         for worker in self._registry:
             breaker = group.breakers.get(worker.node_id)
             failures = 0 if breaker is None else breaker.failures
             if failures >= best or not worker.may_take or not worker.could_run(task.scheduling_class):
                 continue
-            if self._is_peer(task, worker) or _runs(worker, group.key):
+            if self._is_peer(task, worker) or group.key in worker.groups:
                 best = failures
         if best and group.is_sweep and self._expects_healthy_worker(group):
             return 0
@@ -160,7 +162,10 @@ class Breakers:
         breaker.success_s = attempt.ended_utc - attempt.started_utc
         if breaker.is_suspect:
             if attempt.started_utc < breaker.streak_started_utc and task.id not in breaker.probes:
-                return  # The worker may have broken since. After a driver upgrade, for example, only new tasks fail.
+                # The worker may have broken since: after a driver upgrade, only new tasks fail. A probe will show.
+                breaker.is_half_open = True
+                self.has_changed = True
+                return
             self._forgive_shared_streak(group, task, now)
         breaker.failures = 0
         if group.suspects:
@@ -197,13 +202,18 @@ class Breakers:
             breaker.probes.remove(task.id)
             breaker.has_failed_probe = True
             breaker.successes_for_probe = breaker.successes_elsewhere + SUCCESSES_PER_PROBE
-            breaker.pause_s = min(2 * breaker.pause_s, inf if group.is_sweep else CALLS_PAUSE_S_MAX)
+            breaker.pause_s = min(2 * breaker.pause_s, self._pause_limit_s(group, breaker, now))
             breaker.probe_at = now + breaker.pause_s
             breaker.is_half_open = False
         self._update_suspects(group)
         if breaker.failures > FAILURE_THRESHOLD:
             self._cap_shared_streak(group, task)
         return is_new_suspect
+
+    def _pause_limit_s(self, group: Group, breaker: Breaker, now: float) -> float:
+        if group.is_sweep and any(group.key in worker.groups for worker in self._registry):
+            return FIRST_PAUSE_S_MAX + now - breaker.backoff_started_at  # Limits only probes in quick succession.
+        return PROBE_PAUSE_S_MAX
 
     def _cap_shared_streak(self, group: Group, task: Task) -> None:
         # Otherwise a worker that joins after 10,000 bad inputs would eject all others for the next 10,000.
@@ -270,7 +280,3 @@ class Breakers:
             self.tripped[group.key] = group
         else:
             self.tripped.pop(group.key, None)
-
-
-def _runs(worker: KnownWorker, key: GroupKey) -> bool:
-    return any(group_of(task.id, task.spec) == key for task in worker.without_deliveries())

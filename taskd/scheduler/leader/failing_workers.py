@@ -8,12 +8,12 @@ from msgspec import Struct
 
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.spec import Attempt, Outcome, decode_report
-from taskd.scheduler.leader.breakers import CALLS_PAUSE_S_MAX, Breaker, Breakers, Group
+from taskd.scheduler.leader.breakers import PROBE_PAUSE_S_MAX, Breaker, Breakers, Group
 from taskd.scheduler.leader.returns import NAMED_MAX
 from taskd.scheduler.leader.worker_registry import WorkerRegistry
 from taskd.util.formats.natural_order import natural_key
 
-CALLS_LISTED_S = 2 * CALLS_PAUSE_S_MAX  # after their last result
+CALLS_LISTED_S = 2 * PROBE_PAUSE_S_MAX  # after their last result
 ERROR_CHARS_MAX = 200
 
 

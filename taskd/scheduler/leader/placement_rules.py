@@ -127,12 +127,12 @@ class PlacementRules:
         it to a broken worker.
         """
         assert task.scheduling_class is not None
-        if worker.node_id in self.returns.missed_by(task):
+        if worker.node_id in self.returns.missed_by(task) or worker.node_id in self.backoff.paused(task):
             return False
         if task.spec.entry is not None:
             return True
-        is_held = worker in self.reservations.by_worker or worker.node_id in self.backoff.paused(task)
-        return not is_held and worker.could_start(task.scheduling_class) and self.memory.fits(task, worker)
+        is_reserved = worker in self.reservations.by_worker
+        return not is_reserved and worker.could_start(task.scheduling_class) and self.memory.fits(task, worker)
 
     def _has_only_parents(self, task: Task, worker: KnownWorker) -> bool:
         """Whether a running task has submitted this task, and only such parent tasks use memory on this worker.

@@ -262,10 +262,15 @@ class Returns:
                     if _has_run_for_a_while(task, now_utc):
                         self._on_run(task, now, now_utc)
         for key, search in list(self._searches.items()):
-            is_open_array = isinstance(key, bytes) and self._task_cache.array_counts.get(key) is not None
-            if now >= search.used_at + KEPT_S and not is_open_array:
+            if now >= search.used_at + KEPT_S and not self._is_open_array(key):
                 del self._searches[key]
+        for node_id, key in list(self._gateway_errors):
+            if isinstance(key, bytes) and not self._is_open_array(key):
+                del self._gateway_errors[node_id, key]
         self.streaks = {key: streak for key, streak in self.streaks.items() if self._is_ongoing(streak, *key)}
+
+    def _is_open_array(self, key: GroupKey) -> bool:
+        return isinstance(key, bytes) and self._task_cache.array_counts.get(key) is not None
 
     def _is_ongoing(self, streak: Streak, node_id: int, owner: str) -> bool:
         """Whether a streak continues: its last return is recent, or another return is to be expected.

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, matches
 from taskd.core.tasks.deliveries import owners_at_bound
 from taskd.core.tasks.devices import DeviceLoads
+from taskd.core.tasks.groups import GroupKey, group_of
 from taskd.core.tasks.scheduling_class import Needs, SchedulingClass
 from taskd.core.tasks.slots import parts_by_type, slots_for
 from taskd.core.tasks.spec import ASSIGNED, NOTIFY, NOTIFYING_MAX, THOUSANDTHS_PER_UNIT, WHOLE_MACHINE
@@ -87,6 +88,7 @@ class KnownWorker:
         self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that the worker had when its cpus last shrank
         self._held_devices: dict[AttemptKey, DeviceNames] = {}  # as the worker last reported them
         self._device_layout: DeviceLayout | None = None  # a cache; None after each change
+        self._groups: frozenset[GroupKey] | None = None  # likewise
         self._registry = registry
         self._with_new_capacity = registry.with_new_capacity
         self._policy = registry.policy
@@ -230,6 +232,13 @@ class KnownWorker:
     def without_deliveries(self) -> Iterator[Task]:
         """The assigned tasks that run, or are still to run."""
         return (task for task in self.assigned.values() if task.id not in self.deliveries)
+
+    @property
+    def groups(self) -> frozenset[GroupKey]:
+        """The groups of the assigned tasks that run, or are still to run."""
+        if self._groups is None:
+            self._groups = frozenset(group_of(task.id, task.spec) for task in self.without_deliveries())
+        return self._groups
 
     def entries_of(self, array: bytes) -> list[Task]:
         """The assigned tasks that are entries of this array."""
@@ -419,6 +428,7 @@ class KnownWorker:
         """Count an attempt as given to this worker."""
         assert task.scheduling_class is not None
         self.assigned[task.id] = task
+        self._groups = None
         if task.record.memory_bytes == WHOLE_MACHINE:
             self.sole_task = task
         self.notifying += task.scheduling_class.is_notify
@@ -439,6 +449,7 @@ class KnownWorker:
         if self.assigned.pop(task.id, None) is None:
             return
         assert task.scheduling_class is not None
+        self._groups = None
         self._with_new_capacity[self.node_id] = self
         if task.id in self.deliveries:
             del self.deliveries[task.id]
