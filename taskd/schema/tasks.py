@@ -607,7 +607,8 @@ class RetriedTasks(AffectedTasks, frozen=True):
     files that were sent before, even if these have changed since. `without_state` counts the tasks with `resume` that
     start from the beginning, because their state was deleted. `without_upstream` counts those that lack the result of a
     task in `after`, because that task is no longer listed. `added` are the new tasks that were not selected: failed
-    prerequisites, and dependents that the failure had cancelled. `not_retried` has all other dependents."""
+    prerequisites, and dependents that the failure had cancelled. `not_retried` has all other dependents. `ongoing` are
+    earlier retries of the selected tasks that have not finished; those tasks are not retried again."""
 
     retry_of: list[str] = []
     old_files: list[str] = []
@@ -615,6 +616,7 @@ class RetriedTasks(AffectedTasks, frozen=True):
     without_upstream: int = 0
     added: list[str] = []
     not_retried: list[SkippedDependent] = []
+    ongoing: list[str] = []
 
 
 class RetryPlan(Answer, frozen=True):

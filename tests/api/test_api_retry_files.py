@@ -101,9 +101,9 @@ async def test_a_checkpoint_is_an_archive_that_only_its_owner_sees(
 
 async def test_a_task_that_resumes_is_not_retried_twice_at_once(service: FakeService) -> None:
     task = await failed(service, TASK)
-    assert (await service.ask("POST", f"/v1/tasks/{task}/retry"))[0] == 200
-    status, answer = await service.ask("POST", f"/v1/tasks/{task}/retry")
-    assert (status, "it is being retried" in answer["error"]["message"]) == (409, True)
+    _, first = await service.ask("POST", f"/v1/tasks/{task}/retry")
+    _, second = await service.ask("POST", f"/v1/tasks/{task}/retry")
+    assert (second["ids"], second["ongoing"]) == ([], first["ids"])
 
 
 async def test_a_checkpoint_survives_a_retry_that_was_cancelled_before_the_entry_ran(service: FakeService) -> None:

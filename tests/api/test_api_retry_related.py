@@ -196,4 +196,69 @@ async def test_many_failures_share_one_search(service: FakeService) -> None:
     cancelled = [cancel(service, await add(service, task)) for task in failed]
     answer = await retry(service, *failed[::2])
     assert set(answer["retry_of"]) == {*failed[::2], *cancelled[::2]}
-    assert len([query for query in service.queries if query.after_prefixes]) == 2  # one for each level
+    assert len([query for query in service.queries if query.after_prefixes]) == 1
+
+
+async def test_a_long_chain_needs_one_search(service: FakeService) -> None:
+    chain = [fail(service, await add(service))]
+    for _ in range(20):
+        chain.append(cancel(service, await add(service, chain[-1])))
+    assert (await retry(service, chain[0]))["retry_of"] == chain
+    assert len([query for query in service.queries if query.after_prefixes]) == 1
+
+
+async def test_a_chain_that_was_submitted_over_days_is_found(service: FakeService) -> None:
+    chain = [fail(service, await add(service))]
+    for _ in range(3):
+        service.now += 86_400
+        chain.append(cancel(service, await add(service, chain[-1])))
+    assert (await retry(service, chain[0]))["retry_of"] == chain
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0), (0, 0)])
+async def test_retrying_each_step_in_turn_runs_each_once(service: FakeService, order: tuple[int, int]) -> None:
+    first = fail(service, await add(service))
+    steps = [first, cancel(service, await add(service, first))]
+    new = (await retry(service, steps[order[0]]))["ids"]
+    again = await retry(service, steps[order[1]])
+    assert (len(new), again["ids"], again["ongoing"]) == (2, [], [new[order[1]]])
+
+
+async def test_new_options_for_an_ongoing_retry_are_a_conflict(service: FakeService) -> None:
+    first = fail(service, await add(service))
+    await retry(service, first)
+    status, answer = await service.ask("POST", "/v1/tasks/retry", {"ids": [first], "timeout": 99})
+    assert (status, "cancel that first" in answer["error"]["message"]) == (409, True)
+
+
+@pytest.mark.parametrize("is_provisional", [False, True])
+async def test_a_cancelled_prerequisite_is_retried_only_by_name(service: FakeService, is_provisional: bool) -> None:
+    first = await add(service)
+    if is_provisional:
+        cancel(service, first)
+        service.doubted.add(TERM.node_id)
+    else:
+        service.change(first, TaskState.CANCELLED)
+    second = cancel(service, await add(service, first))
+    status, answer = await service.ask("POST", f"/v1/tasks/{second}/retry")
+    assert (status, answer["error"]["message"].endswith(f"taskd retry {first[-8:]}")) == (409, True)
+    assert (await retry(service, first, second))["retry_of"] == [first, second]
+
+
+async def test_a_retry_on_a_scheduler_restores_the_origin_of_the_named_task(service: FakeService) -> None:
+    first = fail(service, await add(service))
+    body = json.dumps({"ids": [first]}).encode()
+    request = ApiRequest("POST", "/v1/tasks/retry", {}, ALICE, body, first_id=service.new_task_id(), origin="worker")
+    demoted = json.loads((await dispatch(request, service.api, is_relayed=True)).body)
+    fail(service, demoted["ids"][0])
+    restored = await retry(service, first)
+    assert [spec.origin for spec in specs(service, demoted) + specs(service, restored)] == ["worker", "scheduler"]
+
+
+async def test_a_retry_can_disable_the_default_timeout_of_a_call(service: FakeService) -> None:
+    call = fail(service, await service.add({"http": {"url": "http://localhost/"}}))
+    unlimited = await retry(service, call, timeout=0)
+    fail(service, unlimited["ids"][0])
+    assert decode_spec(service.stored[raw_id(call)].spec).service_timeout_s == 600
+    again = await retry(service, call)
+    assert [spec.service_timeout_s for spec in specs(service, unlimited) + specs(service, again)] == [0, 0]

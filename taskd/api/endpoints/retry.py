@@ -22,9 +22,7 @@ from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.replaced_files import has_sent_files
 from taskd.api.time_slicing import USER_LISTS_BYTES_MAX
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import (
-    is_array,
-)
+from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.id_times import list_position
 from taskd.core.tasks.spec import (
     CANCELLED,
@@ -93,8 +91,7 @@ async def _find_retryable(
 async def _submit_retries(
     rows: list[TaskRow], request: ApiRequest, service: Service, wanted: RetryRequest, cursor: bytes | None = None
 ) -> ApiResponse:
-    """Submit these tasks again. Raises Conflict if the user has named the tasks by their
-    ids and nothing is left to run."""
+    """Submit these tasks again. Raises Conflict if the user has named them by id, and nothing is left to run."""
     are_named = bool(wanted.ids)
     each = service.time_slicer.each
     # One request per user at a time, because the next request must see which tasks were already retried.
@@ -124,6 +121,7 @@ async def _submit_retries(
         without_upstream=repeats.without_upstream,
         added=await each(id_text, [task_id for task_id, _ in retries if task_id not in repeats.selected]),
         not_retried=not_retried,
+        ongoing=await each(id_text, sorted(repeats.ongoing)),
     )
     return answer(retried, did=f"made {some_tasks(retried.ids)}")
 

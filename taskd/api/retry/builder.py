@@ -56,6 +56,7 @@ from taskd.schema.tasks import RetryRequest
 from taskd.util.formats.limits import IDS_MAX
 
 ADDED_BYTES_MAX = 256 << 20  # Total size of the specs of the prerequisites and dependents in one request.
+CACHED_ROW_BYTES_MAX = 4096
 # Each request about a sweep reads all its arrays, with their ranges of numbers.
 SWEEP_RETRIES_MAX = 1000
 SWEEP_RANGES_MAX = 100_000
@@ -76,6 +77,7 @@ class RetryBuilder:
     ) -> None:
         self.new: dict[bytes, TaskSpec] = {}
         self.selected: set[bytes] = set()  # the retries of the selected tasks, including those in `earlier`
+        self.ongoing: set[bytes] = set()  # see RetriedTasks
         self.replaceable: dict[str, str | None] = {}  # see RetryPlan
         self.replacements = by_task(wanted.files)
         self.without_state = 0  # see RetriedTasks, like the next one
@@ -91,6 +93,7 @@ class RetryBuilder:
         self._now_utc = service.node.now_utc()
         self._ids = RequestIds(request.first_id, self._now_utc)
         self.sweeps = Sweeps(service)
+        self._finished_rows: dict[bytes, TaskRow] = {}  # see `row`
         self._first_submitted_utc = self._now_utc  # of the old tasks
         self._repairs: dict[str, int] = {}  # see `find_repairs`
 
@@ -129,10 +132,15 @@ class RetryBuilder:
         if newest.id in self.earlier:
             self.selected.add(newest.id)
             return ""
-        if newest.state in FINAL:
+        if newest.state not in FINAL:
+            if with_retry_options(newest_spec := decode_spec(newest.spec), self._options) != newest_spec:
+                return f"it is being retried as {id_text(newest.id)[-8:]}: to change its options, cancel that first"
+            self.ongoing.add(newest.id)
+            return ""
+        # A retry from a worker's machine has lowered the origin for good, and only the named run still has it.
+        is_demoted = spec.origin != "worker" and decode_spec(newest.spec).origin == "worker"
+        if not is_demoted or self._origin == "worker" or spec.resumes:
             row = newest
-        elif spec.resumes:
-            return f"it is being retried as {id_text(newest.id)[-8:]}"
         if row.id not in self.retry_ids:
             self.add_task(row, is_selected=True)
         return ""
@@ -369,6 +377,7 @@ class RetryBuilder:
             return list(self.new.items())
         await self._drop_fulfilled_conditions()
         named = {after.id for spec in self.new.values() for after in spec.after}
+        await self.prefetch(list(named))
         newest = {old: await self.newest_retry(old) for old in named}
         for task_id, spec in self.new.items():
             self.new[task_id] = replace(spec, after=conditions(replace(it, id=newest[it.id]) for it in spec.after))
@@ -405,14 +414,33 @@ class RetryBuilder:
             return SweepPart(rows[0]).has_opened
         return bool(decode_record(rows[0].record).attempts)
 
+    async def row(self, task_id: bytes) -> TaskRow | None:
+        """The row of a task, or None if it does not exist. The rows of finished tasks are cached."""
+        if task_id in self._finished_rows:
+            return self._finished_rows[task_id]
+        rows = await rows_of([task_id], self._service)
+        self._cache(rows)
+        return rows[0] if rows else None
+
+    async def prefetch(self, ids: list[bytes]) -> None:
+        """Fill the cache of `row` in batches."""
+        missing = [task_id for task_id in ids if task_id not in self._finished_rows]
+        for start in range(0, len(missing), ROWS_AT_ONCE):
+            self._cache(await self._service.tasks.rows(missing[start : start + ROWS_AT_ONCE]))
+
+    def _cache(self, rows: list[TaskRow]) -> None:
+        for row in rows:
+            if row.state in FINAL and len(row.spec) + len(row.record) <= CACHED_ROW_BYTES_MAX:
+                self._finished_rows[row.id] = row
+
     async def newest_retry(self, old: bytes) -> bytes:
         """The id of the newest retry of a task, including the retries of this request. Its own id if there is none."""
-        rows = await rows_of([old], self._service)
-        if not rows:
+        row = await self.row(old)
+        if row is None:
             return old
-        current = await self.sweeps.current(rows[0])
+        current = await self.sweeps.current(row)
         # Follow the retries of this request. For an entry they are arrays, which count only if they have its number.
-        retry = (await self.sweeps.of_row(rows[0])).newest.id if is_entry(old) else current
+        retry = (await self.sweeps.of_row(row)).newest.id if is_entry(old) else current
         while retry := self.retry_ids.get(retry, b""):
             if not is_entry(old):
                 current = retry

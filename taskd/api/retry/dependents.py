@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterable
+from contextlib import suppress
 from graphlib import TopologicalSorter
 
 from msgspec import Struct
@@ -22,6 +23,7 @@ from taskd.errors import NotFound, TooLarge
 from taskd.store.base import Query
 
 DEPENDENTS_MAX = 200_000
+TIME_PREFIX_BYTES = 4  # Ids with the same prefix were made within 65 s.
 PREFIXES_MAX = 8  # The store compares each prefix with each task that has dependencies.
 
 
@@ -50,11 +52,12 @@ async def find_dependents(retries: Collection[TaskSpec], sweeps: Sweeps, service
     level = await _roots(retries, sweeps)
     expanded = {node.id for node in level if not node.arrays}
     prerequisites = defaultdict[bytes, list[bytes]](list)
+    edges = _Edges(sweeps, service)
     while level:
         upstreams = await _by_key(level, sweeps, service)
         level = []
-        async for dependent, nodes in _direct_dependents(upstreams, sweeps, service):
-            prerequisites[dependent] += [node.id for node in nodes]
+        async for dependent, node in edges.direct_dependents(upstreams):
+            prerequisites[dependent].append(node.id)
             if len(prerequisites) > DEPENDENTS_MAX:
                 raise TooLarge(f"more than {DEPENDENTS_MAX:,} tasks depend on these tasks: select fewer")
             if dependent not in expanded:
@@ -103,26 +106,38 @@ def _key(task_id: bytes) -> bytes:
     return array_prefix_of(task_id) if is_entry(task_id) else task_id
 
 
-async def _direct_dependents(
-    upstreams: dict[bytes, _Node], sweeps: Sweeps, service: Service
-) -> AsyncIterator[tuple[bytes, list[_Node]]]:
-    """Yield each direct dependent with those of its prerequisites that are among `upstreams`."""
-    query = Query(after_prefixes=await asyncio.to_thread(covering_prefixes, upstreams))
-    async for row in scan_rows(query, service.tasks):
-        if row.type == NOTIFY or (row.retried_as and not is_array(row.id)):
-            continue  # A retry has the same prerequisites, so it is found too.
-        nodes = [
-            node
-            for condition in decode_spec(row.spec).after
-            if (node := upstreams.get(_key(condition.id))) and node.is_affected(condition.id)
-        ]
-        if not nodes:
-            continue
-        try:
-            dependent = (await sweeps.of(row.id)).id if is_array(row.id) else row.id
-        except NotFound:
-            continue  # The sweep is being purged.
-        yield dependent, nodes
+class _Edges:
+    """Finds direct dependents, and caches what each scan of the store has found.
+
+    A scan reads the dependents of all tasks from the same minute. The steps of a chain are usually submitted together,
+    so a long chain needs few scans.
+    """
+
+    def __init__(self, sweeps: Sweeps, service: Service) -> None:
+        self._sweeps = sweeps
+        self._service = service
+        self._scanned: set[bytes] = set()  # prefixes of TIME_PREFIX_BYTES
+        self._edges = defaultdict[bytes, list[tuple[bytes, bytes]]](list)  # by `_key`: upstream and dependent
+
+    async def direct_dependents(self, upstreams: dict[bytes, _Node]) -> AsyncIterator[tuple[bytes, _Node]]:
+        """Yield each direct dependent of `upstreams` with that prerequisite."""
+        if prefixes := {key[:TIME_PREFIX_BYTES] for key in upstreams} - self._scanned:
+            await self._scan(prefixes)
+        for key, node in upstreams.items():
+            await asyncio.sleep(0)
+            for upstream, dependent in self._edges.get(key, ()):
+                if node.is_affected(upstream):
+                    with suppress(NotFound):  # The sweep is being purged.
+                        yield (await self._sweeps.of(dependent)).id if is_array(dependent) else dependent, node
+
+    async def _scan(self, prefixes: set[bytes]) -> None:
+        self._scanned |= prefixes
+        async for row in scan_rows(Query(after_prefixes=covering_prefixes(prefixes)), self._service.tasks):
+            if row.type == NOTIFY or (row.retried_as and not is_array(row.id)):
+                continue  # A retry has the same prerequisites, so it is found too.
+            for condition in decode_spec(row.spec).after:
+                if condition.id[:TIME_PREFIX_BYTES] in prefixes:
+                    self._edges[_key(condition.id)].append((condition.id, row.id))
 
 
 def covering_prefixes(keys: Iterable[bytes]) -> tuple[bytes, ...]:

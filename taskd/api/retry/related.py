@@ -14,12 +14,7 @@ from taskd.api.retry.builder import EntryNumbers, RetryBuilder, was_cancelled_by
 from taskd.api.retry.dependents import find_dependents
 from taskd.api.service import Service
 from taskd.api.unwritten_entries import rows_of
-from taskd.core.tasks.arrays import (
-    entry_id,
-    is_array,
-    is_entry,
-    number_of,
-)
+from taskd.core.tasks.arrays import entry_id, is_array, is_entry, number_of
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
@@ -63,7 +58,7 @@ class RelatedTasks:
                     continue
                 checked.add((spec.owner, condition.id))
                 row = await self._failed_run(condition.id)
-                if row is None or row.owner != spec.owner:
+                if row is None or row.owner != spec.owner or self._needs_explicit_retry(row):
                     continue
                 if is_array(row.id) or is_entry(row.id):
                     await self._builder.pick_entries(row, entries)
@@ -73,17 +68,25 @@ class RelatedTasks:
         for sweep_id, numbers in entries.items():
             await self._builder.add_array(await self._sweeps.of(sweep_id), numbers)
 
+    def _needs_explicit_retry(self, row: TaskRow) -> bool:
+        """Whether somebody has cancelled this prerequisite on purpose, or it may have run on an offline scheduler."""
+        if row.state != CANCELLED or is_array(row.id) or is_entry(row.id):
+            return False
+        return not was_cancelled_by_dependency(row) or self._service.tasks.is_provisional(row.commit_id)
+
     async def add_dependents(self) -> list[SkippedDependent]:
         """Retry the dependents that the retried failures have cancelled, and return the others."""
         retries = [*self._builder.earlier.values(), *self._builder.new.values()]
         dependents = await find_dependents(retries, self._sweeps, self._service)
+        await self._builder.prefetch([*self._builder.retry_ids, *dependents])
         self._settle_deadline = monotonic() + SETTLE_S
         for task_id in dependents:
             await asyncio.sleep(0)
             if is_array(task_id):
                 await self._add_dependent_sweep(task_id)
             elif task_id not in self._builder.retry_ids and task_id not in self._builder.earlier:
-                for row in await self._settled(await self._service.tasks.rows([task_id])):
+                found = await self._builder.row(task_id)
+                for row in await self._settled([found] if found else []):
                     if skipped := await self._why_not_retried(row):
                         await self._note_skipped(row, *skipped)
                     else:
@@ -144,11 +147,10 @@ class RelatedTasks:
 
     async def _owner_of_retried_failure(self, condition: Condition) -> str:
         """If a failure has violated this condition and this request retries it: the failed task's owner. Else ""."""
-        rows = [] if condition.allows_failure else await rows_of([condition.id], self._service)
-        if not rows:
+        row = None if condition.allows_failure else await self._builder.row(condition.id)
+        if row is None:
             return ""
-        (row,) = rows
-        runs = [part.row for part in (await self._sweeps.of(row.id)).parts] if is_array(row.id) else rows
+        runs = [part.row for part in (await self._sweeps.of(row.id)).parts] if is_array(row.id) else [row]
         if all(run.state == SUCCEEDED for run in runs):
             return ""
         retry = await self._builder.newest_retry(row.id)
@@ -161,14 +163,14 @@ class RelatedTasks:
 
     async def _is_unsatisfiable(self, condition: Condition) -> bool:
         """Whether a new task with this condition would be cancelled, despite the retries of this request."""
-        if not await rows_of([condition.id], self._service):
+        if await self._builder.row(condition.id) is None:
             return not condition.holds(None)
         if await self._failed_run(condition.id) is not None:
             return not condition.holds(False)
         if condition.allows_success:
             return False
-        newest = await rows_of([await self._builder.newest_retry(condition.id)], self._service)
-        return bool(newest) and (await self._sweeps.with_sweep_state(newest[0])).state == SUCCEEDED
+        newest = await self._builder.row(await self._builder.newest_retry(condition.id))
+        return newest is not None and (await self._sweeps.with_sweep_state(newest)).state == SUCCEEDED
 
     async def _failed_run(self, task_id: bytes) -> TaskRow | None:
         """The newest run of a task, if it has ended without success and is not retried by this request so far.
@@ -182,10 +184,11 @@ class RelatedTasks:
             count = await self._sweeps.count(sweep)
             has_failures = count["failed"] + count["cancelled"] > self._builder.retried_failures[sweep.id]
             return sweep.newest.row if has_failures else None
-        rows = await rows_of([await self._builder.newest_retry(task_id)], self._service)
-        if not rows or rows[0].id in self._builder.earlier:
+        newest = await self._builder.newest_retry(task_id)
+        if newest in self._builder.new or newest in self._builder.earlier:
             return None
-        return rows[0] if rows[0].state in FINAL and rows[0].state != SUCCEEDED else None
+        row = await self._builder.row(newest)
+        return row if row is not None and row.state in FINAL and row.state != SUCCEEDED else None
 
     async def check_prerequisites(self) -> None:
         """Raise Conflict if a new task needs a failed task that was not added, because it would be cancelled again."""
@@ -195,8 +198,8 @@ class RelatedTasks:
             if (row := await self._failed_run(task_id)) is not None:
                 name = _short_id(row.id)
                 raise Conflict(
-                    f"the retry would be cancelled, because it depends on {name}, which has not succeeded and cannot "
-                    f"be retried with it. Its owner {row.owner} must retry it first: taskd retry {name}"
+                    f"the retry would be cancelled, because it depends on {name}, which is not retried automatically "
+                    f"({TaskState(row.state).word}). Its owner {row.owner} must retry it first: taskd retry {name}"
                 )
 
     async def _note_skipped(self, row: TaskRow, reason: SkipReason, text: str, task_id: bytes = b"") -> None:

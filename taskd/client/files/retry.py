@@ -43,9 +43,10 @@ class Retry:
     """
 
     def __init__(self, files: TaskFiles, same_files_option: str, **options: object) -> None:
-        self.ids: list[str] = []  # the new tasks
+        self.ids: list[str] = []  # the new tasks, and those in `_ongoing_ids`
         self.added_ids: set[str] = set()  # those that retry a prerequisite or a dependent of the selection
         self.not_retried: dict[str, dict[str, str]] = {}  # the other dependents by id, as in SkippedDependent
+        self._ongoing_ids: list[str] = []  # earlier retries of the selected tasks that have not finished
         self._files = files
         self._same_files_option = same_files_option
         self._options = {name: value for name, value in options.items() if value is not None}
@@ -72,7 +73,8 @@ class Retry:
         request = dict(selection)
         while True:
             answer = self._retry_page(request, same_files=same_files)
-            self.ids += answer["ids"]
+            self.ids += answer["ids"] + answer["ongoing"]
+            self._ongoing_ids += answer["ongoing"]
             self.added_ids.update(answer["added"])
             self.not_retried |= {dependent["id"]: dependent for dependent in answer["not_retried"]}
             for old in answer["retry_of"]:  # A later page may retry a dependent that an earlier page has skipped.
@@ -118,10 +120,16 @@ class Retry:
 
     def warning_text(self) -> str:
         """One line about the new tasks that have old files, or lack something. Empty if there are none."""
-        parts = [self._gone_paths_text(), self._unknown_paths_text(), self._lost_state_text()]
+        parts = [self._ongoing_text(), self._gone_paths_text(), self._unknown_paths_text(), self._lost_state_text()]
         if self._lacks_upstream:
             parts.append("a task in --after is no longer listed, so the retry does not get its result in TASKD_INPUTS")
         return ". ".join(filter(None, parts))
+
+    def _ongoing_text(self) -> str:
+        if not self._ongoing_ids:
+            return ""
+        tasks = short_list([short_id(task_id) for task_id in self._ongoing_ids], NAMED_MAX)
+        return f"already being retried as {tasks}, which is left as it is. To send changed files, cancel that first"
 
     def _lost_state_text(self) -> str:
         """The warning about retries with `resume` whose saved state is gone; empty if there are none."""

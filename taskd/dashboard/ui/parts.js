@@ -226,16 +226,19 @@ export function changeTasks(word, selection, count) {
   const text = word === "retry" ? RETRY_TEXT : "Running tasks are stopped.";
   return change({ title, text, action: `${word} ${tasks}` }, async () => {
     let done = 0;
+    let ongoing = 0;
     const skipped = new Map();
     for (let cursor = ""; cursor !== null; ) {
       const answer = await ask("POST", `/v1/tasks/${word}`, { ...selection, cursor });
       [done, cursor] = [done + answer.ids.length, answer.cursor ?? null];
+      ongoing += answer.ongoing?.length ?? 0;
       for (const dependent of answer.not_retried ?? []) skipped.set(dependent.id, dependent);
       for (const old of answer.retry_of ?? []) skipped.delete(old); // An earlier page may have skipped it.
     }
     if (skipped.size) showSkipped([...skipped.values()]);
     // The entries of one array are retried as one array, and a retry adds tasks, so `done` can differ from `count`.
     if (word === "cancel") return `${many(done, "task")} cancelled`;
+    if (ongoing && !done) return `${many(ongoing, "task")} already being retried`;
     return done === count || !done ? `${many(done, "task")} submitted again` : `Submitted again as ${many(done, "new task")}`;
   });
 }
