@@ -61,7 +61,7 @@ class Breaker:
         return self.failures >= FAILURE_THRESHOLD
 
 
-class Group:
+class BreakerGroup:
     """The breakers of one task group."""
 
     def __init__(self, key: GroupKey, task: Task) -> None:
@@ -88,8 +88,8 @@ class Breakers:
         self._registry = registry
         self._is_peer = is_peer
         self._departures = Departures(registry)
-        self._groups: dict[GroupKey, Group] = {}
-        self.tripped: dict[GroupKey, Group] = {}  # the groups that have a suspect
+        self._groups: dict[GroupKey, BreakerGroup] = {}
+        self.tripped: dict[GroupKey, BreakerGroup] = {}  # the groups that have a suspect
         self.has_changed = False  # An ejection may have ended. Placement resets this.
         self.now = 0.0  # the time of the last tick
 
@@ -105,7 +105,7 @@ class Breakers:
             node_id for node_id, it in group.suspects.items() if it.failures >= limit and not it.is_half_open
         )
 
-    def baseline(self, group: Group, task: Task) -> float:
+    def baseline(self, group: BreakerGroup, task: Task) -> float:
         """Return the consecutive failures of the best peer for this task; infinite if there is no peer."""
         if task.scheduling_class is None:  # A finished task may have lost it.
             return inf
@@ -121,7 +121,7 @@ class Breakers:
             return 0
         return best
 
-    def _expects_healthy_worker(self, group: Group) -> bool:
+    def _expects_healthy_worker(self, group: BreakerGroup) -> bool:
         # Otherwise a reboot of the healthy worker, or a failover, would hand the whole sweep to the broken one.
         for worker in self._departures.recent(group.last_task.spec.type):
             is_yet_to_register = worker.info is None and not worker.has_stopped and worker.drain_reason is None
@@ -176,7 +176,7 @@ class Breakers:
             if is_first_probe and suspect.success_s is not None:
                 suspect.is_half_open = True  # If a run of bad inputs has ejected the worker, that run is over.
 
-    def _forgive_shared_streak(self, group: Group, task: Task, now: float) -> None:
+    def _forgive_shared_streak(self, group: BreakerGroup, task: Task, now: float) -> None:
         shared = self.baseline(group, task)
         if 0 < shared < inf:
             for breaker in group.breakers.values():
@@ -210,12 +210,12 @@ class Breakers:
             self._cap_shared_streak(group, task)
         return is_new_suspect
 
-    def _pause_limit_s(self, group: Group, breaker: Breaker, now: float) -> float:
+    def _pause_limit_s(self, group: BreakerGroup, breaker: Breaker, now: float) -> float:
         if group.is_sweep and any(group.key in worker.groups for worker in self._registry):
             return FIRST_PAUSE_S_MAX + now - breaker.backoff_started_at  # Limits only probes in quick succession.
         return PROBE_PAUSE_S_MAX
 
-    def _cap_shared_streak(self, group: Group, task: Task) -> None:
+    def _cap_shared_streak(self, group: BreakerGroup, task: Task) -> None:
         # Otherwise a worker that joins after 10,000 bad inputs would eject all others for the next 10,000.
         excess = self.baseline(group, task) - FAILURE_THRESHOLD
         if 0 < excess < inf:
@@ -252,20 +252,20 @@ class Breakers:
                     has_earned_probe = breaker.successes_elsewhere >= breaker.successes_for_probe
                     breaker.is_half_open = has_earned_probe or self.has_waiting_tasks(group)
 
-    def has_waiting_tasks(self, group: Group) -> bool:
+    def has_waiting_tasks(self, group: BreakerGroup) -> bool:
         """Return whether tasks with the group's owner and type wait for a worker."""
         spec = group.last_task.spec
         return any((it.owner, it.type) == (spec.owner, spec.type) for it in self._task_cache.queue.waiting())
 
-    def _is_finished(self, group: Group) -> bool:
+    def _is_finished(self, group: BreakerGroup) -> bool:
         if isinstance(group.key, bytes):
             return self._task_cache.array_counts.get(group.key) is None
         return self.now >= group.used_at + CALLS_KEPT_S or not any(it.failures for it in group.breakers.values())
 
-    def _get_or_create(self, key: GroupKey, task: Task, now: float) -> tuple[Group, Breaker]:
+    def _get_or_create(self, key: GroupKey, task: Task, now: float) -> tuple[BreakerGroup, Breaker]:
         group = self._groups.get(key)
         if group is None:
-            group = self._groups[key] = Group(key, task)
+            group = self._groups[key] = BreakerGroup(key, task)
         group.last_task = task
         group.used_at = now
         node_id = task.record.attempts[-1].worker
@@ -273,7 +273,7 @@ class Breakers:
             group.breakers[node_id] = Breaker(is_sweep=group.is_sweep)
         return group, group.breakers[node_id]
 
-    def _update_suspects(self, group: Group) -> None:
+    def _update_suspects(self, group: BreakerGroup) -> None:
         self.has_changed |= bool(group.suspects)
         group.suspects = {node_id: it for node_id, it in group.breakers.items() if it.is_suspect}
         if group.suspects:

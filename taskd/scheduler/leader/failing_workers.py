@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.spec import Attempt, Outcome, decode_report
-from taskd.scheduler.leader.breakers import PROBE_PAUSE_S_MAX, Breaker, Breakers, Group
+from taskd.scheduler.leader.breakers import PROBE_PAUSE_S_MAX, Breaker, BreakerGroup, Breakers
 from taskd.scheduler.leader.returns import NAMED_MAX
 from taskd.scheduler.leader.worker_registry import WorkerRegistry
 from taskd.util.formats.natural_order import natural_key
@@ -68,7 +68,7 @@ class FailingWorkers:
             return ""
         return f"all on {self._names(list(broken))}, where none succeeded"
 
-    def _ejected(self, group: Group) -> list[int]:
+    def _ejected(self, group: BreakerGroup) -> list[int]:
         limit = self._breakers.baseline(group, group.last_task) + FAILURE_THRESHOLD
         return [node_id for node_id, breaker in group.suspects.items() if breaker.failures >= limit]
 
@@ -77,7 +77,7 @@ class FailingWorkers:
         return " and ".join(names) if len(names) <= NAMED_MAX else f"{len(names)} workers"
 
 
-def _describe(group: Group, node_id: int, breaker: Breaker) -> FailingWorker:
+def _describe(group: BreakerGroup, node_id: int, breaker: Breaker) -> FailingWorker:
     spec = group.last_task.spec
     task_id, attempt = breaker.last_failure
     return FailingWorker(

@@ -20,7 +20,7 @@ PAUSE_S_MAX = 30.0  # Probes are cheap, so a repaired worker is back well within
 KEPT_S = 300.0  # after the last use
 
 
-class _Pause(Struct):
+class _Backoff(Struct):
     probe_at: float
     pause_s: float = FIRST_PAUSE_S
     is_half_open: bool = False
@@ -33,7 +33,7 @@ class StartBackoff:
     def __init__(self, task_cache: TaskCache) -> None:
         self._task_cache = task_cache
         self._used_at: dict[GroupKey, float] = {}  # includes isolated tasks that are not paused anywhere
-        self.pauses: dict[GroupKey, dict[int, _Pause]] = {}  # no value is empty
+        self.pauses: dict[GroupKey, dict[int, _Backoff]] = {}  # no value is empty
         self.has_changed = False  # A pause has ended. Placement resets this.
         self._now = 0.0  # the time of the last tick
 
@@ -77,7 +77,7 @@ class StartBackoff:
         """Pause the worker of the task's last attempt."""
         key = self.key_of(task)
         self._used_at[key] = now
-        pause = self.pauses.setdefault(key, {}).setdefault(task.record.attempts[-1].worker, _Pause(now))
+        pause = self.pauses.setdefault(key, {}).setdefault(task.record.attempts[-1].worker, _Backoff(now))
         pause.probe_at = max(pause.probe_at, now + FIRST_PAUSE_S)
         pause.is_half_open = False
         pause.probes.clear()
@@ -119,5 +119,5 @@ class StartBackoff:
             for pause in pauses.values():
                 pause.is_half_open |= pause.probe_at <= now
 
-    def _pause_of(self, task: Task, node_id: int) -> _Pause | None:
+    def _pause_of(self, task: Task, node_id: int) -> _Backoff | None:
         return self.pauses.get(self.key_of(task), {}).get(node_id) if self.pauses else None
