@@ -796,7 +796,7 @@ class InvariantChecker:
             raise Violation("18", f"{host.name} runs attempts that need more memory than it has")
         shares = Counter[str]()
         for it in specs:
-            if amount := it.resources.get("gpus"):
+            if it.type != "http" and (amount := it.resources.get("gpus")):  # A service is not told its card.
                 shares.update(dict.fromkeys(it.env["TASKD_RESOURCE_GPUS"].split(","), min(amount, 1000)))
         if any(share > 1000 for share in shares.values()):
             raise Violation("18", f"{host.name} overcommits a GPU: {dict(shares)}")
