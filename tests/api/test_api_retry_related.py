@@ -262,3 +262,17 @@ async def test_a_retry_can_disable_the_default_timeout_of_a_call(service: FakeSe
     assert decode_spec(service.stored[raw_id(call)].spec).service_timeout_s == 600
     again = await retry(service, call)
     assert [spec.service_timeout_s for spec in specs(service, unlimited) + specs(service, again)] == [0, 0]
+
+
+@pytest.mark.parametrize("by", ["path", "ids", "filter"])
+async def test_concurrent_requests_retry_each_step_once(service: FakeService, by: str) -> None:
+    first = fail(service, await add(service))
+    second = cancel(service, await add(service, first))
+    requests = {
+        "path": [(f"/v1/tasks/{task}/retry", None) for task in (first, first, second)],
+        "ids": [("/v1/tasks/retry", {"ids": [task]}) for task in (first, first, second)],
+        "filter": [("/v1/tasks/retry", {"states": ["failed"]})] * 3,
+    }
+    answers = await asyncio.gather(*(service.ask("POST", path, body) for path, body in requests[by]))
+    assert [status for status, _ in answers] == [200] * 3
+    assert [old for _, answer in answers for old in answer["retry_of"]] == [first, second]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import AbstractAsyncContextManager, aclosing
 
 import msgspec
 from msgspec.structs import replace
@@ -45,17 +45,19 @@ _retry_request = msgspec.json.Decoder(RetryRequest)
 
 async def retry(request: ApiRequest, service: Service) -> ApiResponse:
     """Run a finished task again, or those tasks of a sweep that have ended without success."""
-    row = await find_own_row(request, service)
-    if row.state not in FINAL and not is_array(row.id):
-        raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
-    return await _submit_retries([row], request, service, RetryRequest(ids=(id_text(row.id),)))
+    async with _user_lock(request, service):
+        row = await find_own_row(request, service)
+        if row.state not in FINAL and not is_array(row.id):
+            raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
+        return await _submit_retries([row], request, service, RetryRequest(ids=(id_text(row.id),)))
 
 
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
     """Retry the finished tasks of a selection. Each becomes a new task, but entries of a sweep become new arrays."""
     wanted = decode(_retry_request, request.body)
-    rows, cursor = await _find_retryable(wanted, request, service)
-    return await _submit_retries(rows, request, service, wanted, cursor)
+    async with _user_lock(request, service):
+        rows, cursor = await _find_retryable(wanted, request, service)
+        return await _submit_retries(rows, request, service, wanted, cursor)
 
 
 async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
@@ -65,6 +67,11 @@ async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
     repeats = RetryBuilder(request, service, [], RetryRequest())
     await _collect(rows, repeats, service, are_named=bool(selection.ids))
     return answer(RetryPlan(repeats.replaceable))
+
+
+def _user_lock(request: ApiRequest, service: Service) -> AbstractAsyncContextManager[None]:
+    """Serializes a user's retries from their first read on, so that each sees which tasks were already retried."""
+    return service.time_slicer.list_memory.hold(request.caller.user, USER_LISTS_BYTES_MAX)
 
 
 async def _find_retryable(
@@ -94,20 +101,18 @@ async def _submit_retries(
     """Submit these tasks again. Raises Conflict if the user has named them by id, and nothing is left to run."""
     are_named = bool(wanted.ids)
     each = service.time_slicer.each
-    # One request per user at a time, because the next request must see which tasks were already retried.
-    async with service.time_slicer.list_memory.hold(request.caller.user, USER_LISTS_BYTES_MAX):
-        earlier = await _already_made(request, service)
-        repeats = RetryBuilder(request, service, earlier, wanted)
-        why, not_retried = await _collect(rows, repeats, service, are_named=are_named)
-        if why and are_named and not (earlier or repeats.new):
-            raise Conflict(why)
-        await repeats.inherit_states()
-        new = await repeats.link_dependencies()
-        if new:
-            tasks = await each(lambda pair: NewTask(*pair, encode(pair[1])), new)
-            tasks += notifications_for(tasks, but=await repeats.with_coming_message())
-            await protect_only_states(repeats.new.values(), service)
-            await submit_with_inputs(tasks, service, may_use_reserve=request.may_use_reserve)
+    earlier = await _already_made(request, service)
+    repeats = RetryBuilder(request, service, earlier, wanted)
+    why, not_retried = await _collect(rows, repeats, service, are_named=are_named)
+    if why and are_named and not (earlier or repeats.new):
+        raise Conflict(why)
+    await repeats.inherit_states()
+    new = await repeats.link_dependencies()
+    if new:
+        tasks = await each(lambda pair: NewTask(*pair, encode(pair[1])), new)
+        tasks += notifications_for(tasks, but=await repeats.with_coming_message())
+        await protect_only_states(repeats.new.values(), service)
+        await submit_with_inputs(tasks, service, may_use_reserve=request.may_use_reserve)
     retries = earlier + new
     with_old_files = [
         task_id for task_id, spec in retries if has_sent_files(spec) and spec.retry_of not in repeats.replacements
