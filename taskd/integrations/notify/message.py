@@ -56,7 +56,7 @@ def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failu
     units = [unit for task in tasks for unit in entries.get(task.id, [task])]
     # A skipped step, such as one that runs only after a failure, adds nothing to the outcome of its cause.
     causes = [task for task in tasks if not (subject.is_self_contained and task.reason_code == "dependency")]
-    verdict = _verdict([result for task in causes for result in (task, *entries.get(task.id, ()))])
+    verdict = _verdict(causes, entries)
     # A sweep stays cancelled after a retry of only some of its tasks, but the end of that retry is news.
     news: list[Result] = []
     for task in causes:
@@ -70,10 +70,12 @@ def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failu
     return NotifyMessage(_shortened(f"taskd: {subject.title}: {counts}"), body, verdict)
 
 
-def _verdict(results: Sequence[Result]) -> Verdict:
-    states = {result.state for result in results}
+def _verdict(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> Verdict:
+    # An array stands for its entries, because its own state is "failed" even if one of them was only cancelled.
+    states = {unit.state for task in tasks for unit in entries.get(task.id, [task])}
     if states & _FAILED_WORDS:
         return "failed"
+    states.update(task.state for task in tasks)  # A cancelled sweep lacks the entries that it had not created yet.
     return "succeeded" if states == {"succeeded"} else "cancelled"
 
 

@@ -124,6 +124,12 @@ def test_only_a_failed_task_makes_the_message_a_failure(
     assert (message_of(subject, results, only_failures=True) is not None) == is_sent_by_schedule
 
 
+@pytest.mark.parametrize(("state", "verdict"), [("cancelled", "cancelled"), ("timed_out", "failed")])
+def test_the_entries_decide_whether_a_sweep_has_failed(state: str, verdict: str) -> None:
+    results = [Result("a", "failed"), Result("", "succeeded", index=1), Result("", state, index=2)]
+    assert message_of(MessageSubject("sweep"), results, only_failures=False).verdict == verdict
+
+
 def test_a_skipped_task_gets_no_advice_that_cannot_work() -> None:
     message = message_of(MessageSubject("alarm"), [SKIPPED], only_failures=False)
     assert message.body.splitlines()[-1].startswith("Look: taskd show ")
