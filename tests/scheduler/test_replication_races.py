@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import TaskState
+from tests.scheduler.schedulers import cluster, submit
 from tests.support.core_world import World
 
 AGE_S = 100.0
@@ -85,3 +88,24 @@ def test_an_interrupted_merge_purges_nothing_until_the_sender_is_back() -> None:
     world.restart(1)
     world.run(1.0)
     assert task not in world.hosts[2].rows
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_merge_stops_an_attempt_that_the_other_leader_has_replaced_or_cancelled(is_cancelled: bool) -> None:
+    world = cluster(World(), workers=2)
+    (task,) = submit(world, 1)
+    for one, other in ((1, 2), (2, 11), (1, 12)):
+        world.cut(one, other)
+    world.run(5)
+    if is_cancelled:
+        world.ask(lambda call: ev.CancelRequested(call, [task]), 2)
+    else:
+        world.run(120)
+        assert world.where(task) == [11, 12]
+    world.cut(2, 12)
+    world.connect(1, 12)  # Scheduler 1 hears of the other term, and begins a greater one before the merge.
+    world.run(10)
+    assert not world.hosts[11].signals
+    world.connect(1, 2)
+    world.run(5)
+    assert world.hosts[11].signals

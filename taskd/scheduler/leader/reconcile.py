@@ -10,7 +10,7 @@ from taskd.core.effects import Forged
 from taskd.core.tasks.arrays import is_entry
 from taskd.core.tasks.spec import TaskState
 from taskd.core.tasks.task import Task
-from taskd.protocol.messages import AttemptKey, TaskRow
+from taskd.protocol.messages import AttemptKey, Cancel, TaskRow
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.leader.adoption import Adoption
 from taskd.scheduler.leader.lifecycle import TaskLifecycle
@@ -84,6 +84,7 @@ class Reconciler:
                 self._lifecycle.task_cache.array_counts.remove_entry(mine.id, TaskState(mine.state))
         before = self._release_from_worker(row.id)
         key_before = before.key if before is not None else None
+        worker_before = before.record.attempts[-1].worker if before is not None and key_before is not None else 0
         progress = before.progress if before is not None else None
         task = self._lifecycle.adopt(row, is_new=mine is None, now_utc=now_utc)
         if task.key is not None:
@@ -94,6 +95,8 @@ class Reconciler:
             task.progress = progress
             if progress.is_delivery:
                 self._registry.get_or_add(task.record.attempts[-1].worker).begin_delivery(task)
+        if key_before is not None:
+            self._cancel_if_unwanted(task, key_before, self._registry.get_or_add(worker_before))
 
     def forget_purged(self, row: TaskRow) -> None:
         """Forget a task that another scheduler has purged after our last change of it."""
@@ -102,6 +105,12 @@ class Reconciler:
         if task is not None:
             self._lifecycle.task_cache.remove(task)
             self._lifecycle.report_to_dependencies(task)
+
+    def _cancel_if_unwanted(self, task: Task, key: AttemptKey, worker: KnownWorker) -> None:
+        """Cancel an attempt that a merge has closed or cancelled. A disconnected worker is told when it registers."""
+        is_given_up = task.key != key
+        if worker.is_connected and (is_given_up or task.state is TaskState.CANCELLING):
+            self._outbox.send(worker.node_id, Cancel(self._context.term, (key,), is_given_up=is_given_up))
 
     def _adopt_if_still_running(self, task: Task, key_before: AttemptKey | None, now: float) -> None:
         """Reopen a command that the other leader has declared lost, if its worker is connected to us and still has it.
