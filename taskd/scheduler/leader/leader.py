@@ -510,7 +510,7 @@ class Leader:
             if task.spec.array is not None:
                 targets = [entry for worker in self.registry for entry in worker.entries_of(task.id)]
             for target in targets:
-                if target.key is not None:
+                if target.key is not None and target.record.cancel_wanted:  # The first cancel may still await a read.
                     by_worker.setdefault(target.record.attempts[-1].worker, {})[target.key] = target
         for node_id, tasks in by_worker.items():
             if self._connected_worker(node_id) is not None:
