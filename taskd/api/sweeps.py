@@ -48,7 +48,7 @@ class Sweeps:
             if await self._is_being_purged(sweep):
                 raise _incomplete(sweep.id)
             self._cache[array_id] = sweep
-            self._cache |= {part.id: sweep for part in sweep.parts[sweep.parts.index(sweep.root) :]}
+            self._cache |= {part.id: sweep for part in sweep.own_parts}
             if len(sweep.parts) > 1 and sweep.range_count > MANY_RANGES:
                 # Fill this cached property in a thread, so that it does not block the event loop later.
                 await asyncio.to_thread(lambda: sweep.current)

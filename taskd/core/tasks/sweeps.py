@@ -77,6 +77,7 @@ class Sweep:
         forks = [part for older, part in pairwise(self.parts) if older.row.retried_as != part.id]
         self.root = forks[-1] if forks else self.first  # the array that gives the sweep its id
         self.id = self.root.id
+        self.own_parts = self.parts[self.parts.index(self.root) :]  # the arrays for which this is `Sweep(array)`
         self.range_count = sum(len(part.array.numbers) for part in self.parts)
         self.has_all_arrays = not (self.first.spec.retry_of or self.newest.row.retried_as)
         self.unfinished = [part for part in self.parts if not part.has_ended]

@@ -146,10 +146,13 @@ class Purger:
     def _kept_prefixes(self, arrays: dict[bytes, TaskRow], before_utc: float) -> set[bytes]:
         """The prefixes of the entries of all sweeps that must stay."""
         kept: set[bytes] = set()
+        visited: set[bytes] = set()  # Excludes the arrays before a fork, because they belong to another sweep too.
         for row in arrays.values():
             is_old = row.finished_s < before_utc and self._retention.may_be_purged(row)
-            if (not is_old or self._is_in_use(row.id)) and array_prefix_of(row.id) not in kept:
-                kept.update(array_prefix_of(part.id) for part in Sweep(row.id, arrays).parts)
+            if (not is_old or self._is_in_use(row.id)) and row.id not in visited:
+                sweep = Sweep(row.id, arrays)
+                kept.update(array_prefix_of(part.id) for part in sweep.parts)
+                visited.update(part.id for part in sweep.own_parts)
         return kept
 
 
