@@ -37,6 +37,17 @@ START_S = 90.0  # The service manager ends a start by TERM that has not found a 
 TICKS_MAX = 200  # Without that time goes on: then a deadline stays in the past, and a real daemon would spin.
 
 
+class _ObservedNode(Node):
+    """Records the attempts that its worker is told to give up. A cancel from its own scheduler bypasses the network."""
+
+    given_up: set[msg.AttemptKey]
+
+    def _dispatch(self, sender: int, message: msg.Message, now: float) -> None:
+        if type(message) is msg.Cancel and message.is_given_up:
+            self.given_up.update(message.keys)
+        super()._dispatch(sender, message, now)
+
+
 class Host:
     """A machine by its place in the world; what it runs has a boot number of its own with each start."""
 
@@ -182,10 +193,11 @@ class Host:
         self._turn_is_due = False
         self._timer_at = self._due_at = float("inf")
         self.peers, self.relay = Peers(world, self), Relay(world, self)
-        self.node = Node(
+        self.node = _ObservedNode(
             self.info, Random(random.getrandbits(64)), self.settings if self.is_scheduler else None,
             self.offer if self.is_worker else None, is_founder=self._is_founder(),
         )  # fmt: skip
+        self.node.given_up = world.adoptions.given_up
         world.note(self, "starts")
         world.checker.on_started(self)
         self._read_clock()

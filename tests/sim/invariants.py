@@ -528,8 +528,6 @@ class InvariantChecker:
     def _sent_cancel(self, host: Host, to: int, message: msg.Cancel) -> None:
         for key in message.keys:
             self.world.adoptions.on_cancel(host, key)
-        if message.is_given_up:
-            self.world.adoptions.given_up.update(message.keys)
 
     def _check_leads(self, host: Host, term: Term, what: str) -> None:
         if self.world.shared is not None:

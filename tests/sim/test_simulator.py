@@ -31,13 +31,17 @@ def test_every_invariant_holds_in_random_worlds(first: int) -> None:
 @pytest.mark.parametrize(
     "seed",
     [
+        pytest.param(452, id="a purge meets two retries of an unfinished sweep"),
         pytest.param(840, id="a standby has taken a change of a purged task from another leader"),
         pytest.param(1043, id="the checker looks just when an idle leader commits"),
+        pytest.param(1486, id="a second cancel comes while the first awaits a read"),
         pytest.param(2418, id="a merge ends in the turn of a hand-over"),
+        pytest.param(2446, id="a leader gives up an attempt of its own worker"),
         pytest.param(3034, id="a retry comes twice while its rows are read"),
         pytest.param(3082, id="an attempt that the leader does not know takes a slot"),
         pytest.param(3470, id="an array waits for a worker that only the other side has met"),
         pytest.param(3897, id="a shared database loses the last commits of two leaders"),
+        pytest.param(4132, id="a merge closes an attempt that a connected worker runs"),
         pytest.param(5591, id="a merge purges a task that counted for its queue"),
         pytest.param(6309, id="a merge resumes a drained worker"),
         pytest.param(7759, id="a standby leads after it has followed only a part of a purge"),
