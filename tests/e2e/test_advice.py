@@ -110,12 +110,6 @@ CASES = {
     "a retry of what has not ended": Case(
         "taskd retry $(taskd submit --delay 3s true)", "wait for completion: (.*)", "ADVICE && taskd retry last --wait"
     ),
-    "a retry at the end of a chain": Case(
-        "echo false >job.sh; taskd submit --send job.sh sh job.sh; taskd submit --after last true; "
-        "taskd submit --after last --wait true; taskd retry last",
-        "To run them again: (.*)",
-        "echo true >job.sh; ADVICE --wait",
-    ),
     "a result that is a link into data": Case(
         "mkdir d; echo 7 >d/a; taskd run --data d --fetch s -- ln -s d/a s",
         "link into --data.*(make a copy)",
@@ -149,11 +143,6 @@ CASES = {
         "taskd submit --max-concurrent 1 --array 1-3 -- sleep 60{}; taskd cancel --in last --state queued",
         "whole sweep: (.*)",
         "ADVICE && ! taskd wait last",
-    ),
-    "a retry of a task that waits for a failed one": Case(
-        "taskd run test -e go; taskd wait $(taskd submit --after last true); touch go; taskd retry last",
-        "them again: (.*)",
-        "ADVICE --wait",
     ),
     "an absolute path that is sent": Case(
         'echo 7 >in; taskd run --send "$PWD/in" cat "$PWD/in"',

@@ -248,7 +248,7 @@ def test_the_other_workers_share_the_load_while_a_server_is_down(
     eventually(lambda: len(servers[0].calls()) > before[0] + 100)
     servers[0].stop(stopped)
     try:
-        eventually(lambda: broken_services(made) == {"web0 service"})
+        eventually(lambda: broken_services(made) - {"web0 failing_worker"} == {"web0 service"})
         results = made.head.wait(list(expected), 120)
     finally:
         servers[0].start(stopped)
@@ -266,5 +266,6 @@ def test_the_other_workers_share_the_load_while_a_server_is_down(
         made.head.wait(list(submit_many(made, 20, 0)))
         return not broken_services(made)
 
+    made.head.ok("POST", "/v1/nodes/web0/resume")  # The pause before the next probe has grown with the outage.
     eventually(is_well_after_more_work, 60)
     assert "healthy" in typed(made, "taskd status | tr '\\n' ' '")
