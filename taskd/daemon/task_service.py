@@ -341,7 +341,7 @@ class DaemonTasks:
         outbox = self._scheduler.outbox
         not_in_memory = []
         for task_id in ids:
-            if task_id not in task_cache.tasks and task_id not in outbox:
+            if task_id not in task_cache.tasks and not outbox.will_announce(task_id):
                 not_in_memory.append(task_id)
         return not_in_memory
 

@@ -6,6 +6,7 @@ import asyncio
 import random
 import re
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -171,3 +172,14 @@ def test_the_suggested_command_finishes_a_run_with_a_cancelled_step(
     (options,) = re.findall(r"did not succeed: taskd retry (.*)", capsys.readouterr().err)
     assert taskd("retry", *options.split(), "--wait") == 0
     assert len(capsys.readouterr().out.split()) == 2
+
+
+def test_a_wait_for_a_failed_task_ends_while_its_retry_is_being_written(shared: Cluster) -> None:
+    failed = shared.head.submit(*[{"argv": ["false"]}] * 30)
+    shared.head.wait(failed)
+    with ThreadPoolExecutor() as pool:
+        for task_id in failed:
+            retry = pool.submit(shared.head.ok, "POST", f"/v1/tasks/{task_id}/retry")
+            while not retry.done():
+                assert shared.head.wait([task_id], 10)[task_id]["state"] == "failed"
+            shared.head.wait(retry.result()["ids"])

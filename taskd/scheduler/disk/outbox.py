@@ -224,6 +224,11 @@ class Outbox:
         in_flight = self._in_flight
         return task_id in self._open_batch or (in_flight is not None and task_id in in_flight)
 
+    def will_announce(self, task_id: bytes) -> bool:
+        """Whether a change of a task's state is on its way to the disk. An amendment is no such change."""
+        batches = (self._open_batch, self._in_flight)
+        return any(batch is not None and task_id in batch and task_id not in batch.amended for batch in batches)
+
     def is_outdated(self, task_id: bytes, row: TaskRow | None) -> bool:
         """Whether a task is changing, or has changed since this row, or its absence, was read."""
         return task_id in self or self.recent_changes.is_outdated(task_id, row)
