@@ -436,7 +436,7 @@ async def test_each_number_of_a_retried_array_has_one_newest_result(service: Fak
     assert again.array is not None
     assert (again.array.numbers, again.retry_of) == (((1, 1), (5, 5)), raw_id(rest))
     both = [service.ask("POST", "/v1/tasks/retry", {"ids": [f"{array}.7"]}) for _ in range(2)]
-    assert [status for status, _ in await asyncio.gather(*both)] == [200, 409]
+    assert [len(answer["ids"]) for _, answer in await asyncio.gather(*both)] == [1, 0]
 
 
 async def test_retried_tasks_wait_for_retried_tasks(service: FakeService) -> None:
