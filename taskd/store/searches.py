@@ -15,6 +15,7 @@ from taskd.store.base import DOCTOR_ID_START, Query, Store
 TOP = b"\xff" * 17  # Sorts after every id.
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
 NOTABLE_COLUMNS = ", ".join(NotableRow.__struct_fields__)
+KEYED_SLICE_DIVISOR = 10  # A slice of keyed tasks is smaller, because it is read again if other tasks fill the page.
 # Rows to read first. In a submitted list with dependencies, arrays can have greater ids than the last task.
 LAST_OF_LIST = 10
 CLOCK_AHEAD_S_MAX = 60.0  # The clock of the last leader may be a little ahead of ours.

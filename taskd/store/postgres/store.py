@@ -38,6 +38,7 @@ from taskd.store.postgres.schema import prepare_tables
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
 from taskd.store.searches import (
     COLUMNS,
+    KEYED_SLICE_DIVISOR,
     TOP,
     has_labels,
     merge_slices,
@@ -437,7 +438,7 @@ class PostgresStore:
         first, top = range_of(query.array)
         before = min(query.before or top, top)
         lowest = max(first, lowest)
-        size = SCANNED if key == "id" else SCANNED // 10  # Keyed tasks are read again if other tasks fill the page.
+        size = SCANNED if key == "id" else SCANNED // KEYED_SLICE_DIVISOR
         ends = await self._fetch(queries.end_of_step(condition, key), lowest, before, size)
         end = ends[0][0] if ends else lowest
         sql = f"SELECT {COLUMNS} FROM taskd.tasks WHERE {condition} ORDER BY {key} DESC LIMIT $3"

@@ -30,6 +30,7 @@ from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, read_metadata
 from taskd.store.searches import (
     COLUMNS,
+    KEYED_SLICE_DIVISOR,
     NOTABLE_COLUMNS,
     TOP,
     condition_pattern,
@@ -41,7 +42,6 @@ from taskd.store.searches import (
 from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
-KEYED_SLICE_DIVISOR = 10  # A slice of keyed tasks is smaller, because it is read again if other tasks fill the page.
 SLICE_IDS = 100_000  # Tasks in one slice if only their ids are needed, which come from the index alone.
 SLICE_BYTES = 4 << 20  # Bytes of specs and records in one slice. A single row may be larger.
 UNFINISHED_ROWS = 10_000  # Unfinished tasks in one answer: about 30 ms.
