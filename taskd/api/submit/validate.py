@@ -100,7 +100,7 @@ def with_retry_options(spec: TaskSpec, retry: RetryRequest) -> TaskSpec:
         others = {name: amount for name, amount in spec.resources.items() if name != "memory"}
         spec = replace(spec, resources=others | _resources(Submission(memory=retry.memory)))
     if retry.timeout is not _UNSET:
-        timeout_s = _timeout_s(retry.timeout, _NO_DEFAULTS)
+        timeout_s = _timeout_s(retry.timeout)
         spec = replace(spec, timeout_s=timeout_s, disables_timeout=not timeout_s)
     if retry.constraints:
         spec = _with_constraints(spec, _constraints(retry.constraints))
@@ -263,7 +263,7 @@ def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, de
     has_resources = task.cpus or task.memory or task.gpus or task.resources or task.exclusive
     if task.name and not task.name.isprintable():
         raise _unprintable("name")
-    has_timeout = task.timeout is not _UNSET or defaults.timeout_s
+    timeout_s = (defaults.timeout_s or NO_TIME) if task.timeout is _UNSET else _timeout_s(task.timeout)
     has_default_grace = task.grace is None and not task.resume
     default_backoff = defaults.backoff or _BACKOFF
     return TaskSpec(
@@ -295,8 +295,8 @@ def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, de
         limits=limits_of(task.limits, owner) if task.limits else {},
         not_before_utc=not_before_utc,
         deadline_utc=_deadline_utc(task, now_utc, not_before_utc) if task.deadline else NO_TIME,
-        timeout_s=_timeout_s(task.timeout, defaults) if has_timeout else NO_TIME,
-        disables_timeout=task.timeout is not _UNSET and not _timeout_s(task.timeout, defaults),
+        timeout_s=timeout_s,
+        disables_timeout=task.timeout is not _UNSET and not timeout_s,
         grace_s=_GRACE_S if has_default_grace else _grace_s(task),
         retries=defaults.retries if task.retries is _UNSET else task.retries,
         backoff=default_backoff if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
@@ -523,9 +523,7 @@ def _deadline_utc(task: Submission, now_utc: float, not_before_utc: float) -> fl
     return now_utc + within_s
 
 
-def _timeout_s(timeout: float | str | msgspec.UnsetType, defaults: HandlerDefaults) -> float:
-    if timeout is _UNSET:
-        return defaults.timeout_s or NO_TIME
+def _timeout_s(timeout: float | str) -> float:
     return _seconds(timeout, "timeout") if timeout else NO_TIME
 
 
