@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, Service
-from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.arrays import is_array, short_id
 from taskd.core.tasks.spec import (
     Attempt,
     LeftFiles,
@@ -28,7 +28,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import Conflict, DirectoryGone, Forbidden, NotFound, Unavailable, WorkerUnreachable
 from taskd.files.directory_query import DirectoryId, DirectoryQuery, DirectoryState, StateQuery
-from taskd.protocol.messages import TaskRow, id_text
+from taskd.protocol.messages import TaskRow
 from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 STATES_AT_ONCE = 1000
@@ -107,7 +107,7 @@ async def find_own_command(request: ApiRequest, service: Service) -> TaskRow:
     if row.type != "command":
         raise Conflict("only a command has a directory and can be entered, because other tasks share their processes")
     if is_array(row.id):
-        raise Conflict(f"this is a sweep: name one of its tasks, as in {id_text(row.id)[-8:]}.NUMBER")
+        raise Conflict(f"this is a sweep: name one of its tasks, as in {short_id(row.id)}.NUMBER")
     return row
 
 

@@ -15,7 +15,7 @@ from taskd.api.conditions import condition_texts
 from taskd.api.service import Caller, Service
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import Entries, is_entry, number_of
+from taskd.core.tasks.arrays import Entries, is_entry, number_of, short_id
 from taskd.core.tasks.checkpoints import earlier_run_s, newest_files, origin_line, resume_state
 from taskd.core.tasks.spec import (
     NO_ATTEMPT,
@@ -182,7 +182,7 @@ def command_text(spec: TaskSpec) -> str:
     elif spec.http is not None:
         text = f"{spec.http.method} {without_password(spec.http.url)}"
     elif spec.type == NOTIFY and spec.after:
-        text = f"notify after {id_text(spec.after[0].id)[-8:]}" + (" and others" if len(spec.after) > 1 else "")
+        text = f"notify after {short_id(spec.after[0].id)}" + (" and others" if len(spec.after) > 1 else "")
     elif spec.params in (b"", b"{}") or spec.type == "python":  # The params of a function name its files.
         text = spec.type or HIDDEN  # A hidden task has an empty type: see visibility.py.
     else:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from taskd.api.service import Service, Watch
 from taskd.api.sweeps import Sweeps, state_without_row
 from taskd.core.effects import Change
-from taskd.core.tasks.arrays import Entries, array_prefix, has_number, is_entry, number_of
+from taskd.core.tasks.arrays import Entries, array_prefix, has_number, is_entry, number_of, short_id
 from taskd.core.tasks.spec import (
     CANCELLED,
     OPEN,
@@ -81,7 +81,7 @@ async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
         if array.state in (TaskState.SCHEDULED, TaskState.WAITING):
             raise Conflict(
                 "individual tasks of a sweep can be cancelled only after it has begun. Cancel the whole sweep, and "
-                f"submit the others again: taskd cancel {id_text(array.id)[-8:]}"
+                f"submit the others again: taskd cancel {short_id(array.id)}"
             )
 
 

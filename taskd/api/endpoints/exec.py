@@ -15,6 +15,7 @@ from taskd.api.submit.files import constraints_of
 from taskd.api.submit.idempotency import count_known
 from taskd.api.submit.validate import new_tasks
 from taskd.core.events import NewTask
+from taskd.core.tasks.arrays import short_id
 from taskd.core.tasks.bounds import check_spec_size
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import FINAL, Condition, ExecTarget, FilesSpec, TaskSpec, TaskState, encode
@@ -117,8 +118,8 @@ def _name_after(entered: TaskSpec, entered_id: bytes) -> str:
     if entered.name:
         return f"exec {entered.name[:200]}"
     if entered.entry is not None:
-        return f"exec {id_text(entered.entry.array)[-8:]}.{entered.entry.number}"
-    return f"exec {id_text(entered_id)[-8:]}"
+        return f"exec {short_id(entered.entry.array)}.{entered.entry.number}"
+    return f"exec {short_id(entered_id)}"
 
 
 async def _conditions_for_inputs(old: TaskSpec, service: Service) -> tuple[Condition, ...]:

@@ -15,7 +15,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.submit.arrays import read_range
 from taskd.api.sweeps import Sweeps, state_without_row
 from taskd.api.task_views import parameters_by_number, result_of_row, result_with_metrics
-from taskd.core.tasks.arrays import NUMBER_MAX, is_array, number_of
+from taskd.core.tasks.arrays import NUMBER_MAX, is_array, number_of, short_id
 from taskd.core.tasks.sweeps import Sweep
 from taskd.errors import InvalidRequest, NotFound
 from taskd.protocol.messages import TaskRow, id_text
@@ -67,7 +67,7 @@ async def find_selection(request: ApiRequest, service: Service) -> SelectedEntri
         return row
     sweep = await Sweeps(service).of(row.id)
     if not sweep.has_all_arrays:
-        rest = f"{id_text(row.id)[-8:]}.0-{NUMBER_MAX}"
+        rest = f"{short_id(row.id)}.0-{NUMBER_MAX}"
         raise NotFound(f"a part of this sweep was deleted, or is on a scheduler that is offline. The rest is {rest}")
     return SelectedEntries(sweep, chain.from_iterable(sweep.numbers(*bounds) for bounds in ranges), row)
 

@@ -37,7 +37,7 @@ from taskd.api.time_left import time_left_s
 from taskd.api.unwritten_entries import check_cancellable, explain_to_come
 from taskd.api.visibility import check_visible, viewer
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import Entries, count_of, is_array, is_entry, number_of, numbers_from
+from taskd.core.tasks.arrays import Entries, count_of, is_array, is_entry, number_of, numbers_from, short_id
 from taskd.core.tasks.history import HISTORY_ROWS_MAX
 from taskd.core.tasks.id_times import list_position
 from taskd.core.tasks.spec import FINAL, NOTIFY, TaskSpec, TaskState, decode_record
@@ -438,7 +438,7 @@ async def _with_unwritten(selection: Selection, request: ApiRequest, service: Se
         return replace(selection, ids=(id_text(sweep.newest.id),), within="", cursor="")
     raise Conflict(
         f"{to_come:,} tasks of this sweep are not queued yet, and would still run. "
-        f"Name them by numbers or values, or cancel the whole sweep: taskd cancel {id_text(sweep.id)[-8:]}"
+        f"Name them by numbers or values, or cancel the whole sweep: taskd cancel {short_id(sweep.id)}"
     )
 
 

@@ -34,6 +34,7 @@ from taskd.core.tasks.arrays import (
     is_entry,
     number_of,
     numbers_from,
+    short_id,
 )
 from taskd.core.tasks.bounds import ARRAY_SPEC_BYTES_MAX
 from taskd.core.tasks.checkpoints import after_repairs, state_for_retry
@@ -134,7 +135,7 @@ class RetryBuilder:
             return ""
         if newest.state not in FINAL:
             if with_retry_options(newest_spec := decode_spec(newest.spec), self._options) != newest_spec:
-                return f"it is being retried as {id_text(newest.id)[-8:]}: to change its options, cancel that first"
+                return f"it is being retried as {short_id(newest.id)}: to change its options, cancel that first"
             self.ongoing.add(newest.id)
             return ""
         # A retry from a worker's machine has lowered the origin for good, and only the named run still has it.
@@ -185,7 +186,7 @@ class RetryBuilder:
         """
         if any(part.id in self.earlier for part in sweep.parts):
             return ""
-        wait_command = f"taskd wait {id_text(sweep.id)[-8:]}"
+        wait_command = f"taskd wait {short_id(sweep.id)}"
         if picked is None and any(part.was_cancelled for part in sweep.unfinished):
             return f"the sweep is still stopping its tasks, and a retry would leave those out. First: {wait_command}"
         if not sweep.has_all_arrays:
@@ -521,7 +522,7 @@ def _all_succeeded(sweep: Sweep) -> str:
     """The reason why a sweep is not retried, with a command that runs its first range of entries again."""
     first, last = sweep.first.array.numbers[0]
     last = min(last, first + IDS_MAX - 1)
-    example = f"taskd retry {id_text(sweep.id)[-8:]}.{first}-{last}"
+    example = f"taskd retry {short_id(sweep.id)}.{first}-{last}"
     return (
         f"all {count_of(sweep.first.array):,} have succeeded. To run tasks again, name their numbers, as in: {example}"
     )

@@ -14,7 +14,7 @@ from taskd.api.retry.builder import EntryNumbers, RetryBuilder, was_cancelled_by
 from taskd.api.retry.dependents import find_dependents
 from taskd.api.service import Service
 from taskd.api.unwritten_entries import rows_of
-from taskd.core.tasks.arrays import entry_id, is_array, is_entry, number_of
+from taskd.core.tasks.arrays import entry_id, is_array, is_entry, number_of, short_id
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
@@ -142,7 +142,7 @@ class RelatedTasks:
         for condition in spec.after:
             if await self._is_unsatisfiable(condition):
                 upstream = await self._builder.newest_retry(condition.id)
-                return "blocked", f"would be cancelled again because of {_short_id(upstream)}"
+                return "blocked", f"would be cancelled again because of {short_id(upstream)}"
         return None if owners else _CANCELLED_OTHERWISE
 
     async def _owner_of_retried_failure(self, condition: Condition) -> str:
@@ -196,7 +196,7 @@ class RelatedTasks:
         for task_id in needed:
             await asyncio.sleep(0)
             if (row := await self._failed_run(task_id)) is not None:
-                name = _short_id(row.id)
+                name = short_id(row.id)
                 raise Conflict(
                     f"the retry would be cancelled, because it depends on {name}, which is not retried automatically "
                     f"({TaskState(row.state).word}). Its owner {row.owner} must retry it first: taskd retry {name}"
@@ -214,8 +214,3 @@ class RelatedTasks:
     def _is_retried(self, sweep: Sweep) -> bool:
         """Whether this request retries any entry of the sweep."""
         return any(part.id in self._builder.retry_ids for part in sweep.parts)
-
-
-def _short_id(task_id: bytes) -> str:
-    """An id that commands accept. The end of an entry's id is not unique."""
-    return id_text(task_id) if is_entry(task_id) else id_text(task_id)[-8:]

@@ -21,10 +21,12 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.job_numbers import later_number
 from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec
+from taskd.protocol.messages import id_text
 from taskd.util.formats.placeholders import Placeholders, as_pattern, fill_item, parameters_text
 
 NUMBER_MAX = (1 << 24) - 1
 NAME_CHARS_MAX = 255
+SHORT_ID_CHARS = 8
 BLOCK_ITEMS = 1000
 BLOCK_BYTES_MAX = 1 << 20  # The size of one block of items, after unpacking.
 
@@ -78,6 +80,11 @@ def entry_id(array: bytes, number: int) -> bytes:
 def number_of(entry: bytes) -> int:
     """The number of an entry, from its id."""
     return int.from_bytes(entry[ARRAY_PREFIX_BYTES:])
+
+
+def short_id(task_id: bytes) -> str:
+    """The suffix of an id that commands accept. An entry keeps its full id, because its suffix is not unique."""
+    return id_text(task_id) if is_entry(task_id) else id_text(task_id)[-SHORT_ID_CHARS:]
 
 
 # -- Numbers -----------------------------------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from taskd.core.effects import ReadStates
 from taskd.core.events import StatesRead
-from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of
+from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of, short_id
 from taskd.core.tasks.backlog import ID_BYTES
 from taskd.core.tasks.packed_set import PackedSet
 from taskd.core.tasks.spec import CANCELLED, EXPIRED, FAILED, SUCCEEDED, TIMED_OUT, WAITING, Condition, TaskSpec
@@ -260,8 +260,8 @@ def _unpack(key: bytes) -> tuple[Condition, bytes]:
 
 
 def short(task_id: bytes) -> str:
-    """The short name of a task for users; see `short_id` in client/arrays.py."""
-    return f"task {number_of(task_id)} of a sweep" if is_entry(task_id) else task_id.hex()[-8:]
+    """The name of a task in messages."""
+    return f"task {number_of(task_id)} of a sweep" if is_entry(task_id) else short_id(task_id)
 
 
 def _name_for(user: str, task_id: bytes, spec: TaskSpec | None) -> str:
