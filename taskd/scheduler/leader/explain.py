@@ -47,7 +47,7 @@ _KEPT_AWAY = {
     PlacementRule.STATE: "has room, but lacks the newest state of the task",
     PlacementRule.RETURN: "has just connected, so taskd briefly waits for the worker that may still run the task",
     PlacementRule.AVOIDANCE: "has room, but the task has failed there",
-    PlacementRule.OBSTACLE: "has room, but could not start or serve such a task",
+    PlacementRule.BACKOFF: "has room, but could not start or serve such a task",
     PlacementRule.MISS: "has room, but lacks its program",
     PlacementRule.FAILURES: "has room, but receives only probes: several such tasks in a row have failed there",
     PlacementRule.MEMORY: "has a free slot, but too little memory",
@@ -120,7 +120,7 @@ def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> Wait
     if error is None:
         return why
     text = f"{scheduler.registry.name_of(last.worker)} could not start it: {error.message}"
-    if why.reason == PlacementRule.OBSTACLE.value:
+    if why.reason == PlacementRule.BACKOFF.value:
         return replace(why, text=f"{text}. It is tried again after a pause")
     if why.reason == "Assigned" and attempts[-1].worker == last.worker:
         return replace(why, text=f"{text}. It was sent there again")
@@ -431,7 +431,7 @@ def _explain_rules(
         return None
     rule = next(iter(rule_by_worker.values()))
     until_utc = avoids_since_utc(task) + avoids_for_s(task) if rule is PlacementRule.AVOIDANCE else None
-    awaited = "the end of a pause" if rule is PlacementRule.OBSTACLE else "another worker"
+    awaited = "the end of a pause" if rule is PlacementRule.BACKOFF else "another worker"
     return WaitReason(
         rule.value, f"it waits for {awaited}: {'; '.join(_kept_away_texts(rule_by_worker))}", position, until_utc, fits
     )

@@ -36,7 +36,7 @@ class PlacementRule(Enum):
     RETURN = "MayStillRun"  # The worker has just come back, and so may the one with its command (adoption.py).
     AVOIDANCE = "FailedThere"  # This task has just gone wrong there (avoidance.py).
     FAILURES = "WorkerExcluded"  # The worker is ejected from the task's group (breakers.py).
-    OBSTACLE = "CannotStart"  # The worker could not start or serve such a task (start_backoff.py).
+    BACKOFF = "CannotStart"  # The worker could not start or serve such a task (start_backoff.py).
     MISS = "NoProgram"  # The worker lacks the task's program (returns.py).
     MEMORY = "Memory"  # The memory that the task is expected to need is not free (memory_needs.py).
     DELIVERIES = "Deliveries"  # Too many results of its owner have not left the worker yet.
@@ -80,7 +80,7 @@ class PlacementRules:
             barred = self._not_preferred(task)
         for node_id in self.backoff.paused(task):
             if barred.get(node_id) is not PlacementRule.MISS:
-                barred[node_id] = PlacementRule.OBSTACLE
+                barred[node_id] = PlacementRule.BACKOFF
         for node_id in self.memory.too_small_workers(task, barred):
             barred[node_id] = PlacementRule.MEMORY
         if may_still_run(task, self._registry, self.now_utc):
