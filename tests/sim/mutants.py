@@ -1534,11 +1534,11 @@ def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
     """A worker comes with an attempt that a join has closed, and has it recorded a second time."""
     reconcile = Reconciler.reconcile_attempts
 
-    def careless(reconciler: Reconciler, *arguments: Any) -> list[msg.AttemptKey]:
+    def careless(reconciler: Reconciler, *arguments: Any) -> None:
         blind = Patch()
         blind.set(Task, "attempt", _nothing)
         try:
-            return reconcile(reconciler, *arguments)
+            reconcile(reconciler, *arguments)
         finally:
             blind.undo()
 

@@ -274,7 +274,7 @@ class Leader:
         self.rules.breakers.on_resumed(worker)
         lost = [task for task in worker.assigned.values() if task.key not in reported]
         self._declare_lost(worker, lost, "its worker has lost it", "worker_restarted", now)
-        self._reconcile(worker, (*message.held, *message.unacknowledged), now)
+        self._reconciler.reconcile_attempts(worker, (*message.held, *message.unacknowledged), now)
         for task in worker.assigned.values():
             if task.key in held:
                 task.unreachable_since_utc = 0.0
@@ -294,23 +294,11 @@ class Leader:
         self._log("info", "worker registered", worker=worker.name, node=sender, slots=message.offer.slots)
         self.outbox.after_durable(AnnounceNode("node.up", sender, worker.name))
 
-    def _reconcile(self, worker: KnownWorker, held: tuple[msg.AttemptKey, ...], now: float) -> None:
-        """Reconcile the attempts that a worker holds, and cancel the unwanted attempts."""
-        unwanted = self._reconciler.reconcile_attempts(worker, held, now)
-        if not worker.is_connected:
-            return
-        cancelled = tuple(key for key in unwanted if self.lifecycle.task_of_open_attempt(key) is not None)
-        if cancelled:
-            self.outbox.send(worker.node_id, msg.Cancel(self.term, cancelled))
-        given_up = tuple(key for key in unwanted if self.lifecycle.task_of_open_attempt(key) is None)
-        if given_up:
-            self.outbox.send(worker.node_id, msg.Cancel(self.term, given_up, is_given_up=True))
-
     def _reconcile_again(self, worker: KnownWorker, rows: dict[bytes, msg.TaskRow], now: float) -> None:
         """Reconcile the worker's unknown attempts again, now that their tasks are in memory."""
         if worker.is_connected:
             self._resume_placement_for(worker.node_id)
-            self._reconcile(worker, tuple(worker.foreign_attempts), now)
+            self._reconciler.reconcile_attempts(worker, tuple(worker.foreign_attempts), now)
 
     def on_offering(self, sender: int, message: msg.Offering, now: float) -> None:
         """Apply a worker's new offer of slots and resources, or put it into the worker's pending registration."""
@@ -643,7 +631,7 @@ class Leader:
         """A merge is complete: reconcile the attempts that the other scheduler gave to workers."""
         self._remember_schedulers(now)  # The other scheduler may have forgotten some of us.
         for worker in self.registry:
-            self._reconcile(worker, tuple(worker.foreign_attempts), now)
+            self._reconciler.reconcile_attempts(worker, tuple(worker.foreign_attempts), now)
             if worker.assigned and not worker.is_connected and self._grace_deadlines.get(worker.node_id) is None:
                 self._start_grace_period(worker, self.context.settings.restart_grace_s, now)
 

@@ -30,8 +30,8 @@ class Reconciler:
 
     # -- Attempts that a worker holds ----------------------------------------------------------------------------------
 
-    def reconcile_attempts(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> list[AttemptKey]:
-        """Return the unwanted attempts among those that a worker holds. An attempt of a queued task becomes its open
+    def reconcile_attempts(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> None:
+        """Cancel the unwanted attempts among those that a worker holds. An attempt of a queued task becomes its open
         attempt. Attempts whose rows are missing are kept in `worker.foreign_attempts`. Attempts without a valid
         signature are ignored."""
         unwanted = []
@@ -64,7 +64,19 @@ class Reconciler:
                     worker.foreign_attempts[key] = None
         if forged:
             self._outbox.after_durable(Forged(worker.node_id, "Register", forged[0], len(forged)))
-        return unwanted
+        self._cancel_on_worker(worker, unwanted)
+
+    def _cancel_on_worker(self, worker: KnownWorker, keys: list[AttemptKey]) -> None:
+        """A disconnected worker gets no message, because it is reconciled when it registers."""
+        if not worker.is_connected:
+            return
+        term = self._context.term
+        cancelled = tuple(key for key in keys if self._lifecycle.task_of_open_attempt(key) is not None)
+        if cancelled:
+            self._outbox.send(worker.node_id, Cancel(term, cancelled))
+        given_up = tuple(key for key in keys if self._lifecycle.task_of_open_attempt(key) is None)
+        if given_up:
+            self._outbox.send(worker.node_id, Cancel(term, given_up, is_given_up=True))
 
     # -- Rows that another scheduler gives us --------------------------------------------------------------------------
 
@@ -84,7 +96,7 @@ class Reconciler:
                 self._lifecycle.task_cache.array_counts.remove_entry(mine.id, TaskState(mine.state))
         before = self._release_from_worker(row.id)
         key_before = before.key if before is not None else None
-        worker_before = before.record.attempts[-1].worker if before is not None and key_before is not None else 0
+        attempt_before = before.record.attempts[-1] if before is not None and key_before is not None else None
         progress = before.progress if before is not None else None
         task = self._lifecycle.adopt(row, is_new=mine is None, now_utc=now_utc)
         if task.key is not None:
@@ -95,8 +107,8 @@ class Reconciler:
             task.progress = progress
             if progress.is_delivery:
                 self._registry.get_or_add(task.record.attempts[-1].worker).begin_delivery(task)
-        if key_before is not None:
-            self._cancel_if_unwanted(task, key_before, self._registry.get_or_add(worker_before))
+        if attempt_before is not None and (task.key != key_before or task.state is TaskState.CANCELLING):
+            self._cancel_on_worker(self._registry.get_or_add(attempt_before.worker), [attempt_before.key(task.id)])
 
     def forget_purged(self, row: TaskRow) -> None:
         """Forget a task that another scheduler has purged after our last change of it."""
@@ -105,12 +117,6 @@ class Reconciler:
         if task is not None:
             self._lifecycle.task_cache.remove(task)
             self._lifecycle.report_to_dependencies(task)
-
-    def _cancel_if_unwanted(self, task: Task, key: AttemptKey, worker: KnownWorker) -> None:
-        """Cancel an attempt that a merge has closed or cancelled. A disconnected worker is told when it registers."""
-        is_given_up = task.key != key
-        if worker.is_connected and (is_given_up or task.state is TaskState.CANCELLING):
-            self._outbox.send(worker.node_id, Cancel(self._context.term, (key,), is_given_up=is_given_up))
 
     def _adopt_if_still_running(self, task: Task, key_before: AttemptKey | None, now: float) -> None:
         """Reopen a command that the other leader has declared lost, if its worker is connected to us and still has it.
