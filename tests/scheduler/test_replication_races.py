@@ -109,3 +109,20 @@ def test_a_merge_stops_an_attempt_that_the_other_leader_has_replaced_or_cancelle
     world.connect(1, 2)
     world.run(5)
     assert world.hosts[11].signals
+
+
+def test_a_merge_spares_the_only_live_attempt_of_a_requeued_task() -> None:
+    world = cluster(World(), workers=3)
+    (task,) = submit(world, 1)
+    for one, other in ((1, 2), (2, 11), (1, 12), (1, 13)):
+        world.cut(one, other)
+    world.run(120)
+    assert world.where(task) == [11, 12]
+    world.cut(2, 13)
+    world.crash(12)
+    world.run(120)
+    world.connect(1, 13)  # Scheduler 1 hears of the other term, and begins a greater one before the merge.
+    world.run(10)
+    world.connect(1, 2)
+    world.run(5)
+    assert not world.hosts[11].signals

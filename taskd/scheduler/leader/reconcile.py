@@ -107,7 +107,7 @@ class Reconciler:
             task.progress = progress
             if progress.is_delivery:
                 self._registry.get_or_add(task.record.attempts[-1].worker).begin_delivery(task)
-        if attempt_before is not None and (task.key != key_before or task.state is TaskState.CANCELLING):
+        if attempt_before is not None and _is_superseded(task, key_before):
             self._cancel_on_worker(self._registry.get_or_add(attempt_before.worker), [attempt_before.key(task.id)])
 
     def forget_purged(self, row: TaskRow) -> None:
@@ -150,3 +150,9 @@ class Reconciler:
             # The worker has reported all its attempts, and this attempt was not among them.
             worker.release(task)
             self._lifecycle.lose_attempt(task, "its worker has lost it", "worker_forgot", now_utc)
+
+
+def _is_superseded(task: Task, key: AttemptKey | None) -> bool:
+    """Whether a merge has made this attempt useless. One that was only presumed lost may still finish its task."""
+    has_other_attempt = task.key is not None and task.key != key
+    return has_other_attempt or task.state in (TaskState.CANCELLING, TaskState.CANCELLED, TaskState.SUCCEEDED)
