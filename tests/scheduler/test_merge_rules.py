@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import combinations
 from random import Random
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -82,6 +83,54 @@ def test_the_order_and_the_grouping_of_joins_do_not_matter(seed: int) -> None:
         assert joined(left, b) == joined(left, left) == left, "what is in it already changes nothing"
 
 
+def stale_versions(seed: int) -> list[TaskRow]:
+    """Every version of one task that any scheduler stores, while links between three machines break and heal."""
+    random = Random(seed)
+    world = World()
+    settings = SchedulerSettings(worker_grace_s=1.0, restart_grace_s=1.0)
+    for node_id in (1, 2, 3):
+        world.add(node_id, "scheduler", "worker", settings=settings)
+    world.run(2.0)
+    options: dict[str, Any] = {"retries": random.randrange(3), "on_lost": random.choice(("retry", "retry", "fail"))}
+    (task,) = world.submit(not_before_utc=world.utc + random.choice((0, 8)), **options)
+    versions: dict[CommitId, TaskRow] = {}
+    for _ in range(30):
+        link = random.choice(((1, 2), (1, 3), (2, 3)))
+        if link in world.links:
+            world.cut(*link)
+        elif random.random() < 0.3:
+            world.connect(*link)
+        elif random.random() < 0.1:
+            world.ask(lambda call: ev.CancelRequested(call, [task]), random.choice(link))
+        elif random.random() < 0.4 and any(host.running for host in world.hosts.values()):
+            world.end(task, random.choice((Outcome.EXIT_NONZERO, Outcome.PREEMPTED, Outcome.LOST)))
+        world.run(random.random() * 2)
+        versions |= {host.rows[task].commit_id: host.rows[task] for host in world.hosts.values()}
+    return list(versions.values())
+
+
+def assert_semilattice(versions: list[TaskRow]) -> None:
+    for a, b, c in combinations(versions, 3):
+        assert joined(a, b) == joined(b, a)
+        result = joined(joined(a, b), c)
+        assert result == joined(a, joined(b, c)) == joined(b, joined(a, c))
+        assert joined(result, b) == joined(result, result) == result
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_the_join_is_associative_for_stale_rows(seed: int) -> None:
+    assert_semilattice(stale_versions(seed))
+
+
+@pytest.mark.parametrize("ended_utc", [0.5, 3.0], ids=["clock behind", "clock right"])
+def test_the_join_is_associative_for_two_attempts_that_are_open_or_lost(ended_utc: float) -> None:
+    versions = []
+    for one in (attempt(1, LEFT), replace(attempt(1, LEFT), dispatched_utc=1.5), attempt(2, RIGHT)):
+        lost = replace(one, outcome=Outcome.LOST, ended_utc=ended_utc)
+        versions += [make(TaskState.RUNNING, one), make(TaskState.QUEUED, lost)]
+    assert_semilattice([*versions, make(TaskState.CANCELLED, cancel_wanted=True)])
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_success_is_lost_and_no_decision_is_undone(seed: int) -> None:
     for versions in zip(*(list(rows.values()) for rows in divided(seed)), strict=True):
@@ -155,15 +204,16 @@ def test_an_adoption_ranks_between_two_losses_and_below_a_real_end() -> None:
     versions = [
         make(TaskState.RUNNING, attempt(1)),
         make(TaskState.QUEUED, lost),
-        make(TaskState.RUNNING, replace(attempt(1), adoptions=1)),
-        make(TaskState.QUEUED, replace(lost, adoptions=1)),
+        make(TaskState.RUNNING, replace(attempt(1), generation=1)),
+        make(TaskState.QUEUED, replace(lost, generation=1)),
         make(TaskState.QUEUED, attempt(1, outcome=Outcome.PREEMPTED)),
     ]
     for lower, higher in combinations(versions, 2):
-        assert record_of(lower, higher) == record_of(higher, lower) == decode_record(higher.record)
+        assert record_of(lower, higher) == record_of(higher, lower)
+        assert record_of(lower, higher).attempts[0].outcome == decode_record(higher.record).attempts[0].outcome
 
 
-def test_a_later_attempt_of_another_leader_makes_an_adoption_void() -> None:
-    adopted = make(TaskState.RUNNING, replace(attempt(1), adoptions=1))
-    moved_on = make(TaskState.QUEUED, attempt(1, outcome=Outcome.LOST), attempt(2, RIGHT, Outcome.PREEMPTED))
-    assert [it.outcome for it in record_of(adopted, moved_on).attempts] == [Outcome.LOST, Outcome.PREEMPTED]
+def test_an_adoption_outranks_later_attempts_of_an_older_generation() -> None:
+    adopted = make(TaskState.RUNNING, replace(attempt(1), generation=1))
+    stale = make(TaskState.RUNNING, attempt(1, outcome=Outcome.LOST), attempt(2, RIGHT))
+    assert [(it.number, it.outcome) for it in record_of(adopted, stale).attempts] == [(2, Outcome.LOST), (1, None)]

@@ -1,12 +1,11 @@
 """Workers that come back with commands that were given up.
 
-48. Such a command is not cancelled while its task only waits to start again. It is not adopted once a later attempt
-    has been handed out. If it is ended, the next leader does not take that for a failure (a scripted case).
+48. Such a command is not cancelled while its task only waits to start again. If it is stopped, the next leader does not
+    take that for a failure (a scripted case).
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING
 
 from taskd.protocol.messages import AttemptKey, TaskRow
@@ -23,22 +22,18 @@ class SimulatedAdoptions:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._counts = Counter[AttemptKey]()
+        self._generations: dict[AttemptKey, int] = {}
         self.terminated: set[AttemptKey] = set()
         self.given_up: set[AttemptKey] = set()  # A leader has told their workers so.
 
     def on_row(self, host: Host, row: TaskRow) -> None:
         """A leader writes this row."""
-        attempts = record_of(row.record).attempts
-        for attempt in attempts:
+        for attempt in record_of(row.record).attempts:
             key = key_of(row, attempt)
-            if attempt.adoptions <= self._counts[key]:
-                continue
-            self._counts[key] = attempt.adoptions
-            self._world.checker.closed.pop(key, None)
-            self._world.count_fault("adopted")
-            if attempt.outcome is None and any(other.number > attempt.number for other in attempts):
-                raise Violation("48", f"{host.name} adopts {key}, which has a successor")
+            if attempt.generation > self._generations.setdefault(key, attempt.generation):
+                self._generations[key] = attempt.generation
+                self._world.checker.closed.pop(key, None)
+                self._world.count_fault("adopted")
 
     def on_cancel(self, host: Host, key: AttemptKey) -> None:
         """A leader tells a worker to end this attempt."""

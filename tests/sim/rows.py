@@ -89,9 +89,9 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
             return f"attempt {attempt.number} of lsn {attempt.lsn}"
         if attempt.started_utc and not twin.started_utc:
             return f"that attempt {attempt.number} began"
-        if attempt.adoptions > twin.adoptions and twin.outcome in (None, Outcome.LOST):
+        if attempt.generation > twin.generation:
             return f"that attempt {attempt.number} was adopted"
-        is_adopted = attempt.outcome is Outcome.LOST and twin.adoptions > attempt.adoptions
+        is_adopted = attempt.outcome is Outcome.LOST and twin.generation > attempt.generation
         if attempt.outcome is not None and twin.outcome is None and not is_adopted:
             return f"that attempt {attempt.number} ended"
         is_judged_otherwise = (attempt.outcome, twin.outcome) in _DIFFERENT_VERDICTS

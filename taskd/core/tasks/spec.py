@@ -555,7 +555,8 @@ class Attempt(Struct, array_like=True, gc=False):
     copies: tuple[CheckpointCopy, ...] = ()  # its last ones, oldest first. See checkpoints.py for which are kept.
     has_run_long: bool = False  # It ran for so long that the count for `crash_limit` starts again: see retry.py.
     stopped_because: str = ""  # why a leader has told it to give way, in words; empty if none has
-    adoptions: int = 0  # how often it was lost, and then found still running on its worker: see leader/adoption.py
+    # A Lamport clock that orders attempts in a merge. A new attempt inherits it, and an adoption increments it.
+    generation: int = 0
     origin: AttemptOrigin | None = None  # with `resume`, once its command has started
 
     def key(self, task_id: bytes) -> AttemptKey:

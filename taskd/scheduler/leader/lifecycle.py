@@ -191,13 +191,14 @@ class TaskLifecycle:
         """Create the next attempt of a task that was just taken from the queue, for this worker."""
         outbox = self._outbox
         attempts = task.record.attempts
-        number = max(len(attempts), attempts[-1].number) + 1 if attempts else 1  # Old attempts may be dropped.
+        number = max(len(attempts), *(attempt.number for attempt in attempts)) + 1 if attempts else 1
+        generation = attempts[-1].generation if attempts else 0
         if number == 1 and task.spec.entry is None:  # Entries have the time of their array.
             self._stats.wait.observe(now_utc - task.changed_s)
         term = outbox.term
         lsn = outbox.lsn
         signature = self._signer.sign_attempt(task.id, number, term, lsn)
-        attempts.append(Attempt(number, term, lsn, worker, now_utc, signature=signature))
+        attempts.append(Attempt(number, term, lsn, worker, now_utc, signature=signature, generation=generation))
         key = AttemptKey(task.id, number, term, lsn, signature)
         task.key = key
         task.is_recalled = False
@@ -315,7 +316,7 @@ class TaskLifecycle:
         """Make `key` the open attempt of a queued task. Another leader handed it out, and that row has not reached
         us."""
         self.queue.remove(task)
-        task.record.attempts.append(Attempt.of(key, worker, now_utc))
+        _make_current(task.record, Attempt.of(key, worker, now_utc))
         task.key = key
         self.task_cache.move(task, ASSIGNED, now_utc)
         self._outbox.update(task)
@@ -324,7 +325,7 @@ class TaskLifecycle:
         """Take back the loss of a queued task's last attempt. See adoption.py."""
         self.queue.remove(task)
         attempt = task.record.attempts[-1]
-        attempt.adoptions += 1
+        _make_current(task.record, attempt)
         attempt.outcome = None
         attempt.ended_utc = 0.0
         attempt.reason = ""
@@ -460,6 +461,12 @@ class TaskLifecycle:
             self._requeue(task, now_utc)
         else:
             self.finish(task, EXPIRED, now_utc, "it did not start before its deadline")
+
+
+def _make_current(record: Record, attempt: Attempt) -> None:
+    """Put an attempt last in the record, in a generation that keeps it there when stale rows are merged."""
+    attempt.generation = max((other.generation + 1 for other in record.attempts), default=0)
+    record.attempts = [*(other for other in record.attempts if other is not attempt), attempt]
 
 
 def _drop_oldest_return(attempts: list[Attempt], worker: int) -> None:

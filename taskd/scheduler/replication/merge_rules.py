@@ -4,9 +4,14 @@ Each part of a task has its own rule. Attempts are matched by their token, and t
 to cancel is kept if either version has it. Of two results the higher rank wins, and then the later commit. So versions
 can be merged in any order, and repeatedly, with the same result: the merge is a CRDT join. (Shapiro, Preguiça, Baquero,
 Zawirski: "Conflict-free Replicated Data Types", SSS 2011.)
+
+Attempts are totally ordered, and only the last may stay open, even if it has ended. Rows cannot show which processes
+are alive, so this choice is provisional: leader/adoption.py corrects it.
 """
 
 from __future__ import annotations
+
+from math import inf
 
 from msgspec.structs import replace
 
@@ -42,26 +47,19 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         default=None,
     )
     cancel_wanted = my_record.cancel_wanted or their_record.cancel_wanted
-    finished_versions = [
-        (row, record) for row, record in ((mine, my_record), (theirs, their_record)) if TaskState(row.state).is_final
-    ]
+    versions = ((mine, my_record), (theirs, their_record))
+    finished_versions = [(row, record) for row, record in versions if TaskState(row.state).is_final]
     if finished_versions:
         row, winner = max(finished_versions, key=lambda version: _decision_rank(*version))
-        attempts = _closed_but(attempts, None)
-        if winner.attempts:  # The attempt whose outcome is the task's result must be last in the list.
-            token = _token(winner.attempts[-1])
-            attempts.sort(key=lambda attempt: (_token(attempt) == token, _token(attempt)))
+        attempts = _with_result_last(list(map(_closed, attempts)), TaskState(row.state), winner)
         record = Record(attempts, cancel_wanted, 0.0, winner.reason, accepted, winner.decided, winner.reason_code)
         state = row.state
         finished_s = row.finished_s
     else:
-        still_open = [attempt for attempt in attempts if _may_stay_open(attempt, attempts)]
-        current = max(still_open, key=lambda attempt: (attempt.term.rank(), attempt.lsn), default=None)
-        attempts = _closed_but(attempts, current)
-        attempts.sort(key=lambda attempt: (attempt is current, _token(attempt)))
-        due_utc = max(my_record.due_utc, their_record.due_utc) if current is None else 0.0
-        record = Record(attempts, cancel_wanted, due_utc, "", accepted, decided=None)
-        state = int(_open_state(record, current, max(mine.state, theirs.state)))
+        attempts[:-1] = map(_closed, attempts[:-1])
+        row, newest = max(versions, key=lambda version: _wait_rank(*version))
+        record = Record(attempts, cancel_wanted, newest.due_utc, "", accepted, decided=None)
+        state = int(_unfinished_state(record, max(mine.state, theirs.state)))
         finished_s = 0.0
     record.cancelled_by = max(my_record.cancelled_by, their_record.cancelled_by)
     record.runs_alone = my_record.runs_alone or their_record.runs_alone
@@ -85,21 +83,26 @@ def _row_with_valid_spec(mine: TaskRow, theirs: TaskRow) -> TaskRow:
     return max(mine, theirs, key=lambda row: (row.submitted_s, row.job_number))
 
 
-def _may_stay_open(attempt: Attempt, attempts: list[Attempt]) -> bool:
-    """Whether an attempt is open, and may remain so after the merge.
+def _with_result_last(attempts: list[Attempt], state: TaskState, winner: Record) -> list[Attempt]:
+    """Move the attempt that holds the result of a finished task to the end of the list."""
+    if not attempts:
+        return attempts
+    if state in (TaskState.CANCELLED, TaskState.EXPIRED) or not winner.attempts:
+        # No attempt decided this, and the winner's last one may come from an earlier merge.
+        result = max(attempts, key=lambda attempt: (not attempt.is_surplus, _precedence(attempt)))
+    else:
+        result = winner.attempts[-1]
+    return sorted(attempts, key=lambda attempt: _token(attempt) == _token(result))
 
-    An attempt that was declared lost and then taken back (adopted) may not, if a leader has handed out a later one.
-    """
-    is_void = attempt.adoptions > 0 and any(other.number > attempt.number for other in attempts)
-    return attempt.outcome is None and not is_void
+
+def _wait_rank(row: TaskRow, record: Record) -> tuple[object, ...]:
+    """A sort key for unfinished versions. A backoff counts only if it follows the current attempt."""
+    return max(map(_precedence, record.attempts), default=()), record.due_utc
 
 
-def _open_state(record: Record, current: Attempt | None, further: int) -> TaskState:
-    """The state of a merged task that has not ended.
-
-    `current` is its open attempt, if any, and `further` the more advanced of the states of its two versions.
-    """
-    if current is not None:
+def _unfinished_state(record: Record, further: int) -> TaskState:
+    """The state of a merged task that has not finished. `further` is the more advanced state of its two versions."""
+    if (current := record.open_attempt) is not None:
         if record.cancel_wanted:
             return TaskState.CANCELLING
         return TaskState.RUNNING if current.started_utc else TaskState.ASSIGNED
@@ -122,55 +125,59 @@ def _token(attempt: Attempt) -> _Token:
     return attempt.number, attempt.term.rank(), attempt.lsn
 
 
+def _precedence(attempt: Attempt) -> tuple[object, ...]:
+    """A sort key that puts the current attempt last. It never decreases from one version of an attempt to the next."""
+    return attempt.generation, _token(attempt)
+
+
 def _join_attempts(ours: list[Attempt], theirs: list[Attempt]) -> list[Attempt]:
     joined: dict[_Token, Attempt] = {}
     for attempt in (*ours, *theirs):
         token = _token(attempt)
         known = joined.get(token)
         joined[token] = attempt if known is None else _join_attempt(known, attempt)
-    return [joined[token] for token in sorted(joined)]
+    return sorted(joined.values(), key=_precedence)
 
 
 def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
     """Merge two versions of one attempt: take the more advanced one, and add what only the other one knows."""
+    further = max(one, other, key=_progress)
+    dispatched_utc = max(one.dispatched_utc, other.dispatched_utc)
     return replace(
-        max(one, other, key=_progress),
+        further,
         worker=max(one.worker, other.worker),
-        dispatched_utc=max(one.dispatched_utc, other.dispatched_utc),
+        dispatched_utc=dispatched_utc,
+        ended_utc=dispatched_utc if _is_closed_by_merge(further) else further.ended_utc,
         started_utc=max(one.started_utc, other.started_utc),
         signature=max(one.signature, other.signature),
         origin=join_origins(one.origin, other.origin),
         copies=join_copies((*one.copies, *other.copies)),
         has_run_long=one.has_run_long or other.has_run_long,
         stopped_because=max(one.stopped_because, other.stopped_because),
+        generation=max(one.generation, other.generation),
     )
 
 
 def _progress(attempt: Attempt) -> tuple[object, ...]:
-    """A sort key for versions of an attempt: open, lost, adopted, lost again, and so on. Any other outcome comes from
-    the worker, and ranks above all of these."""
+    """A sort key for versions of an attempt: open, closed by a merge, lost, and the same in each later generation. Any
+    other outcome comes from the worker, and ranks above all of these."""
     outcome = attempt.outcome
-    has_ended = outcome not in (None, Outcome.LOST)
-    end = () if outcome is None else (-int(outcome), attempt.ended_utc, attempt.report, attempt.reason)
-    return has_ended, attempt.adoptions, end
+    if outcome is None:
+        return attempt.generation, 0
+    if _is_closed_by_merge(attempt):
+        return attempt.generation, 1
+    generation = attempt.generation if outcome is Outcome.LOST else inf
+    return generation, 2, -int(outcome), attempt.ended_utc, attempt.report, attempt.reason
 
 
-def _closed_but(attempts: list[Attempt], current: Attempt | None) -> list[Attempt]:
-    """Return the attempts, with all open attempts except `current` marked as lost.
+def _closed(attempt: Attempt) -> Attempt:
+    """Mark an open attempt as lost, with values that do not depend on the order of merges."""
+    if attempt.outcome is not None:
+        return attempt
+    return replace(
+        attempt, ended_utc=attempt.dispatched_utc, outcome=Outcome.LOST, report=b"", reason=RAN_TWICE, is_surplus=True
+    )
 
-    The new values depend only on what every version of an attempt has, so the order of merges does not matter.
-    """
 
-    def closed(attempt: Attempt) -> Attempt:
-        if attempt.outcome is not None or attempt is current:
-            return attempt
-        return replace(
-            attempt,
-            ended_utc=attempt.dispatched_utc,
-            outcome=Outcome.LOST,
-            report=b"",
-            reason=RAN_TWICE,
-            is_surplus=True,
-        )
-
-    return [closed(attempt) for attempt in attempts]
+def _is_closed_by_merge(attempt: Attempt) -> bool:
+    return attempt.is_presumed_lost and attempt.reason == RAN_TWICE and attempt.ended_utc == attempt.dispatched_utc
