@@ -56,21 +56,26 @@ class Node:
         self.worker: Worker | None = None
         self._parts: list[tuple[Any, Table, Table]] = []  # each part with its ON_EVENT and ON_MESSAGE
         if scheduler_settings is not None:
-            common = SchedulerContext(info, scheduler_settings, random, self.utc, next_after)
+            common = SchedulerContext(info, scheduler_settings, random, self.utc, self.awake, next_after)
             self.scheduler = Scheduler(common, is_founder=is_founder, files_port=files_port)
             self._parts = [
                 (self.scheduler.leadership, leadership.ON_EVENT, leadership.ON_MESSAGE),
                 (self.scheduler, scheduler.ON_EVENT, scheduler.ON_MESSAGE),
             ]
         if offer is not None:
-            self.worker = Worker(info, offer, self.utc)
+            self.worker = Worker(info, offer, self.utc, self.awake)
             self._parts.append((self.worker, worker.ON_EVENT, worker.ON_MESSAGE))
         self._is_stopping = False
         self._utc_offset_s = 0.0
+        self._suspended_s = 0.0
 
     def utc(self, now: float) -> float:
         """UTC seconds at the monotonic `now`."""
         return now + self._utc_offset_s
+
+    def awake(self, now: float) -> float:
+        """The monotonic `now` without the time that the machine was suspended. Work is measured on this clock."""
+        return now - self._suspended_s
 
     @property
     def leads_or_claims(self) -> bool:
@@ -88,7 +93,9 @@ class Node:
             for message in event.messages:
                 self._dispatch(event.node_id, message, now)
             return
-        if isinstance(event, ev.ClockRead):
+        if type(event) is ev.SuspendMeasured:
+            self._suspended_s = event.total_s
+        elif isinstance(event, ev.ClockRead):
             self._utc_offset_s = event.utc_offset_s
         elif isinstance(event, ev.StopRequested):
             self._is_stopping = True

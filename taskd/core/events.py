@@ -115,12 +115,13 @@ class RunningAttempt(Struct, frozen=True):
     """An attempt that the supervisor kept running while its worker was down.
 
     `started_utc` is UTC, or 0 if the attempt is about to start. `spec` has only the fields that the worker needs: type,
-    resources and times.
+    resources and times. `ran_s` is its running time so far, without suspends.
     """
 
     key: msg.AttemptKey
     spec: TaskSpec
     started_utc: float
+    ran_s: float = 0.0
 
 
 class JournalLoaded(Event, frozen=True):
@@ -387,6 +388,12 @@ class ClockRead(Event, frozen=True):
     """The offset from the monotonic `now` to UTC. Posted at start-up and whenever the clock was set."""
 
     utc_offset_s: float
+
+
+class SuspendMeasured(Event, frozen=True):
+    """For how long the machine has been suspended since its boot. Posted at start-up, and first after each pause."""
+
+    total_s: float
 
 
 class DiallingChanged(Event, frozen=True):

@@ -115,6 +115,7 @@ class Shell:
         self._utc_offset_s = 0.0
         self._handlers = self._own_handlers()
         self._read_clock()
+        self.post_event(_measure_suspend())
         self._clock_jumps = ClockJumps(self._utc_offset_s)
 
     def connect(self, handlers: EffectHandlers) -> None:
@@ -176,6 +177,7 @@ class Shell:
             self._alive_at = now
         try:
             if paused_s > self._stall_s:
+                self.node.handle(_measure_suspend(), now)
                 self.node.handle(ev.Stalled(paused_s), now)
             self.node.handle(event, now)
         except Exception as error:
@@ -495,3 +497,8 @@ def _effects_of(node: Node) -> set[type[fx.Effect]]:
 
 def _names(effects: Iterable[type[fx.Effect]]) -> str:
     return ", ".join(sorted(effect.__name__ for effect in effects))
+
+
+def _measure_suspend() -> ev.SuspendMeasured:
+    # CLOCK_BOOTTIME advances during a suspend, and CLOCK_MONOTONIC does not.
+    return ev.SuspendMeasured(monotonic() - time.monotonic())

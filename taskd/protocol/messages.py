@@ -23,7 +23,7 @@ from taskd.util.formats.limits import (
 )
 from taskd.util.formats.problem import Problem, one_line
 
-PROTOCOL_VERSION = 22  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 23  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -444,6 +444,13 @@ class AttemptStarted(Part, frozen=True):
     memory_bytes: Unsigned = 0  # its peak in the last minutes; 0 if it has always been small
 
 
+class AdoptableCommand(Part, frozen=True):
+    """A command that a worker has begun and has not signalled, so it can continue even if it was declared lost."""
+
+    key: AttemptKey
+    ran_s: Moment | None  # its running time, without suspends; None if it has not started, or only uploads its results
+
+
 class AttemptDevices(Part, frozen=True):
     """The devices that a running attempt holds."""
 
@@ -715,8 +722,7 @@ class Register(Message, frozen=True):
     and the greatest term that it has obeyed, with that leader's signature (`proof`).
 
     Unacknowledged outcomes follow as Finished. `newest` is the last attempt that the worker received from any leader,
-    so that a new leader knows how far earlier leaders got. `adoptable` are those of `held` that can go on if a leader
-    has given them up: the commands that have begun, and have not been told to end.
+    so that a new leader knows how far earlier leaders got. `adoptable` is a subset of `held`.
     """
 
     offer: Offer
@@ -725,7 +731,7 @@ class Register(Message, frozen=True):
     term: Term | None
     proof: Proof = b""
     newest: AttemptKey | None = None
-    adoptable: Attempts[AttemptKey] = ()
+    adoptable: Attempts[AdoptableCommand] = ()
     devices: Attempts[AttemptDevices] = ()  # as in DevicesHeld
 
 

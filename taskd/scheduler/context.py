@@ -31,6 +31,7 @@ class SchedulerContext:
         settings: SchedulerSettings,
         random: Random,
         utc: Callable[[float], float],
+        awake: Callable[[float], float],
         next_after: NextAfter,
     ) -> None:
         self.node = node
@@ -38,6 +39,7 @@ class SchedulerContext:
         self.is_shared = settings.is_shared
         self.random = random
         self.utc = utc  # turns the monotonic `now` into UTC
+        self.awake = awake  # see Node.awake
         self.next_after = next_after
         self.connected: dict[int, NodeInfo] = {}  # the current information about each connected node
         self.outbox = Outbox(is_shared=settings.is_shared)

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
+from taskd.core.tasks.archives import archives_of_task
 from taskd.core.tasks.retry import LOSSES_MAX
-from taskd.core.tasks.spec import Outcome, TaskState, to_thousandths
+from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState, to_thousandths
 from taskd.protocol import messages as msg
 from tests.scheduler.schedulers import cluster
 from tests.support.core_world import World, offer
@@ -80,7 +81,7 @@ def test_a_paused_queue_and_a_drain_let_the_command_go_on() -> None:
     assert goes_on(world, task)
 
 
-@pytest.mark.parametrize("why", ["cancelled", "runs elsewhere", "ran elsewhere", "limit", "max_concurrent"])
+@pytest.mark.parametrize("why", ["cancelled", "limit", "max_concurrent"])
 def test_a_command_whose_task_has_moved_on_is_ended(why: str) -> None:
     world = World().cluster()
     options: dict[str, Any] = {"limits": {"licence": 1}} if why == "limit" else {}
@@ -92,9 +93,6 @@ def test_a_command_whose_task_has_moved_on_is_ended(why: str) -> None:
         world.set_queue("default", b'{"at_once":1}')
     world.submit(priority=1, **options)
     world.add(12, "worker")
-    if why == "ran elsewhere":
-        world.crash(12)
-        world.run(6)
     come_back(world)
     assert world.hosts[11].signals == [fx.Terminate(world.record(task).attempts[0].key(task))]
 
@@ -116,7 +114,12 @@ def test_an_adoption_needs_the_signature_and_the_same_worker(sender: int) -> Non
     key = world.record(task).attempts[0].key(task)
     keys = (key.without_signature if sender == 11 else key,)
     world.post(1, ev.PeerUp(replace(world.hosts[11].node.info, node_id=sender)))
-    world.post(1, ev.Received(sender, [msg.Register(offer(), keys, (), key.term, adoptable=keys)]))
+    world.post(
+        1,
+        ev.Received(
+            sender, [msg.Register(offer(), keys, (), key.term, adoptable=(msg.AdoptableCommand(keys[0], 6.0),))]
+        ),
+    )
     world.run(0.1)
     assert world.outcomes(task) == [Outcome.LOST, None]
 
@@ -159,14 +162,109 @@ def test_a_worker_that_waits_for_the_read_loses_nothing_more() -> None:
     assert world.state(old) is TaskState.RUNNING
 
 
-@pytest.mark.parametrize(("later_s", "is_kept"), [(5, True), (20, False)])
-def test_the_first_worker_to_return_leaves_a_moment_for_the_others(later_s: float, is_kept: bool) -> None:
+def stopped(world: World) -> list[int]:
+    """The workers that have signalled a command."""
+    return [node_id for node_id, host in world.hosts.items() if host.signals]
+
+
+def end_on(world: World, node_id: int, outcome: Outcome) -> None:
+    key, _ = world.hosts[node_id].running.popitem()
+    world.post(node_id, ev.Progressed([], [msg.AttemptEnded(key, outcome, world.utc - 1, world.utc)]))
+    world.settle()
+
+
+def duplicated(**options: Any) -> tuple[World, bytes]:
+    """A command has run for 100 s on the absent worker 11, and for 45 s on worker 12."""
     world = World().cluster(workers=2)
-    (task,) = world.submit()
-    world.cut(1, 12)
+    (task,) = world.submit(**options)
+    world.run(50)
     give_up(world, task)
-    world.run(700)
-    world.connect(1, 12)
+    world.run(44)
+    assert world.where(task) == [11, 12]
+    return world, task
+
+
+@pytest.mark.parametrize("limits", [{}, {"licence": 1}])
+def test_the_attempt_with_more_work_survives_and_takes_over_the_limit(limits: dict[str, int]) -> None:
+    world, task = duplicated(limits=limits)
+    come_back(world)
+    loser, survivor = world.record(task).attempts
+    assert (survivor.number, survivor.outcome, stopped(world)) == (1, None, [12])
+    assert loser.reason == "attempt 1 on node11 has done more work"
+    assert world.scheduler.registry.policy.in_use["limit", "licence"] == len(limits)
+
+
+@pytest.mark.parametrize(("suspended_s", "loser"), [(54, 12), (55, 11), (56, 11)])
+def test_a_suspend_is_not_work_and_a_tie_keeps_the_current_attempt(suspended_s: float, loser: int) -> None:
+    world, _ = duplicated()
+    world.post(11, ev.SuspendMeasured(suspended_s))
+    come_back(world)
+    assert stopped(world) == [loser]
+
+
+def test_the_loser_is_stopped_only_after_the_commit() -> None:
+    world, _ = duplicated()
+    world.holds_commits = True
+    come_back(world)
+    assert stopped(world) == []
+    world.holds_commits = False
+    world.commit(1)
+    world.settle()
+    assert stopped(world) == [12]
+
+
+@pytest.mark.parametrize("later_s", [0, 30], ids=["during the backoff", "during the retry"])
+def test_duplicates_use_no_retry_and_their_numbers_are_not_reused(later_s: float) -> None:
+    world, task = duplicated(retries=1)
+    end_on(world, 12, Outcome.EXIT_NONZERO)
     world.run(later_s)
     come_back(world)
-    assert goes_on(world, task) == is_kept
+    end_on(world, 11, Outcome.EXIT_NONZERO)
+    assert world.state(task) is TaskState.RETRYING
+    world.run(5)
+    assert [it.number for it in world.record(task).attempts] == ([2, 3, 1, 4] if later_s else [2, 1, 3])
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_nothing_is_decided_while_the_current_attempt_is_unreachable(returns: bool) -> None:
+    world, task = duplicated()
+    world.post(11, ev.SuspendMeasured(90))
+    world.cut(1, 12)
+    come_back(world)
+    assert (stopped(world), world.record(task).attempts[-1].worker) == ([], 12)
+    if returns:
+        world.connect(1, 12)
+    world.run(10)
+    assert (stopped(world), world.record(task).attempts[-1].worker) == (([11], 12) if returns else ([], 11))
+    assert world.where(task) == [11, 12]
+
+
+def test_a_command_that_has_exited_does_not_displace_one_that_runs() -> None:
+    world, task = duplicated()
+    first = world.record(task).attempts[0]
+    uploading = msg.AttemptProgress(None, "sends", "sending_results")
+    world.post(11, ev.Progressed([msg.AttemptStarted(first.key(task), first.started_utc, uploading)], []))
+    come_back(world)
+    assert stopped(world) == [11]
+
+
+def test_the_snapshot_of_the_survivor_is_kept_and_outranks_that_of_the_loser() -> None:
+    world = World().cluster(workers=2)
+    (task,) = world.submit(files=FilesSpec(resume=True))
+
+    def take_snapshot(node_id: int) -> str:
+        ((key, started_utc),) = world.hosts[node_id].began_utc.items()
+        copy = msg.CheckpointCopy(1, f"{node_id:064}", (), "0" * 64, 1, world.utc, world.utc - started_utc, False)
+        status = msg.CopyStatus(msg.AttemptOrigin("directory", "", ""), copy)
+        world.post(node_id, ev.Progressed([msg.AttemptStarted(key, started_utc, copies=status)], []))
+        world.settle()
+        return copy.index
+
+    world.run(50)
+    of_survivor = take_snapshot(11)
+    give_up(world, task)
+    world.run(700)
+    take_snapshot(12)
+    assert of_survivor in archives_of_task(world.hosts[1].rows[task]).spare
+    come_back(world)
+    assert archives_of_task(world.hosts[1].rows[task]).of_newest == {of_survivor}

@@ -64,7 +64,7 @@ class Floor:
 
     def __init__(self) -> None:
         node = NodeInfo(1, "head", ("scheduler",), bytes(16), 1, "test")
-        common = SchedulerContext(node, SchedulerSettings(window=10_000), Random(0), float, next_after)
+        common = SchedulerContext(node, SchedulerSettings(window=10_000), Random(0), float, float, next_after)
         task_cache = TaskCache(LeaderContext(Term(1, 1, 1), common))
         self.queue = task_cache.queue
         self.registry = WorkerRegistry()

@@ -1,7 +1,7 @@
 """The copies of checkpoints: attempts with `resume` take them all the time, and the judge follows them into rows.
 
 37. A task never resumes from an older copy than the newest in the commits that its leader has.
-38. A copy of an attempt never replaces one of its successor.
+38. A copy of an attempt never replaces one of its successor. An adopted attempt succeeds all others.
 49. Until a retry has a copy of its own, its own row keeps the newest copy of the old task, unless that has succeeded.
 """
 
@@ -23,6 +23,7 @@ from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from tests.sim.host import Host
+    from tests.sim.work import Process
     from tests.sim.world import World
 
 ORIGIN = AttemptOrigin("directory", "", "")
@@ -39,16 +40,21 @@ class SimulatedCopies:
     def __init__(self, world: World) -> None:
         self._world = world
         self._taken: dict[str, TakenCopy] = {}  # by the name of the archive
+        self._work_s: dict[str, float] = {}  # the true work in each snapshot, by the same name
+        self.initial_work_s: dict[AttemptKey, float] = {}  # that of the snapshot from which each attempt starts
         self._confirmed: defaultdict[bytes, dict[TakenCopy, CommitId]] = defaultdict(dict)  # by task id
-        self._predecessors: dict[AttemptKey, set[AttemptKey]] = {}
+        self._predecessors: dict[tuple[AttemptKey, int], set[tuple[AttemptKey, int]]] = {}  # with their generations
         self._inherited: dict[bytes, str | None] = {}  # the index that each retry has to start from, by its id
 
-    def take(self, key: AttemptKey, before: CheckpointCopy | None, now_utc: float, *, is_final: bool) -> CopyStatus:
+    def take(self, process: Process, now_utc: float, *, is_final: bool) -> CopyStatus:
         """The next copy of an attempt."""
         name = f"{len(self._taken) + 1:064x}"
-        number = 1 if before is None else before.number + 1
+        key = process.begin.key
+        number = 1 if process.copy is None else process.copy.number + 1
+        self._work_s[name] = self.initial_work_s.get(key, 0.0) + process.ran_s
         self._taken[name] = TakenCopy(key, number)
-        return CopyStatus(ORIGIN, CheckpointCopy(number, name, (), "0" * 64, 1, max(1.0, now_utc), number, is_final))
+        copy = CheckpointCopy(number, name, (), "0" * 64, 1, max(1.0, now_utc), max(0.0, process.ran_s), is_final)
+        return CopyStatus(ORIGIN, copy)
 
     def as_retry(self, spec: TaskSpec, old: TaskRow, ids: list[bytes]) -> TaskSpec:
         """The spec of these retries of a finished task, with what the API lets them inherit."""
@@ -67,9 +73,13 @@ class SimulatedCopies:
             return
         attempts = record_of(row.record).attempts
         keys = [key_of(row, attempt) for attempt in attempts]
+        generations = {key: (key, attempt.generation) for key, attempt in zip(keys, attempts, strict=True)}
         for place, key in enumerate(keys):
-            self._predecessors.setdefault(key, set(keys[:place]))
-        newest = checkpoints.resume_state(row.id, spec_of(row.spec), record_of(row.record)).newest
+            self._predecessors.setdefault(generations[key], {generations[earlier] for earlier in keys[:place]})
+        state = checkpoints.resume_state(row.id, spec_of(row.spec), record_of(row.record))
+        newest = state.newest
+        if keys and keys[-1].commit_id == commit_id and (start := state.fallback or newest) is not None:
+            self.initial_work_s[keys[-1]] = self._work_s[start.copy.index]
         index = newest.copy.index if newest is not None else None
         is_kept = index is None or index in archives_of_task(row).of_newest
         if index != self._newest_index(row) or not is_kept:
@@ -81,7 +91,7 @@ class SimulatedCopies:
                 continue  # The promises allow this loss: the commit is on another disk alone.
             if chosen is None or (chosen.attempt == copy.attempt and chosen.number < copy.number):
                 raise Violation("37", f"{host.name} would resume {short(row.id)} from {chosen}, and has seen {copy}")
-            if chosen.attempt in self._predecessors[copy.attempt]:
+            if generations[chosen.attempt] in self._predecessors[generations[copy.attempt]]:
                 raise Violation("38", f"{host.name} prefers {chosen} to {copy} of its successor")
         for attempt in attempts:
             for stored in attempt.copies:

@@ -23,10 +23,10 @@ FAULTS: dict[str, tuple[Fault, float]] = {}
 
 OF_OWN_DISKS = ("failed_commit", "failed_read", "full_disk", "low_disk", "wiped_disk", "old_copy", "impostor")
 
-LATER = ("poison", "skew", "clock_leap", "long_absence", "broken_worker")
+LATER = ("poison", "skew", "clock_leap", "long_absence", "broken_worker", "long_partition", "suspend")
 """Faults that are not struck from here: tasks that take their worker down, clocks wrong from the start or by years
-(clocks.py), schedulers that stay away for months (absences.py), and workers on which no program starts
-(placement.py)."""
+(clocks.py), schedulers that stay away for months (absences.py), workers on which no program starts (placement.py), and
+partitions and suspends during long commands (partitions.py)."""
 
 
 def fault(weight: float) -> Callable[[Fault], Fault]:

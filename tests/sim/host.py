@@ -16,6 +16,7 @@ from taskd.node import Node
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import CommitId, Term
 from taskd.protocol.session import Standing
+from taskd.scheduler.disk.outbox import Outbox
 from tests.sim.clients import Relay
 from tests.sim.disk import JournalFile
 from tests.sim.peers import Peers
@@ -76,6 +77,8 @@ class Host:
         self.is_absent = False  # switched off for months
         self.base_s = random.uniform(0.0, 1e6)  # of the monotonic clock
         self.skew_s = 0.0
+        self.suspended_s = 0.0  # in total, including all of a suspend that is in progress
+        self.suspended_until = 0.0
         self.commit_s = 0.002  # how long a commit takes
         self.read_s = 0.0  # how much longer than a moment a reading takes
         self.is_full = False
@@ -156,6 +159,10 @@ class Host:
     def monotonic(self) -> float:
         return self.world.engine.now + self.base_s
 
+    def awake(self) -> float:
+        """The monotonic clock that stops during a suspend."""
+        return max(self.world.engine.now, self.suspended_until) + self.base_s - self.suspended_s
+
     def utc(self) -> float:
         return self.world.engine.now + UTC_S + self.skew_s
 
@@ -201,7 +208,9 @@ class Host:
         world.note(self, "starts")
         world.checker.on_started(self)
         self._read_clock()
+        self.tell(ev.SuspendMeasured(self.suspended_s))
         if self.node.scheduler is not None:
+            self._observe_cancels(self.node.scheduler.outbox)
             self.tell(self.database.loaded())
             self.node.scheduler.outbox.recent_changes.ids_max = world.recent_max
             if world.shared is not None:
@@ -210,6 +219,18 @@ class Host:
             self._connect_to_supervisor()
         self.peers.start()
         world.engine.after(START_S, self.hear_as, self.boot, self._expect_ready)
+
+    def _observe_cancels(self, outbox: Outbox) -> None:
+        """Show the checker each Cancel when it is decided. By the time it is sent, its reason may be gone."""
+        send = outbox.send
+
+        def observed(node_id: int, message: msg.Message) -> None:
+            if type(message) is msg.Cancel and message.is_given_up:
+                for key in message.keys:
+                    self.world.partitions.on_stop_decided(self, key)
+            send(node_id, message)
+
+        outbox.send = observed  # type: ignore[method-assign]
 
     def standing(self) -> Standing:
         """What the daemon reports to a node of another version."""
@@ -308,6 +329,14 @@ class Host:
             end.other.expect_silence(self._is_paused, self.boot, self.pauses)
         self.world.engine.after(duration_s, self.resume, self.boot, self.pauses)
 
+    def suspend(self, duration_s: float) -> None:
+        """Suspend the machine: unlike in a pause, its commands do no work either."""
+        if self.is_up and self.paused_since is None:
+            self.world.count_fault("suspend")
+            self.suspended_s += duration_s
+            self.suspended_until = self.world.engine.now + duration_s
+            self.pause(duration_s)
+
     def _is_paused(self, boot: int, pauses: int) -> bool:
         return self.boot == boot and self.paused_since is not None and self.pauses == pauses
 
@@ -323,6 +352,7 @@ class Host:
         if duration_s > STALL_S:
             if not self._turn_is_due:  # Else it may have become the leader already, and not said so.
                 self.world.checker.on_stood_still(self)
+            self.tell(ev.SuspendMeasured(self.suspended_s))
             self.tell(ev.Stalled(duration_s))
         while self._backlog and self.is_up and self.paused_since is None:
             action, arguments = self._backlog.popleft()

@@ -318,6 +318,7 @@ class InvariantChecker:
         self.world.shortages.on_row(row)
         history.check_inputs(self.world, host, row)
         self.world.adoptions.on_row(host, row)
+        self.world.partitions.on_row(host, row, commit_id)
         for attempt in record.attempts:
             if attempt.report:
                 self.world.contents.check_report(host, attempt.report)
@@ -426,6 +427,7 @@ class InvariantChecker:
         self._check_term(host, commit, greatest)
         own_dot = self.commit_ids.get(host.index)
         self.world.absences.after_write(host)
+        self.world.partitions.after_write()
         gone = self.gone.setdefault(database, {})
         for task_id in commit.purged:
             gone[task_id] = greatest_seen

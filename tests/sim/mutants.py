@@ -1232,13 +1232,13 @@ def judges_upstreams_while_merging(patch: Patch) -> None:
 @mutant
 def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
     """The join takes a task that waits for others for one that waits for a worker."""
-    open_state = join_module._open_state
+    open_state = join_module._unfinished_state
 
     def eager(*arguments: Any) -> TaskState:
         state = open_state(*arguments)
         return TaskState.QUEUED if state is TaskState.WAITING else state
 
-    patch.set(join_module, "_open_state", eager)
+    patch.set(join_module, "_unfinished_state", eager)
 
 
 # -- Bugs that there once were -----------------------------------------------------------------------------------------
@@ -1758,7 +1758,7 @@ def counts_on_tasks_that_cannot_give_way(patch: Patch) -> None:
 @mutant
 def ends_the_command_of_a_returning_worker(patch: Patch) -> None:
     """A command that was given up is cancelled, although its task is still queued."""
-    patch.set(Adoption, "on_command_found", lambda *_: None)
+    patch.set(Adoption, "orphans", lambda *_: [])
 
 
 @mutant

@@ -61,17 +61,22 @@ class Plan(Struct):
 class Process:
     """One attempt: of a worker, although another one may have the same supervisor by then."""
 
-    __slots__ = ("begin", "copy", "is_delivering", "memory_bytes", "node_id", "outcome", "since", "started_utc")
-
-    def __init__(self, begin: fx.Begin, node_id: int, outcome: Outcome, since: float, started_utc: float) -> None:
+    def __init__(self, begin: fx.Begin, host: Host, outcome: Outcome) -> None:
         self.begin = begin
         self.copy: msg.CheckpointCopy | None = None  # its newest
         self.is_delivering = False
         self.memory_bytes = 0
-        self.node_id = node_id
+        self.node_id = host.node_id
         self.outcome = outcome
-        self.since = since
-        self.started_utc = started_utc  # the same time, as the machine's clock has it
+        self.since = host.world.engine.now
+        self.started_utc = host.utc()  # the same time, as the machine's clock has it
+        self.started_awake_at = host.awake()
+        self._host = host
+
+    @property
+    def ran_s(self) -> float:
+        """Its running time so far, without suspends."""
+        return self._host.awake() - self.started_awake_at
 
     @property
     def survives(self) -> bool:
@@ -103,7 +108,10 @@ class Supervisor:
     def held(self) -> list[ev.RunningAttempt]:
         """Everything that is here, also what has ended."""
         kept = [*self.running.values(), *(process for process, _ in self.ended.values())]
-        return [ev.RunningAttempt(process.begin.key, process.begin.spec, process.started_utc) for process in kept]
+        return [
+            ev.RunningAttempt(process.begin.key, process.begin.spec, process.started_utc, process.ran_s)
+            for process in kept
+        ]
 
     def untold(self) -> list[msg.AttemptEnded]:
         """The ends that nobody has taken."""
@@ -174,7 +182,7 @@ class Supervisor:
         if (answer := world.services.on_begun(self._host, begin)) is not None:
             duration_s = 0.001
             outcome = answer
-        self.running[key] = Process(begin, self._host.node_id, outcome, world.engine.now, self._host.utc())
+        self.running[key] = Process(begin, self._host, outcome)
         later = world.engine.after
         if number < plan.kills_worker:
             world.count_fault("poison")
@@ -228,7 +236,7 @@ class Supervisor:
 
     def _take_copy(self, key: msg.AttemptKey) -> None:
         if (process := self.running.get(key)) is not None:
-            status = self._world.copies.take(key, process.copy, self._host.utc(), is_final=False)
+            status = self._world.copies.take(process, self._host.utc(), is_final=False)
             assert status.newest is not None
             process.copy = status.newest
             self._progressed([msg.AttemptStarted(key, process.started_utc, copies=status)], [])
@@ -250,7 +258,7 @@ class Supervisor:
             key, outcome, started_utc, self._host.utc(), reports[min(key.number, len(reports)) - 1]
         )
         if process.copy is not None and not ended.report:
-            last = self._world.copies.take(key, process.copy, self._host.utc(), is_final=True)
+            last = self._world.copies.take(process, self._host.utc(), is_final=True)
             ended = replace(ended, report=encode(Report(copies=last)))
         if outcome is Outcome.UNAVAILABLE:
             ended = replace(ended, report=encode(Report(is_unavailable=True)))

@@ -23,6 +23,7 @@ from tests.sim.engine import Engine
 from tests.sim.host import UTC_S, Host
 from tests.sim.invariants import InvariantChecker
 from tests.sim.network import Way
+from tests.sim.partitions import Partitions
 from tests.sim.placement import MEMORY, Placement
 from tests.sim.results import Results
 from tests.sim.schedules import SimulatedSchedules
@@ -58,6 +59,7 @@ class World:
         self.copies = SimulatedCopies(self)
         self.shortages = Shortages(self)
         self.adoptions = SimulatedAdoptions(self)
+        self.partitions = Partitions(self)
         self.plans: dict[bytes, Plan] = {}
         self.faults: Counter[str] = Counter()
         self.is_calm = False  # no more faults
@@ -70,6 +72,7 @@ class World:
         self.recent_max = 50_000  # changed tasks that a scheduler remembers
         self.turn_s = TURN_S
         self.work_s = 0.5  # how long an attempt takes, in the mean
+        self.longest_run_s = 0.0  # of commands that outlast the faults
         self.poison = 0.0  # how many tasks take their workers down
         self.calm_from_s = 0.0  # when the faults end
         self.clock_error_s = 0.0  # how far clocks have been set

@@ -211,8 +211,7 @@ class World:
         self.settle()
         return host
 
-    @staticmethod
-    def _journal_of(host: Host) -> ev.JournalLoaded:
+    def _journal_of(self, host: Host) -> ev.JournalLoaded:
         term, begun, ended, proof, newest = None, {}, {}, b"", None
         for change in host.journal:
             if change.term is not None:
@@ -224,7 +223,10 @@ class World:
                 ended[outcome.key] = outcome
             for key in change.acknowledged:
                 ended.pop(key, None)
-        held = [ev.RunningAttempt(key, begin.spec, host.began_utc[key]) for key, begin in host.running.items()]
+        held = [
+            ev.RunningAttempt(key, begin.spec, host.began_utc[key], self.utc - host.began_utc[key])
+            for key, begin in host.running.items()
+        ]
         held += [ev.RunningAttempt(it.key, TaskSpec("command"), it.started_utc) for it in host.untold]
         return ev.JournalLoaded(term, list(begun), list(ended.values()), proof, newest, held)
 

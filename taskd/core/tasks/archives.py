@@ -79,6 +79,10 @@ def archives_of_task(row: TaskRow) -> NamedArchives:
         for state in states:
             named.spare |= state.archives
             named.newest += (kept.copy for kept in (state.newest, state.fallback) if kept is not None)
+    if row.state < SUCCEEDED:
+        for attempt in record.attempts:
+            if attempt.is_presumed_lost and attempt.copies:  # An adoption would make this the newest snapshot again.
+                named.spare.update(attempt.copies[-1].archives)
     if spec.files is not None and spec.files.inherited is not None:
         named.superseded = spec.files.inherited.archives - named.of_newest
     return named

@@ -5,8 +5,8 @@ copy is taken after the command has ended. The *origin* of an attempt is what it
 directory or a copy. A *fallback* is an older copy that is tried when an attempt fails early, because its origin may be
 damaged. A *repair* is a change to a directory by `taskd exec`. A *chain* is a task with its manual retries.
 
-The state of a later attempt is newer than that of an earlier one, whenever it was reported. See
-docs/decisions/0131-the-same-directory-again.md.
+The state of an attempt is newer than that of all before it in the record, whatever their numbers, and whenever it was
+reported. See docs/decisions/0131-the-same-directory-again.md.
 """
 
 from __future__ import annotations
@@ -119,6 +119,19 @@ def resume_state(task_id: bytes, spec: TaskSpec, record: Record) -> ResumeState:
         was_cancelled = record.cancel_wanted and attempt is record.attempts[-1]
         state = _after_attempt(state, attempt.key(task_id).fence, attempt, was_cancelled=was_cancelled)
     return state
+
+
+def snapshot_work_s(task_id: bytes, spec: TaskSpec, record: Record) -> float:
+    """The seconds of work in the snapshot from which the next attempt would start; 0 without one."""
+    state = resume_state(task_id, spec, record)
+    kept = state.fallback or state.newest
+    if kept is None:
+        return 0.0
+    # `kept.work_s` assumes that each attempt continued the one before it, so it would count concurrent attempts twice.
+    for attempt in record.attempts:
+        if kept.copy in attempt.copies:
+            return attempt.initial_work_s + kept.copy.ran_s
+    return kept.work_s
 
 
 def state_for_retry(row: TaskRow) -> ResumeState | None:

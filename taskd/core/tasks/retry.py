@@ -24,7 +24,17 @@ def is_failure(outcome: Outcome | None) -> bool:
 
 def failures(record: Record) -> int:
     """Attempts that count against `retries`."""
-    return sum(1 for attempt in record.attempts if is_failure(attempt.outcome))
+    return sum(1 for attempt in _without_duplicates(record) if is_failure(attempt.outcome))
+
+
+def _without_duplicates(record: Record) -> list[Attempt]:
+    """The attempts, without those that were dispatched in place of one that was later adopted."""
+    kept: list[Attempt] = []
+    for attempt in record.attempts:
+        while kept and kept[-1].number > attempt.number:  # An adoption moves an attempt behind its replacements.
+            kept.pop()
+        kept.append(attempt)
+    return kept
 
 
 def forgives_unavailable(spec: TaskSpec, record: Record, now_utc: float) -> bool:
@@ -51,16 +61,17 @@ def _unavailable_for_s(record: Record, now_utc: float) -> float:
 
 def is_lost_too_often(record: Record, crash_limit: int) -> bool:
     """Whether the task may be the cause of its losses. Each long run starts the count for `crash_limit` again."""
-    since_long_run = list(takewhile(lambda attempt: not attempt.has_run_long, reversed(record.attempts)))
-    return losses(since_long_run) >= crash_limit or losses(record.attempts) >= max(crash_limit, LOSSES_MAX)
+    attempts = _without_duplicates(record)
+    since_long_run = list(takewhile(lambda attempt: not attempt.has_run_long, reversed(attempts)))
+    return losses(since_long_run) >= crash_limit or losses(attempts) >= max(crash_limit, LOSSES_MAX)
 
 
 def losses(attempts: Sequence[Attempt]) -> int:
     """How many lost attempts count as evidence that the task crashes its workers.
 
     An attempt that had started counts fully. One that had not started counts a tenth: it was probably only waiting, but
-    it may have crashed the worker before its start was reported. An attempt that was given up because another leader
-    also handed out the task does not count.
+    it may have crashed the worker before its start was reported. An attempt that was given up in favour of another one
+    does not count.
     """
     lost = [attempt for attempt in attempts if attempt.outcome is Outcome.LOST and not attempt.is_surplus]
     begun = sum(1 for attempt in lost if attempt.started_utc)

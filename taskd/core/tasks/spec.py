@@ -551,13 +551,14 @@ class Attempt(Struct, array_like=True, gc=False):
     report: bytes = b""  # msgpack of a Report
     reason: str = ""  # why the attempt was lost, in words
     signature: bytes = b""  # see AttemptKey
-    is_surplus: bool = False  # It is lost only because another leader has handed out the task too.
+    is_surplus: bool = False  # It is lost only because another attempt of its task was preferred.
     copies: tuple[CheckpointCopy, ...] = ()  # its last ones, oldest first. See checkpoints.py for which are kept.
     has_run_long: bool = False  # It ran for so long that the count for `crash_limit` starts again: see retry.py.
     stopped_because: str = ""  # why a leader has told it to give way, in words; empty if none has
     # A Lamport clock that orders attempts in a merge. A new attempt inherits it, and an adoption increments it.
     generation: int = 0
     origin: AttemptOrigin | None = None  # with `resume`, once its command has started
+    snapshot_work_s: float = 0.0  # with `resume`: the work in the snapshot that it was to start from when dispatched
 
     def key(self, task_id: bytes) -> AttemptKey:
         """The key of this attempt, given the id of its task."""
@@ -572,6 +573,12 @@ class Attempt(Struct, array_like=True, gc=False):
     def is_presumed_lost(self) -> bool:
         """Whether a leader has given the attempt up, and its worker has not reported an end."""
         return self.outcome is Outcome.LOST and not self.report
+
+    @property
+    def initial_work_s(self) -> float:
+        """The seconds of earlier attempts' work from which this attempt has resumed."""
+        has_started_afresh = self.origin is not None and self.origin.kind == "beginning"
+        return 0.0 if has_started_afresh else self.snapshot_work_s
 
     @property
     def has_begun(self) -> bool:

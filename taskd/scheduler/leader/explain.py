@@ -45,7 +45,6 @@ _ENDINGS = {
 }
 _KEPT_AWAY = {
     PlacementRule.STATE: "has room, but lacks the newest state of the task",
-    PlacementRule.RETURN: "has just connected, so taskd briefly waits for the worker that may still run the task",
     PlacementRule.AVOIDANCE: "has room, but the task has failed there",
     PlacementRule.BACKOFF: "has room, but could not start or serve such a task",
     PlacementRule.MISS: "has room, but lacks its program",
@@ -84,8 +83,8 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
     Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock, Assigned,
-    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay, StateElsewhere,
-    MayStillRun. An open array has the reason of its first entry that waits, or else Entries."""
+    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay, StateElsewhere.
+    An open array has the reason of its first entry that waits, or else Entries."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.wait_text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:

@@ -27,6 +27,7 @@ from taskd.errors import Conflict, DiskFull, InvalidRequest, NoLeader, NotFound,
 from taskd.protocol import messages as msg
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.leader.admission import Admission
+from taskd.scheduler.leader.adoption import Adoption
 from taskd.scheduler.leader.arrays import Arrays
 from taskd.scheduler.leader.at_most_once import AtMostOnceGuard
 from taskd.scheduler.leader.dependencies import Dependencies
@@ -78,7 +79,8 @@ class Leader:
         self._nodes = context.common.nodes
         # These parts exchange rows with other schedulers.
         self.worker_expiry = WorkerExpiry(context, self.registry)
-        self._reconciler = Reconciler(context, self.lifecycle, self.registry)
+        self._adoption = Adoption(context, self.lifecycle, self.registry)
+        self._reconciler = Reconciler(context, self.lifecycle, self.registry, self._adoption)
         self.merger = Merger(context, self.worker_expiry.on_row_merged, self._reconciler)
         self.standbys = StandbyTracker(context, self.merger, self._on_merged)
         # These parts process results.
@@ -234,21 +236,22 @@ class Leader:
         If those commands were declared lost, their tasks may be only on disk. They must be in memory first, because the
         worker reports starts, copies and results as soon as it is registered.
         """
+        received_at = self.context.common.awake(now)
         if self._connected_worker(sender) is not None:
-            self._register(sender, message, now)  # It was not away.
+            self._register(sender, message, received_at, now)  # It was not away.
             return
 
         def loaded(rows: dict[bytes, msg.TaskRow], now: float) -> None:
             newest = self._registering.get(sender)  # The worker may have left or reconnected during the read.
             if newest is not None and newest.adoptable == message.adoptable:
-                self._register(sender, self._registering.pop(sender), now)
+                self._register(sender, self._registering.pop(sender), received_at, now)
 
         self._registering[sender] = message
-        self.ensure_loaded([key.task_id for key in message.adoptable], loaded, now)
+        self.ensure_loaded([command.key.task_id for command in message.adoptable], loaded, now)
         if sender in self._registering:
             self._pause_placement_for(sender, now)
 
-    def _register(self, sender: int, message: msg.Register, now: float) -> None:
+    def _register(self, sender: int, message: msg.Register, received_at: float, now: float) -> None:
         """Accept a worker's registration, and reconcile the attempts that it reports with our own records.
 
         Attempts that the worker no longer has are lost; unwanted ones are cancelled.
@@ -260,7 +263,7 @@ class Leader:
         self._resume_placement_for(sender)
         worker = self.registry.get_or_add(sender)
         worker.on_registered(node, message.offer, self.context.utc(now))
-        worker.adoptable = frozenset(message.adoptable)
+        worker.set_commands(message.adoptable, received_at)
         worker.set_held_devices(message.devices)
         self._grace_deadlines.clear(sender)
         self._long_task_deadlines.clear(sender)
@@ -324,6 +327,7 @@ class Leader:
         if worker is None:
             return
         reported = set(message.keys)
+        worker.commands = {key: started_at for key, started_at in worker.commands.items() if key in reported}
         sent = [task for task in worker.assigned.values() if task.run_number <= message.runs_seen]
         lost = [task for task in sent if task.key not in reported]
         self._declare_lost(worker, lost, "its worker has lost it", "worker_forgot", now)
@@ -334,9 +338,13 @@ class Leader:
         An attempt that only uploads its results frees its slot. A new start may let the worker download a later input.
         """
         now_utc = self.context.utc(now)
+        reporter = self._connected_worker(sender)
         for started in message.attempts:
             task = self.lifecycle.task_of_open_attempt(started.key)
             is_new = task is not None and task.state is TaskState.ASSIGNED and started.started_utc > 0
+            is_new_command = is_new and task is not None and task.spec.type == "command"
+            if reporter is not None and (is_new_command or started.key in reporter.commands):
+                reporter.on_command_progressed(started, self.context.common.awake(now))
             self.lifecycle.on_started(started, now_utc)
             if task is None:
                 continue
@@ -360,6 +368,8 @@ class Leader:
         acknowledged = self._to_acknowledge[sender]
         late: list[msg.AttemptEnded] = []
         for ended in map(bounded_end, message.attempts):
+            if worker.commands:
+                worker.commands.pop(ended.key, None)
             task = self.lifecycle.task_of_open_attempt(ended.key)
             if task is None:
                 late.append(ended)
@@ -648,6 +658,8 @@ class Leader:
             if keys:
                 self.outbox.send(node_id, msg.Acknowledged(self.term, tuple(keys)))
         self._to_acknowledge.clear()
+        if self._adoption.postponed:
+            self._adoption.decide_postponed(now)
         # Timers run before placement, because a task that has just expired must not start.
         now_utc = self.context.utc(now)
         has_overdue_timers = self.lifecycle.tick(now_utc)

@@ -14,7 +14,7 @@ from taskd.core.events import NewTask
 from taskd.core.tasks import retry
 from taskd.core.tasks.arrays import array_prefix_of, is_entry
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.checkpoints import record_copies
+from taskd.core.tasks.checkpoints import record_copies, snapshot_work_s
 from taskd.core.tasks.history import notability_of
 from taskd.core.tasks.spec import (
     ASSIGNED,
@@ -198,7 +198,10 @@ class TaskLifecycle:
         term = outbox.term
         lsn = outbox.lsn
         signature = self._signer.sign_attempt(task.id, number, term, lsn)
-        attempts.append(Attempt(number, term, lsn, worker, now_utc, signature=signature, generation=generation))
+        attempt = Attempt(number, term, lsn, worker, now_utc, signature=signature, generation=generation)
+        if task.spec.files is not None and task.spec.files.resume:
+            attempt.snapshot_work_s = snapshot_work_s(task.id, task.spec, task.record)
+        attempts.append(attempt)
         key = AttemptKey(task.id, number, term, lsn, signature)
         task.key = key
         task.is_recalled = False
@@ -321,16 +324,28 @@ class TaskLifecycle:
         self.task_cache.move(task, ASSIGNED, now_utc)
         self._outbox.update(task)
 
-    def reopen(self, task: Task, now_utc: float) -> None:
-        """Take back the loss of a queued task's last attempt. See adoption.py."""
-        self.queue.remove(task)
+    def supersede(self, task: Task, reason: str, now_utc: float) -> None:
+        """Close the open attempt in favour of one that is about to be reopened. That counts against no limit."""
         attempt = task.record.attempts[-1]
+        attempt.reason = reason
+        attempt.ended_utc = now_utc
+        attempt.is_surplus = True
+        self._close_attempt(task, attempt, _LOST)
+        self._requeue(task, now_utc)
+
+    def reopen(self, task: Task, attempt: Attempt, now_utc: float) -> None:
+        """Make an attempt that was presumed lost the open attempt of a task that has none. See adoption.py."""
+        if task.state is not QUEUED:
+            self._requeue(task, now_utc)
+            task.record.due_utc = 0.0
+        self.queue.remove(task)
         _make_current(task.record, attempt)
         attempt.outcome = None
         attempt.ended_utc = 0.0
         attempt.reason = ""
         attempt.is_surplus = False
         task.key = attempt.key(task.id)
+        task.is_recalled = False
         self.task_cache.move(task, ASSIGNED, now_utc)
         if attempt.started_utc:
             self.task_cache.move(task, RUNNING, now_utc)
@@ -360,7 +375,7 @@ class TaskLifecycle:
         is_deciding = task.state >= SUCCEEDED and late is attempts[-1]
         if late.outcome is None or (late.outcome is _LOST and not is_deciding):
             _write_result(late, ended)
-            successors = [other for other in attempts if other is not late and other.number >= late.number]
+            successors = attempts[attempts.index(late) + 1 :]
             if not any(successor.copies for successor in successors):
                 _add_late_copy(task, late)
             self._outbox.update(task)

@@ -16,7 +16,6 @@ from taskd.core.tasks.groups import GroupKey, group_of
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import SUCCEEDED, Outcome
 from taskd.core.tasks.task import Task
-from taskd.scheduler.leader.adoption import has_just_come, may_still_run
 from taskd.scheduler.leader.avoidance import avoided_by
 from taskd.scheduler.leader.breakers import Breakers
 from taskd.scheduler.leader.download_ahead import DownloadsAhead
@@ -33,7 +32,6 @@ class PlacementRule(Enum):
     """A rule that keeps a task from a worker. The values are the reasons that `explain` reports."""
 
     STATE = "StateElsewhere"  # Another worker alone has the newest state of this task with `resume`.
-    RETURN = "MayStillRun"  # The worker has just come back, and so may the one with its command (adoption.py).
     AVOIDANCE = "FailedThere"  # This task has just gone wrong there (avoidance.py).
     FAILURES = "WorkerExcluded"  # The worker is ejected from the task's group (breakers.py).
     BACKOFF = "CannotStart"  # The worker could not start or serve such a task (start_backoff.py).
@@ -83,8 +81,6 @@ class PlacementRules:
                 barred[node_id] = PlacementRule.BACKOFF
         for node_id in self.memory.too_small_workers(task, barred):
             barred[node_id] = PlacementRule.MEMORY
-        if may_still_run(task, self._registry, self.now_utc):
-            barred |= {it.node_id: PlacementRule.RETURN for it in self._registry if has_just_come(it, self.now_utc)}
         if task.spec.returns_files:
             for worker in workers:
                 if worker.is_at_delivery_bound(task.spec.owner):

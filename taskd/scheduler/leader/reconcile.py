@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from taskd.core.effects import Forged
 from taskd.core.tasks.arrays import is_entry
-from taskd.core.tasks.spec import TaskState
+from taskd.core.tasks.spec import Attempt, TaskState
 from taskd.core.tasks.task import Task
-from taskd.protocol.messages import AttemptKey, Cancel, TaskRow
+from taskd.protocol.messages import AttemptKey, AttemptProgress, Cancel, TaskRow
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.leader.adoption import Adoption
 from taskd.scheduler.leader.lifecycle import TaskLifecycle
@@ -20,13 +20,15 @@ from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 class Reconciler:
     """Applies the decisions of other leaders to this leader's tasks and workers."""
 
-    def __init__(self, context: LeaderContext, lifecycle: TaskLifecycle, registry: WorkerRegistry) -> None:
+    def __init__(
+        self, context: LeaderContext, lifecycle: TaskLifecycle, registry: WorkerRegistry, adoption: Adoption
+    ) -> None:
         self._context = context
         self._outbox = context.outbox
         self._lifecycle = lifecycle
         self.tasks = lifecycle.tasks  # the tasks that are in memory
         self._registry = registry
-        self._adoption = Adoption(context, lifecycle, registry.policy)
+        self._adoption = adoption
 
     # -- Attempts that a worker holds ----------------------------------------------------------------------------------
 
@@ -37,15 +39,14 @@ class Reconciler:
         unwanted = []
         forged = []
         worker.foreign_attempts = {}
-        keys = dict.fromkeys(held)
+        orphans = self._decide_orphans(worker, held, now)
+        keys = dict.fromkeys(key for key in held if key not in orphans)
         genuine = set(
             self._context.common.signer.verified_keys(
                 key for key in keys if self._lifecycle.task_of_open_attempt(key) is None
             )
         )
         for key in keys:
-            if worker.is_connected and key in worker.adoptable:
-                self._adoption.on_command_found(worker, key, now)
             if self._lifecycle.task_of_open_attempt(key) is not None:
                 if self.tasks[key.task_id].state is TaskState.CANCELLING:
                     unwanted.append(key)
@@ -66,10 +67,21 @@ class Reconciler:
             self._outbox.after_durable(Forged(worker.node_id, "Register", forged[0], len(forged)))
         self._cancel_on_worker(worker, unwanted)
 
+    def _decide_orphans(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> set[AttemptKey]:
+        """Adopt or stop the orphans among the attempts that a worker holds, and return their keys."""
+        keys: set[AttemptKey] = set()
+        for key in held:
+            if key in worker.commands and (task := self.tasks.get(key.task_id)) is not None:
+                keys.update(orphan.key(task.id) for orphan in self._adoption.orphans(task))
+                self._adoption.decide(task, now)
+        return keys
+
     def _cancel_on_worker(self, worker: KnownWorker, keys: list[AttemptKey]) -> None:
         """A disconnected worker gets no message, because it is reconciled when it registers."""
         if not worker.is_connected:
             return
+        for key in keys:
+            worker.commands.pop(key, None)
         term = self._context.term
         cancelled = tuple(key for key in keys if self._lifecycle.task_of_open_attempt(key) is not None)
         if cancelled:
@@ -95,20 +107,32 @@ class Reconciler:
             if mine.finished_s and is_entry(mine.id):
                 self._lifecycle.task_cache.array_counts.remove_entry(mine.id, TaskState(mine.state))
         before = self._release_from_worker(row.id)
-        key_before = before.key if before is not None else None
-        attempt_before = before.record.attempts[-1] if before is not None and key_before is not None else None
+        ours = before.record.open_attempt if before is not None else None
         progress = before.progress if before is not None else None
         task = self._lifecycle.adopt(row, is_new=mine is None, now_utc=now_utc)
+        task.progress = None
         if task.key is not None:
-            self._assign_or_lose(task, task.key, now_utc, was_open_here=task.key == key_before)
-        elif task.spec.type == "command" and task.record.attempts:
-            self._adopt_if_still_running(task, key_before, now)
-        if progress is not None and key_before is not None and task.key == key_before:
+            was_open_here = ours is not None and ours.key(task.id) == task.key
+            self._assign_or_lose(task, task.key, now_utc, was_open_here=was_open_here)
+        if ours is None:
+            self._adoption.decide(task, now)
+        else:
+            self._reconcile_own_attempt(task, ours, progress, now)
+
+    def _reconcile_own_attempt(self, task: Task, ours: Attempt, progress: AttemptProgress | None, now: float) -> None:
+        """Keep or stop the attempt that was open here before a merge, and that had this progress."""
+        key = ours.key(task.id)
+        worker = self._registry.get_or_add(ours.worker)
+        if worker.is_connected and task.spec.type == "command" and not ours.started_utc:
+            worker.commands.setdefault(key, None)  # The worker has not reported it yet.
+        is_orphan = any(orphan.key(task.id) == key for orphan in self._adoption.orphans(task))
+        self._adoption.decide(task, now)
+        if task.key == key:
             task.progress = progress
-            if progress.is_delivery:
-                self._registry.get_or_add(task.record.attempts[-1].worker).begin_delivery(task)
-        if attempt_before is not None and _is_superseded(task, key_before):
-            self._cancel_on_worker(self._registry.get_or_add(attempt_before.worker), [attempt_before.key(task.id)])
+            if progress is not None and progress.is_delivery:
+                worker.begin_delivery(task)
+        if not is_orphan and _is_superseded(task, key):
+            self._cancel_on_worker(worker, [key])
 
     def forget_purged(self, row: TaskRow) -> None:
         """Forget a task that another scheduler has purged after our last change of it."""
@@ -117,20 +141,6 @@ class Reconciler:
         if task is not None:
             self._lifecycle.task_cache.remove(task)
             self._lifecycle.report_to_dependencies(task)
-
-    def _adopt_if_still_running(self, task: Task, key_before: AttemptKey | None, now: float) -> None:
-        """Reopen a command that the other leader has declared lost, if its worker is connected to us and still has it.
-
-        `key_before` is the attempt that was open here before the merge.
-        """
-        attempt = task.record.attempts[-1]
-        key = attempt.key(task.id)
-        worker = self._registry.get(attempt.worker)
-        if worker is None or not worker.is_connected:
-            return
-        has_waited_for_its_row = key in worker.foreign_attempts and key in worker.adoptable
-        if key == key_before or has_waited_for_its_row:
-            self._adoption.on_command_found(worker, key, now)
 
     def _release_from_worker(self, task_id: bytes) -> Task | None:
         """Release a task from its worker, and return the task. None if it is not in memory."""
@@ -146,13 +156,16 @@ class Reconciler:
         """
         worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.assign(task)
-        if worker.is_connected and key not in worker.foreign_attempts and not was_open_here:
+        is_held = was_open_here or key in worker.foreign_attempts or key in worker.commands
+        if worker.is_connected and not is_held:
             # The worker has reported all its attempts, and this attempt was not among them.
             worker.release(task)
             self._lifecycle.lose_attempt(task, "its worker has lost it", "worker_forgot", now_utc)
+        elif task.state is TaskState.CANCELLING and not was_open_here:
+            self._cancel_on_worker(worker, [key])
 
 
-def _is_superseded(task: Task, key: AttemptKey | None) -> bool:
+def _is_superseded(task: Task, key: AttemptKey) -> bool:
     """Whether a merge has made this attempt useless. One that was only presumed lost may still finish its task."""
     has_other_attempt = task.key is not None and task.key != key
     return has_other_attempt or task.state in (TaskState.CANCELLING, TaskState.CANCELLED, TaskState.SUCCEEDED)

@@ -25,8 +25,10 @@ from taskd.core.tasks.worker_refusals import refused_by
 from taskd.protocol.messages import (
     ATTEMPTS_MAX,
     NOTHING_OFFERED,
+    AdoptableCommand,
     AttemptDevices,
     AttemptKey,
+    AttemptStarted,
     DeviceNames,
     NodeInfo,
     NodeRow,
@@ -73,7 +75,9 @@ class KnownWorker:
         self._concurrent_calls = 0  # how many of the assigned tasks share slots
         self._concurrent_parts = 0
         self.foreign_attempts: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
-        self.adoptable: frozenset[AttemptKey] = frozenset()  # from its last Register
+        # Its adoptable commands while it is connected, open or not. Each has its start on the leader's clock
+        # (Node.awake), or None if it is not running.
+        self.commands: dict[AttemptKey, float | None] = {}
         self.used: dict[str, int] = {}
         self.runs_sent = 0  # Run messages sent since the worker registered
         self.seen_utc = 0.0  # when the worker was last connected
@@ -108,6 +112,7 @@ class KnownWorker:
         self.is_connected = False
         self.seen_utc = now_utc
         self.has_stopped = has_stopped
+        self.commands = {}
         self.usage = None
         self._policy.totals = {}
 
@@ -140,6 +145,17 @@ class KnownWorker:
         for task in self.without_deliveries():
             assert task.scheduling_class is not None
             self._count_resources(task.scheduling_class, 1)
+
+    def set_commands(self, commands: Iterable[AdoptableCommand], awake_now: float) -> None:
+        """Apply the commands of a registration that arrived at `awake_now`."""
+        self.commands = {it.key: None if it.ran_s is None else awake_now - it.ran_s for it in commands}
+
+    def on_command_progressed(self, report: AttemptStarted, awake_now: float) -> None:
+        """Record that an adoptable command has started, or has exited and uploads its results."""
+        if report.progress is not None and report.progress.is_delivery:
+            self.commands[report.key] = None
+        elif report.started_utc and self.commands.get(report.key) is None:
+            self.commands[report.key] = awake_now
 
     def set_held_devices(self, attempts: Iterable[AttemptDevices]) -> None:
         """Apply the worker's report of which attempt holds which devices."""

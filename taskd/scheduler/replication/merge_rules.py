@@ -154,6 +154,7 @@ def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
         copies=join_copies((*one.copies, *other.copies)),
         has_run_long=one.has_run_long or other.has_run_long,
         stopped_because=max(one.stopped_because, other.stopped_because),
+        snapshot_work_s=max(one.snapshot_work_s, other.snapshot_work_s),
         generation=max(one.generation, other.generation),
     )
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import time
 from collections.abc import Sequence
 
 import msgspec
@@ -66,6 +67,8 @@ class Note(Struct, array_like=True, frozen=True):
 
     key: AttemptKey
     spec: TaskSpec
+    # CLOCK_MONOTONIC, which stops during a suspend. Notes do not survive a reboot. None in those of older versions.
+    started_at: float | None = None
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -234,7 +237,8 @@ class CommandRunner:
             if _prints_result(kept.spec):
                 self._fences_with_printed_result.add(name)
             self._supervisor.resume(name, self)
-            found.append(RunningAttempt(kept.key, kept.spec, started_utc))
+            ran_s = time.time() - started_utc if kept.started_at is None else time.monotonic() - kept.started_at
+            found.append(RunningAttempt(kept.key, kept.spec, started_utc, ran_s))
         return found
 
     # -- What the supervisor reports -----------------------------------------------------------------------------------
@@ -365,7 +369,7 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
         exclusive=spec.exclusive,
         files=FilesSpec(resume=True) if spec.resumes else None,
     )
-    return Note(key, kept)
+    return Note(key, kept, time.monotonic())
 
 
 def held_notes(supervisor: SupervisorClient) -> dict[str, tuple[Note, float]]:

@@ -37,6 +37,7 @@ class BegunAttempt(Struct, eq=False):
     begun_at: float  # when the attempt was passed to the runner
     is_service_call: bool = False
     started_utc: float = 0.0
+    started_awake_at: float = 0.0  # the same moment, on the clock of Node.awake
     terminated_at: float = math.inf  # monotonic; when TERM was first sent
     progress: AttemptProgress | None = None
     copies: CopyStatus | None = None
@@ -86,6 +87,12 @@ class BegunAttempt(Struct, eq=False):
     @property
     def idle_s(self) -> int:
         return self.progress.idle_s if self.progress is not None else 0
+
+    def ran_s(self, awake_now: float) -> float | None:
+        """The running time so far, without suspends. None if the attempt has not started, or its command has exited."""
+        if not self.started_utc or self.is_delivering:
+            return None
+        return max(0.0, awake_now - self.started_awake_at)
 
     def stop_grace_s(self, of_worker_s: float) -> float:
         """The time between TERM and KILL when the worker stops with the grace period `of_worker_s`.

@@ -69,12 +69,15 @@ DELIVERIES_WAIT = ErrorInfo(
 class Worker:
     """The worker role of one node."""
 
-    def __init__(self, node: msg.NodeInfo, offer: msg.Offer, utc: Callable[[float], float]) -> None:
-        """`utc` turns the monotonic `now` of events into UTC."""
+    def __init__(
+        self, node: msg.NodeInfo, offer: msg.Offer, utc: Callable[[float], float], awake: Callable[[float], float]
+    ) -> None:
+        """`utc` and `awake` convert the monotonic `now` of events: see Node."""
         self.node = node
         self._effects: list[Effect] = []
         self.offer = self._trimmed_offer(offer)
         self.utc = utc
+        self._awake = awake
         self.term: msg.Term | None = None  # the greatest term that this worker has obeyed
         self.leader: int | None = None
         self.is_stopping = False
@@ -115,7 +118,11 @@ class Worker:
         for held in event.held:
             if held.key not in self._unacknowledged:
                 self._running[held.key] = BegunAttempt(
-                    held.spec, self._run_queue.resume(held.key, held.spec), now, started_utc=held.started_utc
+                    held.spec,
+                    self._run_queue.resume(held.key, held.spec),
+                    now,
+                    started_utc=held.started_utc,
+                    started_awake_at=self._awake(now) - held.ran_s,
                 )
                 self._timers.set("idle", now + IDLE_CHECK_S)
         report = encode(Report(error=ErrorInfo(WORKER_RESTARTED, "the worker ended while the task ran")))
@@ -156,9 +163,9 @@ class Worker:
         self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._term_proof))
         self._effects.append(Follow(sender, term))
         self._notify_schedulers()
-        self._register(sender, term)
+        self._register(sender, term, now)
 
-    def _register(self, leader: int, term: msg.Term) -> None:
+    def _register(self, leader: int, term: msg.Term, now: float) -> None:
         """Send a new leader our offer, the attempts that we hold, and those whose end is not acknowledged."""
         held = (*self._running, *self._run_queue)
         unacknowledged = tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
@@ -166,7 +173,11 @@ class Worker:
         for key in held[msg.ATTEMPTS_MAX :]:
             self._run_queue.discard(key)  # The leader runs attempts that Register omits on another worker.
         held = held[: msg.ATTEMPTS_MAX]
-        adoptable = tuple(key for key in held if key in self._running and self._running[key].is_adoptable)
+        adoptable = tuple(
+            msg.AdoptableCommand(key, running.ran_s(self._awake(now)))
+            for key in held
+            if (running := self._running.get(key)) is not None and running.is_adoptable
+        )
         register = msg.Register(
             self._effective_offer,
             held,
@@ -361,6 +372,7 @@ class Worker:
                 running.advance(msg.NO_PROGRESS, now)  # The phases before the start are over.
             if has_just_started:
                 running.started_utc = started.started_utc
+                running.started_awake_at = self._awake(now)
                 self._unreported_starts[started.key] = None
             has_new_copies = started.copies is not None and started.copies != running.copies
             has_new_size = started.memory_bytes not in (0, running.memory_bytes)  # 0: not measured

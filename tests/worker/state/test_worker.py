@@ -29,7 +29,7 @@ class Bench:
     """One worker (11), its leader (1), and what the worker asked for."""
 
     def __init__(self, offered: msg.Offer | None = None, is_registered: bool = True) -> None:
-        self.worker = Worker(info(11, "worker"), offered or offer(2), float)
+        self.worker = Worker(info(11, "worker"), offered or offer(2), float, float)
         self._ids = 0
         if is_registered:
             self.register()

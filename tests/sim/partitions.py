@@ -1,0 +1,182 @@
+"""Worlds in which long commands run through repeated network partitions, suspends and daemon crashes.
+
+52. A command that every scheduler knew had started is not stopped, unless its task was cancelled, another attempt has
+    succeeded or has more work, or another task has taken its limit. Its task fails only if its worker is absent while
+    all schedulers are in sync.
+
+The checker measures work on the simulated processes, independently of the leader's estimates.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from taskd.core import events as ev
+from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.spec import FAILED_STATES, FilesSpec, Outcome, TaskSpec, encode
+from taskd.protocol.messages import AttemptKey, CommitId, Role, TaskRow
+from tests.sim.rows import is_final, key_of, record_of, spec_of
+from tests.sim.violation import Violation
+from tests.sim.work import Plan, Process
+
+if TYPE_CHECKING:
+    from tests.sim.host import Host
+    from tests.sim.world import World
+
+WORK_TOLERANCE_S = 0.5  # Message latency, which a leader cannot measure.
+REVIEW_TOLERANCE_S = 1.5  # A leader checks for missing schedulers once a second.
+LIMIT = 2
+
+
+class Partitions:
+    """Draws such a world, and checks invariant 52 in it."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._is_drawn = False
+        self._protected: set[AttemptKey] = set()
+        # Attempts that a leader has rightly decided to stop, each with that leader's boot number.
+        self._excused: set[tuple[AttemptKey, int]] = set()
+
+    # -- Drawing -------------------------------------------------------------------------------------------------------
+
+    def draw(self) -> None:
+        """Add the hosts, and schedule the tasks and the faults."""
+        world = self._world
+        random = world.engine.random
+        self._is_drawn = True
+        self._draw_hosts()
+        time = 8.0
+        for _ in range(random.randint(1, 3)):
+            duration_s = random.choice((4.0, 16.0, 25.0, 40.0))
+            self._draw_partition(time, time + duration_s)
+            time += duration_s + random.choice((0.5, 3.0, 15.0))
+        world.calm_from_s = time + 10.0
+        for _ in range(random.randint(1, 4)):
+            world.engine.at(random.uniform(2.0, 6.0), self._submit)
+        for _ in range(random.randint(0, 2)):
+            world.engine.at(random.uniform(6.0, time), self._submit)
+
+    def _draw_hosts(self) -> None:
+        world = self._world
+        random = world.engine.random
+        world.page = random.choice((1, 500))
+        settings = SchedulerSettings(
+            long_task_grace_s=random.choice((2.0, 12.0, 300.0)),
+            crash_limit=random.choice((1, 3)),
+            hand_over_after_s=random.choice((0.5, 10.0)),
+            window=random.choice((1, 8192)),
+        )
+        roles: tuple[Role, ...] = random.choice((("scheduler",), ("scheduler", "worker")))
+        for number in range(random.choice((1, 2, 2, 2, 3))):
+            world.add(1 + number, *roles, settings=settings, slots=3)
+        for number in range(random.randint(2, 3) - sum(host.is_worker for host in world.hosts)):
+            world.add(11 + number, "worker", slots=3)
+        for host in world.hosts:
+            host.skew_s = random.uniform(-3.0, 3.0)
+            host.start()
+        world.clock_error_s = 6.0
+
+    def _draw_partition(self, begins_at: float, heals_at: float) -> None:
+        """Split the hosts in two. The links heal one by one, so merges and registrations come in any order."""
+        engine = self._world.engine
+        random = engine.random
+        hosts = self._world.hosts
+        side = random.sample(hosts, random.randint(1, len(hosts) - 1))
+        stagger_s = random.choice((0.0, 2.0, 8.0))
+        engine.at(begins_at, self._world.count_fault, "long_partition")
+        for one in side:
+            for other in (host for host in hosts if host not in side):
+                link_heals_at = heals_at + stagger_s * random.random()
+                for way in (self._world.way(one, other), self._world.way(other, one)):
+                    engine.at(begins_at, way.cut)
+                    engine.at(link_heals_at, way.mend)
+        if random.random() < 0.4:
+            duration_s = random.uniform(3.0, heals_at - begins_at)
+            engine.at(heals_at - duration_s, random.choice(hosts).suspend, duration_s)
+        if random.random() < 0.4:
+            engine.at(heals_at + random.uniform(-2.0, 2.0), self._crash_soon, random.choice(hosts))
+
+    def _crash_soon(self, host: Host) -> None:
+        host.effects_left = self._world.engine.random.randint(0, 40)
+
+    def _submit(self) -> None:
+        """Submit a command whose first attempt outlasts the faults. Later attempts may fail or succeed sooner."""
+        world = self._world
+        random = world.engine.random
+        kinds: list[dict[str, Any]] = [
+            {},
+            {"on_lost": "fail"},
+            {"retries": 1},
+            {"files": FilesSpec(fetch=("ckpt",), resume=True)},
+        ]
+        limits = {"licence": LIMIT} if random.random() < 0.3 else {}
+        spec = TaskSpec("command", argv=("true",), submitted_s=world.utc_s, limits=limits, **random.choice(kinds))
+        long_s = world.calm_from_s - world.engine.now + 15.0
+        later_s, later_outcome = random.choice(
+            ((long_s, Outcome.OK), (30.0, Outcome.OK), (random.uniform(0.1, 20.0), Outcome.EXIT_NONZERO))
+        )
+        task_id = world.new_id()
+        world.plans[task_id] = Plan((long_s, later_s), (Outcome.OK, later_outcome))
+        world.longest_run_s = max(world.longest_run_s, long_s)
+        world.clients.submit_as([ev.NewTask(task_id, spec, encode(spec))])
+
+    # -- Checking ------------------------------------------------------------------------------------------------------
+
+    def after_write(self) -> None:
+        """Protect the commands that are now running according to every scheduler's disk."""
+        if not self._is_drawn:
+            return
+        for key in self._live_processes():
+            if all(_shows_running(host.database.rows.get(key.task_id), key) for host in self._world.schedulers):
+                self._protected.add(key)
+
+    def on_row(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
+        """Check that a leader does not fail the task of a protected command prematurely."""
+        if row.state not in FAILED_STATES or record_of(row.record).decided != commit_id:
+            return
+        for key, process in self._live_processes().items():
+            is_protected = key.task_id == row.id and key in self._protected and (key, host.boot) not in self._excused
+            if is_protected and not self._may_give_up(host, process.node_id):
+                raise Violation("52", f"{host.name} fails the task of {key}, which still runs")
+
+    def _may_give_up(self, leader: Host, worker_id: int) -> bool:
+        sight = self._world.checker.sight(leader)
+        settled_at = self._world.engine.now - leader.settings.restart_grace_s + REVIEW_TOLERANCE_S
+        standbys = [sight.synced.get(host.node_id) for host in self._world.schedulers if host is not leader]
+        are_in_sync = all(standby is not None and standby.since <= settled_at for standby in standbys)
+        return are_in_sync and worker_id != leader.node_id and worker_id in sight.lost_since
+
+    def on_stop_decided(self, host: Host, key: AttemptKey) -> None:
+        """Check a leader's decision to stop an attempt, at the moment when it queues the message."""
+        live = self._live_processes()
+        if key not in self._protected or key not in live or (key, host.boot) in self._excused:
+            return
+        assert host.node.scheduler is not None
+        tasks = host.node.scheduler.task_cache.tasks
+        row = host.database.rows[key.task_id]
+        has_finished = key.task_id not in tasks and (is_final(row) or key.task_id in host.node.scheduler.outbox)
+        holders = [task for task in tasks.values() if task.id != key.task_id and task.key and task.spec.limits]
+        is_limit_taken = bool(spec_of(row.spec).limits) and len(holders) >= LIMIT
+        rivals = [process for other, process in live.items() if other.task_id == key.task_id and other != key]
+        work_s = self._work_s(live[key])
+        is_outdone = any(self._work_s(rival) >= work_s - WORK_TOLERANCE_S for rival in rivals)
+        is_success = any(
+            it.task_id == key.task_id and end is Outcome.OK for it, end in self._world.checker.ended.items()
+        )
+        if not (has_finished or is_success or is_limit_taken or is_outdone):
+            raise Violation("52", f"{host.name} stops {key} after {work_s:.1f} s of work, and no attempt has more")
+        self._excused.add((key, host.boot))
+
+    def _live_processes(self) -> dict[AttemptKey, Process]:
+        running = (item for host in self._world.hosts for item in host.processes.running.items())
+        return {key: process for key, process in running if key not in self._world.adoptions.terminated}
+
+    def _work_s(self, process: Process) -> float:
+        return self._world.copies.initial_work_s.get(process.begin.key, 0.0) + process.ran_s
+
+
+def _shows_running(row: TaskRow | None, key: AttemptKey) -> bool:
+    if row is None or (attempt := record_of(row.record).open_attempt) is None:
+        return False
+    return key_of(row, attempt) == key and attempt.started_utc > 0
