@@ -34,6 +34,7 @@ _WAIT_REASONS = {
     TaskState.WAITING: "Dependency",
     TaskState.SCHEDULED: "BeginTime",
     TaskState.RETRYING: "Backoff",
+    TaskState.DEFERRED: "MayStillRun",
     TaskState.ASSIGNED: "Assigned",
 }
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from taskd.core.tasks.spec import Attempt, Outcome
 from taskd.protocol.messages import AttemptKey, TaskRow
 from tests.sim.rows import is_final, key_of, record_of, spec_of
 from tests.sim.violation import Violation
@@ -34,6 +35,10 @@ class SimulatedAdoptions:
                 self._generations[key] = attempt.generation
                 self._world.checker.closed.pop(key, None)
                 self._world.count_fault("adopted")
+
+    def is_stale_loss(self, key: AttemptKey, attempt: Attempt) -> bool:
+        """Whether some leader has adopted this attempt in a later generation than that of its loss."""
+        return attempt.outcome is Outcome.LOST and attempt.generation < self._generations[key]
 
     def on_cancel(self, host: Host, key: AttemptKey) -> None:
         """A leader tells a worker to end this attempt."""

@@ -326,7 +326,8 @@ class InvariantChecker:
         known = {token_of(attempt) for attempt in record_of(old.record).attempts} if old is not None else ()
         for attempt in record.attempts:
             key = key_of(row, attempt)
-            if attempt.outcome is not None and key not in self.closed:
+            is_closed = attempt.outcome is not None and not self.world.adoptions.is_stale_loss(key, attempt)
+            if is_closed and key not in self.closed:
                 self.closed[key] = commit_id
                 if attempt.outcome is Outcome.LOST:
                     self._check_patience(host, attempt, key, commit_id, is_cancelled=record.cancel_wanted)
@@ -530,6 +531,8 @@ class InvariantChecker:
     def _sent_cancel(self, host: Host, to: int, message: msg.Cancel) -> None:
         for key in message.keys:
             self.world.adoptions.on_cancel(host, key)
+            if message.is_given_up:
+                self.world.partitions.on_stop_sent(host, key)
 
     def _check_leads(self, host: Host, term: Term, what: str) -> None:
         if self.world.shared is not None:
@@ -712,7 +715,9 @@ class InvariantChecker:
                 if term in self.reigns:
                     self.reigns[term].asked.clear()
             case msg.Register():
-                sight.lost_since.pop(sender, None)
+                # A quiesced leader defers the registration, and the worker may be gone again by then.
+                if host.node.scheduler is None or not host.node.scheduler.leadership.quiesce:
+                    sight.lost_since.pop(sender, None)
             case msg.Acknowledged(_, keys):
                 sight.acknowledged.update(dict.fromkeys(keys))
             case msg.Run(term, assignments):

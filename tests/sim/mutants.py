@@ -33,6 +33,7 @@ from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import Attempt, Condition, Outcome, ResumeState, TaskState, decode_record, encode
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
+from taskd.node import Node
 from taskd.protocol import messages as msg
 from taskd.scheduler import scheduler as scheduler_module
 from taskd.scheduler.context import LeaderContext
@@ -1801,3 +1802,80 @@ def has_no_bound_on_deliveries(patch: Patch) -> None:
 def keeps_the_slot_of_a_delivery(patch: Patch) -> None:
     """The leader counts a slot as taken until the files are stored."""
     patch.set(KnownWorker, "begin_delivery", lambda *_: None)
+
+
+# -- Two live attempts -------------------------------------------------------------------------------------------------
+
+
+@mutant
+def keeps_the_current_attempt(patch: Patch) -> None:
+    """An orphan never replaces the open attempt, however much work it has."""
+    patch.set(Adoption, "_work_s", lambda *_: 0.0)
+
+
+@mutant
+def counts_a_suspend_as_work(patch: Patch) -> None:
+    """Running time includes the time that the machine was suspended."""
+    patch.set(Node, "awake", lambda node, now: now)
+
+
+@mutant
+def ignores_the_work_in_a_snapshot(patch: Patch) -> None:
+    """An attempt that has resumed from a snapshot is credited only with its own running time."""
+    patch.set(lifecycle_module, "snapshot_work_s", lambda *_: 0.0)
+
+
+@mutant
+def counts_the_duplicate_against_the_limit(patch: Patch) -> None:
+    """An orphan is stopped because its own duplicate fills its limit."""
+    should_adopt = Adoption._should_adopt
+
+    def within_limit(adoption: Adoption, task: Task, orphan: Attempt, now: float) -> bool:
+        is_full = adoption._registry.policy.is_at_limit(adoption._lifecycle.queue.class_of(task.spec))
+        return not is_full and should_adopt(adoption, task, orphan, now)
+
+    patch.set(Adoption, "_should_adopt", within_limit)
+
+
+@mutant
+def stops_the_loser_before_the_commit(patch: Patch) -> None:
+    """The attempt that loses is stopped before the adoption is durable."""
+    send = Outbox.send
+
+    def hasty(outbox: Outbox, node_id: int, message: msg.Message) -> None:
+        if type(message) is msg.Cancel and message.is_given_up:
+            outbox.at_once(fx.Send(node_id, message))
+        else:
+            send(outbox, node_id, message)
+
+    patch.set(Outbox, "send", hasty)
+
+
+@mutant
+def ignores_generations_in_a_join(patch: Patch) -> None:
+    """The join orders attempts by their numbers, so the loser outranks the survivor again."""
+    patch.set(join_module, "_precedence", join_module._token)
+
+
+@mutant
+def fails_a_command_behind_a_partition(patch: Patch) -> None:
+    """An isolated scheduler fails a task whose command still runs on the other side."""
+    patch.set(TaskLifecycle, "_fail_or_defer", TaskLifecycle.fail)
+
+
+@mutant
+def fails_as_soon_as_the_scheduler_returns(patch: Patch) -> None:
+    """A deferred task fails before the workers of the other side have had time to reconnect."""
+    patch.set(StandbyTracker, "last_synced_at", float("-inf"))
+
+
+@mutant
+def forgets_a_deferral_in_a_join(patch: Patch) -> None:
+    """The join requeues a deferred task, which must get no further attempt."""
+    unfinished_state = join_module._unfinished_state
+
+    def requeued(*arguments: Any) -> TaskState:
+        state = unfinished_state(*arguments)
+        return TaskState.QUEUED if state is TaskState.DEFERRED else state
+
+    patch.set(join_module, "_unfinished_state", requeued)

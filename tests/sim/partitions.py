@@ -4,7 +4,8 @@
     succeeded or has more work, or another task has taken its limit. Its task fails only if its worker is absent while
     all schedulers are in sync.
 
-The checker measures work on the simulated processes, independently of the leader's estimates.
+The checker measures work on the simulated processes, independently of the leader's estimates. It compares the work of
+all running commands, including duplicates that only one side knew.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import FAILED_STATES, FilesSpec, Outcome, TaskSpec, encode
 from taskd.protocol.messages import AttemptKey, CommitId, Role, TaskRow
-from tests.sim.rows import is_final, key_of, record_of, spec_of
+from tests.sim.rows import is_final, key_of, record_of
 from tests.sim.violation import Violation
 from tests.sim.work import Plan, Process
 
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 WORK_TOLERANCE_S = 0.5  # Message latency, which a leader cannot measure.
-REVIEW_TOLERANCE_S = 1.5  # A leader checks for missing schedulers once a second.
 LIMIT = 2
 
 
@@ -33,7 +33,7 @@ class Partitions:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._is_drawn = False
+        self.is_checked = False
         self._protected: set[AttemptKey] = set()
         # Attempts that a leader has rightly decided to stop, each with that leader's boot number.
         self._excused: set[tuple[AttemptKey, int]] = set()
@@ -44,7 +44,7 @@ class Partitions:
         """Add the hosts, and schedule the tasks and the faults."""
         world = self._world
         random = world.engine.random
-        self._is_drawn = True
+        self.is_checked = True
         self._draw_hosts()
         time = 8.0
         for _ in range(random.randint(1, 3)):
@@ -124,8 +124,8 @@ class Partitions:
     # -- Checking ------------------------------------------------------------------------------------------------------
 
     def after_write(self) -> None:
-        """Protect the commands that are now running according to every scheduler's disk."""
-        if not self._is_drawn:
+        """Protect from failure the commands that are running according to every scheduler's disk."""
+        if not self.is_checked:
             return
         for key in self._live_processes():
             if all(_shows_running(host.database.rows.get(key.task_id), key) for host in self._world.schedulers):
@@ -142,7 +142,7 @@ class Partitions:
 
     def _may_give_up(self, leader: Host, worker_id: int) -> bool:
         sight = self._world.checker.sight(leader)
-        settled_at = self._world.engine.now - leader.settings.restart_grace_s + REVIEW_TOLERANCE_S
+        settled_at = self._world.engine.now - leader.settings.restart_grace_s + 0.01
         standbys = [sight.synced.get(host.node_id) for host in self._world.schedulers if host is not leader]
         are_in_sync = all(standby is not None and standby.since <= settled_at for standby in standbys)
         return are_in_sync and worker_id != leader.node_id and worker_id in sight.lost_since
@@ -150,14 +150,16 @@ class Partitions:
     def on_stop_decided(self, host: Host, key: AttemptKey) -> None:
         """Check a leader's decision to stop an attempt, at the moment when it queues the message."""
         live = self._live_processes()
-        if key not in self._protected or key not in live or (key, host.boot) in self._excused:
+        if not self.is_checked or key not in live or (key, host.boot) in self._excused:
             return
         assert host.node.scheduler is not None
         tasks = host.node.scheduler.task_cache.tasks
-        row = host.database.rows[key.task_id]
-        has_finished = key.task_id not in tasks and (is_final(row) or key.task_id in host.node.scheduler.outbox)
+        row = host.database.rows.get(key.task_id)
+        has_finished = key.task_id not in tasks and (
+            row is None or is_final(row) or key.task_id in host.node.scheduler.outbox
+        )
         holders = [task for task in tasks.values() if task.id != key.task_id and task.key and task.spec.limits]
-        is_limit_taken = bool(spec_of(row.spec).limits) and len(holders) >= LIMIT
+        is_limit_taken = bool(live[key].begin.spec.limits) and len(holders) >= LIMIT
         rivals = [process for other, process in live.items() if other.task_id == key.task_id and other != key]
         work_s = self._work_s(live[key])
         is_outdone = any(self._work_s(rival) >= work_s - WORK_TOLERANCE_S for rival in rivals)
@@ -167,6 +169,15 @@ class Partitions:
         if not (has_finished or is_success or is_limit_taken or is_outdone):
             raise Violation("52", f"{host.name} stops {key} after {work_s:.1f} s of work, and no attempt has more")
         self._excused.add((key, host.boot))
+
+    def on_stop_sent(self, host: Host, key: AttemptKey) -> None:
+        """Check that the decision to stop an attempt is durable."""
+        if (
+            self.is_checked
+            and key in self._live_processes()
+            and _shows_running(host.database.rows.get(key.task_id), key)
+        ):
+            raise Violation("52", f"{host.name} stops {key}, which is still open on its disk")
 
     def _live_processes(self) -> dict[AttemptKey, Process]:
         running = (item for host in self._world.hosts for item in host.processes.running.items())

@@ -34,6 +34,7 @@ HAND_OVER_S = 800.0  # A leader that came and went often waits up to ten minutes
 PUT_OFF_S_MAX = 400.0  # Tasks that a wrong clock has put off for longer are cancelled.
 IDLE_S = 15.0
 LARGE_EVERY = 49  # One of so many worlds has tasks of many megabytes.
+PARTITIONS_EVERY = 11  # One of so many worlds is drawn by partitions.py.
 IDLE_STEPS_MAX = 60  # A second and machine: an idle cluster rests.
 
 
@@ -123,6 +124,7 @@ def _finish_all(world: World, least_s: float) -> None:
         since = started if is_about_who_leads else progressed
         # What a clock that was ahead has put off comes that much later.
         patience_s = (POISONED_S if world.poison else HEALING_S) + min(world.clock_error_s, PUT_OFF_S_MAX)
+        patience_s += world.longest_run_s
         if world.faults["obstacle"] or world.faults["broken_service"]:
             patience_s += IDLE_S_MAX + PAUSE_S_MAX
         if problem and now - since > (HAND_OVER_S if is_about_who_leads else patience_s):
@@ -148,6 +150,9 @@ def _check_idle(world: World) -> None:
 def draw_world(seed: int, *, is_traced: bool = False) -> World:
     """A world, its machines about to start, its clients and faults on their way."""
     world = World(seed, is_traced=is_traced)
+    if seed % PARTITIONS_EVERY == 8:
+        world.partitions.draw()
+        return world
     random = world.engine.random
     world.plays_bytes = random.random() < 0.05
     world.page = random.choice((3, 20, 500))

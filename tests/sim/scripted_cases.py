@@ -1646,3 +1646,62 @@ def believes_an_old_search_for_inputs(world: World) -> None:
     """The scheduler with the inputs of a task is in sync again before the worker reports that they are missing."""
     _look_for_inputs_in_vain(world).start()
     wait(world, 10.0)
+
+
+# -- Two live attempts -------------------------------------------------------------------------------------------------
+
+
+def _long_command(world: World, **options: Any) -> list[Host]:
+    """Two schedulers, a worker whose command has run for 20 s, and an idle worker."""
+    world.partitions.is_checked = True
+    world.longest_run_s = LONG_S
+    impatient = replace(settings(worker_grace_s=1.0), restart_grace_s=5.0)
+    s1, s2 = (world.add(node_id, "scheduler", settings=impatient) for node_id in (1, 2))
+    lead_and_follow(world, s1, s2)
+    world.add(11, "worker").start()
+    wait_for_state(world, s2, submit(world, [s1, s2], [Plan((LONG_S,))], **options), TaskState.RUNNING)
+    world.add(12, "worker").start()
+    wait(world, 20.0)
+    return world.hosts
+
+
+@scripted_case("52")
+def counts_a_suspend_as_work(world: World) -> None:
+    """A laptop sleeps until the replacement of its command has overtaken it."""
+    _, _, laptop, _ = _long_command(world)
+    laptop.suspend(40.0)
+    wait(world, 45.0)
+
+
+@scripted_case("52")
+def ignores_the_work_in_a_snapshot(world: World) -> None:
+    """The replacement has run for less time than the sleeping laptop, but has resumed from its snapshot."""
+    _, _, laptop, _ = _long_command(world, resumes=True)
+    laptop.suspend(15.0)
+    wait(world, 20.0)
+
+
+@scripted_case("38")
+def ignores_generations_in_a_join(world: World) -> None:
+    """A scheduler that has missed an adoption is merged while the survivor's worker is unreachable."""
+    s1, s2, w11, w12 = _long_command(world, resumes=True)
+    cut(world, w11, s1, s2)
+    wait(world, 8.0)
+    cut(world, s2, s1, w12)
+    mend(world, w11, s1)
+    wait(world, 12.0)
+    w12.kill()
+    cut(world, w11, s1)
+    mend(world, s2, s1)
+    wait(world, 10.0)
+
+
+@scripted_case("3")
+def forgets_a_deferral_in_a_join(world: World) -> None:
+    """Two schedulers that have both deferred a failure meet before the worker returns."""
+    s1, s2, w11, w12 = _long_command(world, on_lost="fail")
+    cut(world, w11, s1, s2)
+    cut(world, s2, s1, w12)
+    wait(world, 12.0)
+    mend(world, s2, s1, w12)
+    wait(world, 10.0)

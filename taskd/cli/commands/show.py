@@ -98,6 +98,8 @@ def _show_absent_worker(session: Session, task: TaskDetail, now_utc: float) -> N
         why = session.read(endpoints.explain(task.id), Explanation, Deadline(LEADER_S))
         if why.reason == "WorkerAway" and why.until is not None:
             then = "fails" if task.on_lost == "fail" else "runs elsewhere"
+            if task.on_lost == "fail" and task.type == "command":
+                then += ", unless a scheduler is missing,"
             click.echo(f"{then} at {instant_text(why.until, now_utc)} if {clean(task.worker_name or '')} is not back")
 
 

@@ -102,12 +102,12 @@ class Counts:
 
     def as_dict(self) -> dict[tuple[str, str], int]:
         """The counts that are not zero, by state and queue. Arrays are left out: their entries are counted."""
-        result = {}
+        result = Counter[tuple[str, str]]()
         for queue, counts in self._queues.items():
             for state, count in enumerate(counts):
                 if count and state != TaskState.OPEN:
-                    result[TaskState(state).word, queue] = count
-        return result
+                    result[TaskState(state).word, queue] += count
+        return dict(result)
 
 
 def items_bytes_of(spec: TaskSpec) -> int:

@@ -64,6 +64,7 @@ class TaskState(IntEnum):
     RUNNING = 6
     RETRYING = 7  # waiting for its next attempt
     CANCELLING = 8  # a cancellation was requested, but an attempt is still open
+    DEFERRED = 9  # about to fail, unless a command that is presumed lost turns out to be alive
     SUCCEEDED = 20
     FAILED = 21
     CANCELLED = 22
@@ -77,13 +78,15 @@ class TaskState(IntEnum):
     @property
     def word(self) -> str:
         """The name of the state, as users read and write it."""
+        if self is TaskState.DEFERRED:
+            return "waiting"
         return "running" if self is TaskState.OPEN else self.name.lower()
 
 
 # Aliases for hot paths: Python 3.11 takes as long for `TaskState.QUEUED` as for a call.
 (
-    SCHEDULED, WAITING, QUEUED, OPEN, ASSIGNED, RUNNING, RETRYING, CANCELLING, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT,
-    EXPIRED,
+    SCHEDULED, WAITING, QUEUED, OPEN, ASSIGNED, RUNNING, RETRYING, CANCELLING, DEFERRED, SUCCEEDED, FAILED, CANCELLED,
+    TIMED_OUT, EXPIRED,
 ) = TaskState  # fmt: skip
 FINAL = frozenset(state for state in TaskState if state.is_final)
 FAILED_STATES = frozenset({FAILED, TIMED_OUT, EXPIRED})  # What counts as a failure. A cancellation never does.
@@ -97,8 +100,9 @@ TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     OPEN: frozenset({SUCCEEDED, FAILED, CANCELLED}),
     QUEUED: frozenset({ASSIGNED, CANCELLED, EXPIRED, SUCCEEDED}),
     # Back to QUEUED: taken back unstarted, or lost with a worker. A result can arrive before the report of the start.
-    ASSIGNED: _ENDED | {RUNNING, QUEUED, RETRYING, CANCELLING},
-    RUNNING: _ENDED | {QUEUED, RETRYING, CANCELLING},
+    ASSIGNED: _ENDED | {RUNNING, QUEUED, RETRYING, CANCELLING, DEFERRED},
+    RUNNING: _ENDED | {QUEUED, RETRYING, CANCELLING, DEFERRED},
+    DEFERRED: _ENDED | {QUEUED, CANCELLED},  # An adoption passes through QUEUED.
     RETRYING: frozenset({QUEUED, CANCELLED, SUCCEEDED}),
     # A success that came first wins over the wish to cancel.
     CANCELLING: frozenset({CANCELLED, SUCCEEDED}),
@@ -573,6 +577,11 @@ class Attempt(Struct, array_like=True, gc=False):
     def is_presumed_lost(self) -> bool:
         """Whether a leader has given the attempt up, and its worker has not reported an end."""
         return self.outcome is Outcome.LOST and not self.report
+
+    @property
+    def may_still_run(self) -> bool:
+        """Whether the attempt is presumed lost, and is known to have started."""
+        return self.is_presumed_lost and self.started_utc > 0
 
     @property
     def initial_work_s(self) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
 from taskd.daemon.shell import Shell, monotonic
@@ -80,6 +80,7 @@ class ClusterProblems:
             *_idle_reservations(leader, now_utc),
             *(() if self._shell.was_commit_late else _stalled_tasks(leader, now_utc)),
             *_failing_workers(leader),
+            *_deferred_failures(leader),
             *_overdue_copies(leader),
             *_states_on_drained_workers(leader),
             *(_unknown_tasks(leader) if monotonic() >= self._leads_since + RECONNECT_S else ()),
@@ -256,6 +257,22 @@ def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[Found]:
             owner=stalled.owner,
         )
         yield leader.term.node_id if stalled.symptom == "store_full" else stalled.node_id, problem
+
+
+def _deferred_failures(leader: Leader) -> Iterator[Found]:
+    """Report each absent worker for which tasks wait instead of failing."""
+    tasks = leader.task_cache.deferred.values()
+    counts = Counter(worker for task in tasks for worker in leader.deferred_failures.awaited_workers(task))
+    for worker, count in counts.items():
+        if worker.is_connected:
+            continue
+        subject = "a task waits" if count == 1 else f"{count:,} tasks wait"
+        text = f"{subject} instead of failing: a scheduler is missing, so this worker may be running behind a partition"
+        advice = (
+            "reconnect the machine, or cancel the tasks (see `taskd list --state waiting`). "
+            f"If it is gone for good: taskd node forget {shlex.quote(worker.name)}"
+        )
+        yield worker.node_id, Problem("deferred_failure", text, advice)
 
 
 def _overdue_copies(leader: Leader) -> Iterator[Found]:

@@ -28,6 +28,7 @@ NOT_READY = {
     "waiting": ("Dependency", "they wait for other tasks"),
     "scheduled": ("BeginTime", "their start time has not come yet"),
     "retrying": ("Backoff", "they will be tried again after a pause"),
+    "deferred": ("MayStillRun", "their commands may still run on an unreachable worker"),
     "to_come": ("Entries", "their sweep runs only some of its tasks at once"),
 }
 
@@ -179,6 +180,8 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
     to_come = _to_come(scheduler)
     scheduling_classes = sorted(waiting, key=lambda scheduling_class: -waiting[scheduling_class])[:CLASSES_MAX]
     unready = {state: tasks.get(state, 0) for state in NOT_READY}
+    unready["deferred"] = min(len(scheduler.task_cache.deferred), unready["waiting"])
+    unready["waiting"] -= unready["deferred"]
     for scheduling_class in scheduling_classes:
         # Entries that have no row yet wait for the same reason as the queued ones.
         more = to_come.pop((scheduling_class.type, scheduling_class.queue, scheduling_class.owner), 0)

@@ -16,7 +16,7 @@ const MACHINES = 15; // The page "Machines" has all.
 const OWN_MS = 2000;
 const QUIET_S = 15;
 const SHARED_S = 9; // The leader keeps its answer for 3 s, and the next digest comes within 5 s.
-const NOT_READY = { BeginTime: "scheduled", Backoff: "retrying", Dependency: "waiting" };
+const NOT_READY = { BeginTime: "scheduled", Backoff: "retrying", Dependency: "waiting", MayStillRun: "waiting" };
 const retried = new Set(); // Groups, by their newest task: the answer of the leader can be some seconds old.
 const failures = new Question("/v1/failures");
 // An old sweep that still runs is not among the newest ones, so it needs a question of its own.

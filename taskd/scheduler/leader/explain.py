@@ -83,12 +83,14 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
     Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock, Assigned,
-    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay, StateElsewhere.
-    An open array has the reason of its first entry that waits, or else Entries."""
+    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay, StateElsewhere,
+    MayStillRun. An open array has the reason of its first entry that waits, or else Entries."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.wait_text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
         return _explain_array(scheduler, scheduler.leader.arrays, task)
+    if task.state is TaskState.DEFERRED and scheduler.leader is not None:
+        return _explain_deferred(scheduler.leader, task)
     if task.state is TaskState.SCHEDULED:
         return WaitReason("BeginTime", "its start time (--at, --delay) has not come yet", until_utc=task.record.due_utc)
     if task.state is TaskState.RETRYING:
@@ -107,6 +109,17 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     if is_waiting and scheduler.leader is not None and (awaited := scheduler.leader.rules.returns.awaited_text(task)):
         return replace(why, text=f"{why.text}. {awaited}")
     return why
+
+
+def _explain_deferred(leader: Leader, task: Task) -> WaitReason:
+    absent = [worker.name for worker in leader.deferred_failures.awaited_workers(task) if not worker.is_connected]
+    if not absent:
+        return WaitReason("MayStillRun", "its command no longer runs, and its result is about to be recorded")
+    text = (
+        f"its command may still run on {short_list(absent, NAMED_MAX)}, behind a network partition, so its failure is "
+        f"deferred while a scheduler is missing. If that machine is gone for good: taskd node forget {absent[0]}"
+    )
+    return WaitReason("MayStillRun", text)
 
 
 def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> WaitReason:
@@ -147,6 +160,8 @@ def _explain_open_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
     if worker is None or not worker.is_connected:
         then = "fails" if task.spec.on_lost == "fail" else "runs elsewhere"
         text = f"{where} is not connected; if it does not come back, the task {then}"
+        if task.spec.on_lost == "fail" and task.spec.type == "command":
+            text += ", or waits while a scheduler is missing"
         return WaitReason("WorkerAway", text, until_utc=scheduler.gives_up_utc(task))
     if task.progress is not None and task.progress.is_delivery:
         is_cancelled = scheduler.leader is not None and scheduler.leader.was_cancelled_by_user(task)

@@ -30,6 +30,7 @@ from taskd.scheduler.leader.admission import Admission
 from taskd.scheduler.leader.adoption import Adoption
 from taskd.scheduler.leader.arrays import Arrays
 from taskd.scheduler.leader.at_most_once import AtMostOnceGuard
+from taskd.scheduler.leader.deferred_failures import DeferredFailures
 from taskd.scheduler.leader.dependencies import Dependencies
 from taskd.scheduler.leader.dispatch import Dispatch
 from taskd.scheduler.leader.failing_workers import FailingWorkers
@@ -106,6 +107,9 @@ class Leader:
         self.preemption = Preemption(context, self.task_cache.queue, self.registry, self.rules)
         self._awaited_workers: dict[int, None] = {}  # workers whose report placement waits for
         self._registering: dict[int, msg.Register] = {}  # by worker: a report that waits for a read from disk
+        self.deferred_failures = DeferredFailures(
+            context, self.lifecycle, self.registry, self.standbys, self._registering
+        )
         self.schedules = Schedules(context)
         self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
         self._purger = Purger(
@@ -264,6 +268,7 @@ class Leader:
         worker = self.registry.get_or_add(sender)
         worker.on_registered(node, message.offer, self.context.utc(now))
         worker.set_commands(message.adoptable, received_at)
+        worker.pending_results = set(message.unacknowledged)
         worker.set_held_devices(message.devices)
         self._grace_deadlines.clear(sender)
         self._long_task_deadlines.clear(sender)
@@ -368,8 +373,9 @@ class Leader:
         acknowledged = self._to_acknowledge[sender]
         late: list[msg.AttemptEnded] = []
         for ended in map(bounded_end, message.attempts):
-            if worker.commands:
+            if worker.commands or worker.pending_results:
                 worker.commands.pop(ended.key, None)
+                worker.pending_results.discard(ended.key)
             task = self.lifecycle.task_of_open_attempt(ended.key)
             if task is None:
                 late.append(ended)
@@ -660,6 +666,8 @@ class Leader:
         self._to_acknowledge.clear()
         if self._adoption.postponed:
             self._adoption.decide_postponed(now)
+        if self.task_cache.newly_deferred:
+            self.deferred_failures.review_new(now)
         # Timers run before placement, because a task that has just expired must not start.
         now_utc = self.context.utc(now)
         has_overdue_timers = self.lifecycle.tick(now_utc)
@@ -708,6 +716,7 @@ class Leader:
                 self._timers.set("review", now + REVIEW_S)
                 if self.is_handing_out:
                     self.preemption.tick(self.context.utc(now))
+                self.deferred_failures.review_all(now)
                 self.rules.tick(now, self.context.utc(now))
                 self._recall_overdue(now)
             elif timer == "overdue":

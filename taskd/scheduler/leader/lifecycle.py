@@ -20,6 +20,7 @@ from taskd.core.tasks.spec import (
     ASSIGNED,
     CANCELLED,
     CANCELLING,
+    DEFERRED,
     EXPIRED,
     FAILED,
     NO_REPORT,
@@ -286,7 +287,7 @@ class TaskLifecycle:
             self._retry_after(task, retry.unavailable_delay_s(task.record, now_utc), now_utc)
         elif outcome is _PREEMPTED:
             if ended.started_utc and task.spec.on_lost == "fail":
-                self.finish(task, FAILED, now_utc, "its worker stopped while it ran, and on_lost is fail")
+                self._fail_or_defer(task, now_utc)
             else:
                 self._requeue(task, now_utc)
         else:
@@ -301,17 +302,23 @@ class TaskLifecycle:
         self._stats.lost[cause] += 1
         if task.record.cancel_wanted:
             self.finish(task, CANCELLED, now_utc, reason)
-        elif task.spec.on_lost == "fail":
-            self.finish(task, FAILED, now_utc, f"lost ({reason}), and on_lost is fail")
-        elif retry.is_lost_too_often(task.record, self._crash_limit):
-            self.finish(
-                task,
-                FAILED,
-                now_utc,
-                f"lost {retry.losses(task.record.attempts)} times: the task itself may be the cause",
-            )
+        elif task.spec.on_lost == "fail" or retry.is_lost_too_often(task.record, self._crash_limit):
+            self._fail_or_defer(task, now_utc)
         else:
             self._requeue(task, now_utc)
+
+    def _fail_or_defer(self, task: Task, now_utc: float) -> None:
+        """Fail a task, or leave that to deferred_failures.py if its command may still run somewhere."""
+        if task.spec.type == "command" and any(attempt.may_still_run for attempt in task.record.attempts):
+            self.task_cache.move(task, DEFERRED, now_utc)
+            self._outbox.update(task)
+        else:
+            self.fail(task, now_utc)
+
+    def fail(self, task: Task, now_utc: float) -> None:
+        """Finish a task that gets no further attempt, with the state and the reason that its last attempt implies."""
+        has_timed_out = task.record.attempts[-1].outcome is Outcome.TIMEOUT
+        self.finish(task, TIMED_OUT if has_timed_out else FAILED, now_utc, _failure_reason(task))
 
     # -- Attempts that are not the open one ----------------------------------------------------------------------------
 
@@ -389,7 +396,7 @@ class TaskLifecycle:
         may_have_retry_hints = outcome is _EXCEPTION and failure_count <= task.spec.retries
         report = decode_report(task.record.attempts[-1].report) if may_have_retry_hints else NO_REPORT
         if failure_count > task.spec.retries or report.is_final:
-            self.finish(task, TIMED_OUT if outcome is Outcome.TIMEOUT else FAILED, now_utc)
+            self._fail_or_defer(task, now_utc)
             return
         self._stats.retries += 1
         delay_s = retry.delay_s(task.spec.backoff, failure_count, self._random)
@@ -476,6 +483,18 @@ class TaskLifecycle:
             self._requeue(task, now_utc)
         else:
             self.finish(task, EXPIRED, now_utc, "it did not start before its deadline")
+
+
+def _failure_reason(task: Task) -> str:
+    """Why a task has failed; empty if the report of its last attempt shows that."""
+    last = task.record.attempts[-1]
+    if last.outcome is _PREEMPTED:
+        return "its worker stopped while it ran, and on_lost is fail"
+    if last.outcome is not _LOST:
+        return ""
+    if task.spec.on_lost == "fail":
+        return f"lost ({last.reason}), and on_lost is fail"
+    return f"lost {retry.losses(task.record.attempts)} times: the task itself may be the cause"
 
 
 def _make_current(record: Record, attempt: Attempt) -> None:

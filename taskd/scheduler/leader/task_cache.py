@@ -18,6 +18,7 @@ from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.packed_set import PackedSet
 from taskd.core.tasks.ready_queue import PAGE_TASKS, ReadyQueue
 from taskd.core.tasks.spec import (
+    DEFERRED,
     OPEN,
     QUEUED,
     RETRYING,
@@ -37,7 +38,7 @@ from taskd.scheduler.leader.array_counts import ArrayCounts
 PAGES_AT_ONCE = 4  # Page reads in progress at the same time. Further class queues wait for the next read.
 
 _DELAYED = (SCHEDULED, RETRYING)
-_WAITS = frozenset({QUEUED, WAITING, OPEN, *_DELAYED})
+_WAITS = frozenset({QUEUED, WAITING, OPEN, DEFERRED, *_DELAYED})
 
 
 class TaskCache:
@@ -51,6 +52,8 @@ class TaskCache:
         self.queue = ReadyQueue(window)
         self.timers = TaskTimers(window)
         self.array_counts = ArrayCounts()
+        self.deferred: dict[bytes, Task] = {}  # see deferred_failures.py; never evicted
+        self.newly_deferred: dict[bytes, Task] = {}  # those that have not been reviewed yet
         self._window = window
         self._waiting: dict[bytes, None] = {}  # tasks in memory that wait for other tasks
         self._waiting_on_disk = PackedSet(ID_BYTES)
@@ -114,6 +117,9 @@ class TaskCache:
             self._waiting[task.id] = None
         elif task.state is OPEN:
             self.array_counts.open(task)
+        elif task.state is DEFERRED:
+            self.deferred[task.id] = task
+            self.newly_deferred[task.id] = task
         self._set_deadline(task)
 
     def _set_deadline(self, task: Task) -> None:
@@ -124,11 +130,14 @@ class TaskCache:
             self.timers.set(Due.TOO_LATE, task.id, deadline_utc)
 
     def _unindex(self, task: Task) -> None:
-        """Remove a task from the timers and from the tasks that wait for dependencies."""
+        """Remove a task from the timers, and from the waiting and deferred tasks."""
         if task.state in _DELAYED:
             self.timers.clear(Due.READY, task.id)
         elif task.state is WAITING:
             del self._waiting[task.id]
+        elif task.state is DEFERRED:
+            del self.deferred[task.id]
+            self.newly_deferred.pop(task.id, None)
         if task.spec.deadline_utc:
             self.timers.clear(Due.TOO_LATE, task.id)
 
@@ -163,6 +172,12 @@ class TaskCache:
             self.array_counts.move(task.id, before, state)
         if state in _WAITS:
             self._index(task)
+
+    def take_newly_deferred(self) -> list[Task]:
+        """The tasks that have been deferred since the last call."""
+        tasks = list(self.newly_deferred.values())
+        self.newly_deferred.clear()
+        return tasks
 
     def isolate(self, task: Task) -> None:
         """Give a call a process of its own from now on, and count it under the scheduling class that results.

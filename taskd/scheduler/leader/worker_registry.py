@@ -78,6 +78,7 @@ class KnownWorker:
         # Its adoptable commands while it is connected, open or not. Each has its start on the leader's clock
         # (Node.awake), or None if it is not running.
         self.commands: dict[AttemptKey, float | None] = {}
+        self.pending_results: set[AttemptKey] = set()  # announced by its registration, and not received yet
         self.used: dict[str, int] = {}
         self.runs_sent = 0  # Run messages sent since the worker registered
         self.seen_utc = 0.0  # when the worker was last connected
@@ -113,6 +114,7 @@ class KnownWorker:
         self.seen_utc = now_utc
         self.has_stopped = has_stopped
         self.commands = {}
+        self.pending_results = set()
         self.usage = None
         self._policy.totals = {}
 

@@ -59,7 +59,7 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         attempts[:-1] = map(_closed, attempts[:-1])
         row, newest = max(versions, key=lambda version: _wait_rank(*version))
         record = Record(attempts, cancel_wanted, newest.due_utc, "", accepted, decided=None)
-        state = int(_unfinished_state(record, max(mine.state, theirs.state)))
+        state = int(_unfinished_state(record, row.state if attempts else max(mine.state, theirs.state)))
         finished_s = 0.0
     record.cancelled_by = max(my_record.cancelled_by, their_record.cancelled_by)
     record.runs_alone = my_record.runs_alone or their_record.runs_alone
@@ -96,8 +96,8 @@ def _with_result_last(attempts: list[Attempt], state: TaskState, winner: Record)
 
 
 def _wait_rank(row: TaskRow, record: Record) -> tuple[object, ...]:
-    """A sort key for unfinished versions. A backoff counts only if it follows the current attempt."""
-    return max(map(_precedence, record.attempts), default=()), record.due_utc
+    """A sort key for unfinished versions. A backoff or deferral counts only if it follows the current attempt."""
+    return max(map(_precedence, record.attempts), default=()), row.state == TaskState.DEFERRED, record.due_utc
 
 
 def _unfinished_state(record: Record, further: int) -> TaskState:
@@ -106,6 +106,8 @@ def _unfinished_state(record: Record, further: int) -> TaskState:
         if record.cancel_wanted:
             return TaskState.CANCELLING
         return TaskState.RUNNING if current.started_utc else TaskState.ASSIGNED
+    if further == TaskState.DEFERRED:
+        return TaskState.DEFERRED
     if record.due_utc:
         return TaskState.RETRYING if record.attempts else TaskState.SCHEDULED
     # Without attempts, one version may still wait for other tasks, or the task is an array.

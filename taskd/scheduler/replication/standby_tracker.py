@@ -191,6 +191,11 @@ class StandbyTracker:
         """The node ids of the standbys that are in sync, lowest first."""
         return sorted(node_id for node_id, standby in self._standbys.items() if standby.stage is StandbyStage.IN_SYNC)
 
+    @property
+    def last_synced_at(self) -> float:
+        """When the last of the standbys in sync caught up, monotonic; -inf if there is none."""
+        return max((self._standbys[node_id].since for node_id in self.in_sync), default=-inf)
+
     def away(self, now: float) -> list[msg.NodeRow]:
         """Schedulers that were recently part of the cluster and are not in sync now."""
         return self._nodes.away(self._context.utc(now), (self._term.node_id, *self.in_sync))
