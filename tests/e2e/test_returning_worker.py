@@ -30,6 +30,31 @@ def taskd(line: str) -> str:
     return subprocess.check_output([*TASKD, *shlex.split(line)], stdin=subprocess.DEVNULL, text=True, timeout=60)
 
 
+def test_followed_output_returns_to_the_adopted_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = 'echo start $TASKD_ATTEMPT; until [ -e "$0" ]; do sleep 0.1; done; echo end $TASKD_ATTEMPT'
+    release, output = tmp_path / "release", tmp_path / "output"
+    with replicas(tmp_path, 1, 2, env={"TASKD_SCHEDULER_WORKER_GRACE_S": "1"}) as cluster:
+        head, first, second = cluster.daemons
+        second.stop()
+        (task,) = head.submit({"argv": ["sh", "-c", script, str(release)]})
+        monkeypatch.setenv("TASKD_SOCKET", str(head.socket))
+        command = [*TASKD, "logs", "--follow", task]
+        with output.open("w") as file, subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file) as logs:
+            try:
+                eventually(output.read_text)
+                first.kill()
+                second.start()
+                eventually(lambda: "start 2" in output.read_text())
+                first.start()
+                eventually(lambda: head.ok("GET", f"/v1/tasks/{task}/attempts")["attempts"][0]["signal"])
+                release.touch()
+                assert logs.wait(60) == 0
+            finally:
+                logs.kill()
+        assert output.read_text() == "start 1\nstart 2\nend 1\n"
+        assert taskd(f"logs --attempt 1 {task}") == "start 1\nend 1\n"
+
+
 @pytest.mark.parametrize("options", [[], ["--resume"]], ids=["plain", "resume"])
 def test_an_adopted_command_is_like_any_other(
     options: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

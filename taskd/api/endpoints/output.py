@@ -32,12 +32,11 @@ from taskd.core.tasks.spec import (
     Outcome,
     Record,
     TaskState,
-    deciding_attempt,
     decode_record,
     decode_report,
 )
 from taskd.errors import Forbidden, InvalidRequest, NotFound, Stopping, TaskdError, Unavailable
-from taskd.protocol.messages import id_text
+from taskd.protocol.messages import AttemptKey, id_text
 from taskd.schema.tasks import OutputPart
 
 StreamName = Literal["stdout", "stderr"]
@@ -233,14 +232,54 @@ class _WorkerReader:
 # -- Output to come ----------------------------------------------------------------------------------------------------
 
 
+class _Cursor:
+    """A position in the output of a task. It moves through the attempts in the order of the record.
+
+    An adoption moves an attempt to the end of the record, so the cursor may return to one that it has left.
+    """
+
+    def __init__(self, wanted: _WantedOutput) -> None:
+        self.offset = wanted.offset
+        self._wanted = wanted
+        self._key: AttemptKey | None = None
+        self._has_left = False
+        self._left_at: dict[AttemptKey, int] = {}  # offsets
+
+    def find_attempt(self, record: Record) -> Attempt | None:
+        """Return the attempt to read now; None if it does not exist yet."""
+        keys = [attempt.key(self._wanted.task_id) for attempt in record.attempts]
+        if self._key is None:
+            attempt = _find_attempt(record, self._wanted.number)
+        elif self._key not in keys:  # A record need not keep attempts that were returned.
+            attempt = next((it for it in record.attempts if it.number > self._key.number), None)
+        elif self._has_left:
+            attempt = next(iter(record.attempts[keys.index(self._key) + 1 :]), None)
+        else:
+            attempt = record.attempts[keys.index(self._key)]
+        if attempt is not None:
+            self._key = attempt.key(self._wanted.task_id)
+            if self._has_left:
+                self._has_left = False
+                self.offset = self._left_at.get(self._key, 0)
+        return attempt
+
+    def advance(self, part: OutputPart) -> None:
+        if self.offset >= 0:
+            self.offset += part.missing + len(part.data)
+
+    def leave_attempt(self) -> None:
+        assert self._key is not None
+        self._left_at[self._key] = self.offset
+        self._has_left = True
+
+
 async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
     """Yield output as it is written, until the task (or the wanted attempt) has ended.
 
     Each round reads the task's row. If the attempt is over, the rest of its output is sent, and the next attempt
     follows. Otherwise its output is streamed from the worker. The first part is empty, so that the answer can begin.
     """
-    attempt_number = wanted.number
-    offset = wanted.offset
+    cursor = _Cursor(wanted)
     has_sent_all = False  # everything that the attempt wrote was passed on
     pause_s = POLL_S_MIN
     with closing(await watch_entries([wanted.task_id], service)) as watch:
@@ -249,16 +288,17 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
             # Read before the row, so that the row shows every end that the watch has seen.
             was_watched = watch.open > 0
             state, record = await _read_task(wanted, service)
-            attempt = _find_attempt(record, attempt_number)
+            attempt = cursor.find_attempt(record)
             if attempt is not None and _is_over(attempt, state, record):
                 if not has_sent_all or attempt.report:  # The report shows whether any output is still missing.
-                    async with aclosing(_output_so_far(wanted, attempt, offset, _MAY_LEAVE_NOTHING, service)) as parts:
+                    rest = _output_so_far(wanted, attempt, cursor.offset, _MAY_LEAVE_NOTHING, service)
+                    async with aclosing(rest) as parts:
                         async for part in parts:
+                            cursor.advance(part)
                             yield part
                 if wanted.number is not None:
                     return
-                attempt_number = attempt.number + 1
-                offset = 0
+                cursor.leave_attempt()
                 has_sent_all = False
                 pause_s = POLL_S_MIN
                 continue
@@ -267,8 +307,7 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
             if not was_watched:
                 raise Stopping("this daemon is stopping", advice="ask again")
             if attempt is not None and not has_sent_all:
-                attempt_number = attempt.number
-                reader = _WorkerReader(wanted, attempt, offset, service)
+                reader = _WorkerReader(wanted, attempt, cursor.offset, service)
                 # If the worker does not answer, it will soon return or count as lost. A later read of the row shows
                 # which.
                 with suppress(Unavailable, NotFound):
@@ -278,7 +317,7 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
                             yield part
                     # The end of the stream means the end of the attempt, unless the attempt has not started there.
                     has_sent_all = reader.has_output
-                offset = reader.offset
+                cursor.offset = reader.offset
             await watch.next(pause_s)
             pause_s = min(pause_s * 2, POLL_S_MAX)
 
@@ -291,17 +330,14 @@ async def _read_task(wanted: _WantedOutput, service: Service) -> tuple[TaskState
 
 
 def _is_over(attempt: Attempt, state: TaskState, record: Record) -> bool:
-    """Whether no more output is to come. A lost attempt goes on if its worker returns while the task is queued."""
-    may_be_adopted = attempt.is_presumed_lost and attempt is record.attempts[-1] and state is TaskState.QUEUED
+    """Whether no more output is to come. A lost attempt is awaited until it has a successor, as it may be adopted."""
+    may_be_adopted = attempt.is_presumed_lost and attempt is record.attempts[-1] and not state.is_final
     return attempt.outcome is not None and not may_be_adopted
 
 
 def _find_attempt(record: Record, number: int | None) -> Attempt | None:
-    """The attempt with this number, or else the next later one. Without a number, the newest attempt."""
-    if number is None:
-        return deciding_attempt(record)
-    # A number can be missing, because an attempt that was returned before it started need not be kept.
-    return next((attempt for attempt in record.attempts if attempt.number >= number), None)
+    """The attempt with this number, or the newest one. Of two with one number, the survivor of their partition."""
+    return next((attempt for attempt in reversed(record.attempts) if number in (None, attempt.number)), None)
 
 
 # -- Both streams ------------------------------------------------------------------------------------------------------
