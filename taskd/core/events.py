@@ -397,7 +397,7 @@ class SuspendMeasured(Event, frozen=True):
 
 
 class DiallingChanged(Event, frozen=True):
-    """Whether this node still waits for the first answers from the addresses that it knew at its start."""
+    """Whether this node still awaits first responses from the addresses and schedulers that it knew at its start."""
 
     is_dialling: bool
 

@@ -56,6 +56,7 @@ from taskd.errors import DirectoryHangs, NoRoom, StoreError, TaskdError
 from taskd.node import Node
 from taskd.protocol.messages import NodeInfo, Role
 from taskd.protocol.session import Standing
+from taskd.scheduler.scheduler import Scheduler
 from taskd.store.base import Store, StoreUnavailable
 from taskd.store.sqlite.store import SQLiteStore
 from taskd.transport.keyring import Keys
@@ -470,7 +471,7 @@ async def join_cluster(parts: Parts) -> None:
         sources = ["mDNS", *network.join] if network.mdns else list(network.join)
         parts.background.start(report_search(shell, mesh, sources))
     else:
-        parts.background.start(_report_first_answers(shell, mesh))
+        parts.background.start(_report_first_answers(shell, mesh, shell.node.scheduler))
     if network.mdns:
         discovery = Discovery(
             resources.info,
@@ -483,12 +484,13 @@ async def join_cluster(parts: Parts) -> None:
         parts.background.start(discovery.run())
 
 
-async def _report_first_answers(shell: Shell, mesh: Mesh) -> None:
-    """Notify the scheduler when the first attempts to reach the known addresses are over.
+async def _report_first_answers(shell: Shell, mesh: Mesh, scheduler: Scheduler) -> None:
+    """Notify the scheduler when the first attempts to reach the other schedulers are over.
 
     It does not claim leadership before that, because an existing leader may only be slow to answer.
     """
-    await mesh.wait_for_first_answers()
+    others = scheduler.nodes.away(shell.utc(), present=(scheduler.node.node_id,))
+    await mesh.wait_for_first_answers([row.node_id for row in others])
     shell.post_event(ev.DiallingChanged(is_dialling=False))
 
 

@@ -45,6 +45,7 @@ class Dialer:
         self._own_addresses: set[int | str] = set()  # addresses from the settings that lead to ourselves
         self._other_versions: set[str] = set()  # addresses that have just led to a scheduler of another version
         self._tasks: dict[int | str, asyncio.Task[None]] = {}
+        self.started_at: dict[int | str, float] = {}  # when each target was first dialled, monotonic
         self._wake_events: dict[int | str, asyncio.Event] = {}
         self._tried_events: dict[int | str, asyncio.Event] = {}  # set when the first attempt has ended, in any way
 
@@ -61,6 +62,7 @@ class Dialer:
             if self._mesh.connection_to(target) is None:
                 self._wake_events[target].set()
             return
+        self.started_at[target] = monotonic()
         self._wake_events[target] = asyncio.Event()
         self._tried_events[target] = asyncio.Event()
         task = self._tasks[target] = asyncio.get_running_loop().create_task(self._dial_for_ever(target))
@@ -81,7 +83,7 @@ class Dialer:
     def _forget(self, target: int | str, task: asyncio.Task[None]) -> None:
         """Drop the state of a target whose dialling task has ended, unless a newer task has taken its place."""
         if self._tasks.get(target) is task:
-            del self._tasks[target], self._wake_events[target]
+            del self._tasks[target], self._wake_events[target], self.started_at[target]
             self._tried_events.pop(target).set()
 
     async def _dial_for_ever(self, target: int | str) -> None:

@@ -12,7 +12,7 @@ import contextlib
 import errno
 import socket
 from collections import Counter
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from math import inf
 from random import Random
 from typing import Any
@@ -48,6 +48,7 @@ KNOWN_NODES_MAX = 8192  # Nodes that are remembered after they have connected, t
 TWINS_MAX = 4  # A twin is another node with our own node id. This many twins are checked at the same time.
 TWIN_REDIAL_S = 10.0
 FIRST_ANSWERS_S = 5.0  # As long as a handshake may take.
+FIRST_ANSWERS_POLL_S = 0.02
 
 _CALLS = (msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon)
 Log = Callable[..., None]
@@ -152,11 +153,23 @@ class Mesh:
             if address not in self._join:  # Also dial schedulers that we knew before the restart.
                 self._dialer.start(node_id)
 
-    async def wait_for_first_answers(self) -> None:
-        """After `start`: wait until each known address has answered or failed once, for at most FIRST_ANSWERS_S."""
+    async def wait_for_first_answers(self, scheduler_ids: Collection[int]) -> None:
+        """After `start`: wait until each known address was tried once, and these schedulers are connected.
+
+        A scheduler gets FIRST_ANSWERS_S to be discovered, because its address may be unsaved or stale, and
+        FIRST_ANSWERS_S from the first dial to respond.
+        """
+        began_at = monotonic()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FIRST_ANSWERS_S):
                 await self._dialer.wait_until_tried()
+
+        def is_awaited(node_id: int) -> bool:
+            dialled_at = min(self._dialer.started_at.get(node_id, began_at), began_at + FIRST_ANSWERS_S)
+            return node_id not in self._open_connections and monotonic() < dialled_at + FIRST_ANSWERS_S
+
+        while any(map(is_awaited, scheduler_ids)):  # noqa: ASYNC110  # The deadlines move, and this runs only once.
+            await asyncio.sleep(FIRST_ANSWERS_POLL_S)
 
     def _start_listening(self) -> None:
         """Open the listening sockets. Raises ConfigError if a configured address cannot be used.

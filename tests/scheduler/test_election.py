@@ -235,3 +235,9 @@ def test_the_wait_ends_when_the_old_leader_connects_with_our_version(election: E
     assert not election.may_claim(LATER), "a worker's key is enough to connect with any node id"
     meet(election, 2, may_lead=False)
     assert election.may_claim(LATER)
+
+
+def test_a_scheduler_with_a_slow_disk_gets_five_seconds_to_report_that_it_leads(election: Election) -> None:
+    election.on_peer_up(info(9, "scheduler"), LATER)
+    assert not election.may_claim(LATER + 4.99)
+    assert election.may_claim(LATER + 5.0)

@@ -22,6 +22,7 @@ DENIED_WAIT_S = 0.2
 GRANT_S = 60.0  # We stop waiting for a candidate that neither leads nor takes any rows for this long.
 HEARTBEAT_TIMEOUT_S = 2.0  # The timeout for a leader's heartbeat in a shared database, which is written twice a second.
 REPORT_WAIT_S = 2.0  # How long we wait for a new peer to report which leader it follows.
+SCHEDULER_REPORT_WAIT_S = 5.0  # The report of a scheduler waits for its commits, and it may be the leader.
 
 
 class _Peer(Struct, eq=False):
@@ -64,6 +65,7 @@ class Election:
     def end_search(self, now: float) -> None:
         """End the search for other nodes early, because we are in sync and so have the cluster's tasks."""
         self._joined_at = now if self._joined_at is None else min(self._joined_at, now)
+        self.is_dialling = False
 
     def next_deadline(self, now: float) -> float | None:
         """The next time when may_claim can change without an event, or None."""
@@ -78,7 +80,8 @@ class Election:
 
     def on_peer_up(self, node: NodeInfo, now: float) -> None:
         if node.node_id != self.node.node_id:
-            self._peers[node.node_id] = _Peer(node, now + REPORT_WAIT_S)
+            wait_s = SCHEDULER_REPORT_WAIT_S if "scheduler" in node.roles else REPORT_WAIT_S
+            self._peers[node.node_id] = _Peer(node, now + wait_s)
         if "scheduler" in node.roles:
             self.other_versions.forget(node.node_id)
 
