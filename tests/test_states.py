@@ -20,6 +20,8 @@ NOT_DRAWN = {
     (S.RETRYING, S.SUCCEEDED),
     # A result can arrive before the message that the task has started.
     *((S.ASSIGNED, state) for state in (S.SUCCEEDED, S.FAILED, S.TIMED_OUT, S.RETRYING)),
+    # A deferred failure needs a missing scheduler.
+    *((state, then) for state in TRANSITIONS for then in TRANSITIONS[state] if S.DEFERRED in (state, then)),
     # An array is `running`, but no worker has it.
     *((state, then) for state in TRANSITIONS for then in TRANSITIONS[state] if S.OPEN in (state, then)),
 }

@@ -26,6 +26,7 @@ from taskd.core.tasks.spec import (
 from taskd.core.tasks.task import IllegalTransition, Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, Finished, Term
 from tests.scheduler.arrays import submit as submit_array
+from tests.scheduler.schedulers import cluster
 from tests.support.core_world import World, elsewhere, offer
 
 S = TaskState
@@ -73,7 +74,7 @@ def test_every_state_can_be_reached() -> None:
 def test_states_and_outcomes_keep_the_numbers_they_are_stored_by() -> None:
     assert {state.name.lower(): int(state) for state in S} == {
         "scheduled": 1, "waiting": 2, "queued": 3, "open": 4, "assigned": 5, "running": 6, "retrying": 7,
-        "cancelling": 8, "succeeded": 20, "failed": 21, "cancelled": 22, "timed_out": 23, "expired": 24,
+        "cancelling": 8, "deferred": 9, "succeeded": 20, "failed": 21, "cancelled": 22, "timed_out": 23, "expired": 24,
     }  # fmt: skip
     assert {outcome.word: int(outcome) for outcome in Outcome} == {
         "ok": 0, "exit_nonzero": 1, "exception": 2, "signal": 3, "oom": 4, "timeout": 5, "lost": 6, "spawn_failed": 7,
@@ -176,6 +177,24 @@ def succeeded_late() -> None:
     world.settle()
 
 
+def deferred() -> None:
+    world = cluster(World())
+    world.post(11, ev.OfferChanged(offer(5)))
+    succeeding, cancelled, failing, _adopted = world.submit(4, on_lost="fail")
+    (timing_out,) = world.submit()
+    world.kill(2)
+    world.cut(1, 11)
+    world.run(6)
+    world.end(succeeding)
+    world.cancel(cancelled)
+    world.end(failing, Outcome.EXIT_NONZERO)
+    world.end(timing_out, Outcome.TIMEOUT)
+    world.work = lambda begin: Outcome.TIMEOUT
+    world.add(12, "worker")
+    world.connect(1, 11)
+    world.run(2)
+
+
 def waiting() -> None:
     world = World().cluster(0)
     (first,) = world.submit()
@@ -206,7 +225,7 @@ def arrays() -> None:
 
 
 def test_every_move_of_the_table_is_made(moves: set[tuple[TaskState, TaskState]]) -> None:
-    for story in (scheduled_and_queued, assigned, running, retrying, succeeded_late, waiting, arrays):
+    for story in (scheduled_and_queued, assigned, running, retrying, succeeded_late, deferred, waiting, arrays):
         story()
     assert moves == {(state, following) for state in S for following in TRANSITIONS[state]}
 

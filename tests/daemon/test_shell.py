@@ -289,9 +289,9 @@ async def test_a_stall_is_reported_before_any_other_event(
     head.post_event(ev.PeerDown(77, "silent"))
     head.post_event(ev.PeerDown(78, "silent"))
     kinds = [type(event).__name__ for event in told]
-    assert kinds == ["Stalled"] * (stood_still_s > 1.25) + ["PeerDown", "PeerDown"]
-    if isinstance(told[0], ev.Stalled):
-        assert stood_still_s <= told[0].duration_s < stood_still_s + 10
+    assert kinds == ["SuspendMeasured", "Stalled"] * (stood_still_s > 1.25) + ["PeerDown", "PeerDown"]
+    if isinstance(told[1], ev.Stalled):
+        assert stood_still_s <= told[1].duration_s < stood_still_s + 10
 
 
 async def test_a_stall_is_noticed_on_an_idle_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -91,7 +91,7 @@ def test_an_interrupted_merge_purges_nothing_until_the_sender_is_back() -> None:
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_a_merge_stops_an_attempt_that_the_other_leader_has_replaced_or_cancelled(is_cancelled: bool) -> None:
+def test_a_merge_stops_an_attempt_that_is_cancelled_or_has_less_work(is_cancelled: bool) -> None:
     world = cluster(World(), workers=2)
     (task,) = submit(world, 1)
     for one, other in ((1, 2), (2, 11), (1, 12)):
@@ -108,7 +108,7 @@ def test_a_merge_stops_an_attempt_that_the_other_leader_has_replaced_or_cancelle
     assert not world.hosts[11].signals
     world.connect(1, 2)
     world.run(5)
-    assert world.hosts[11].signals
+    assert [node_id for node_id in (11, 12) if world.hosts[node_id].signals] == [11 if is_cancelled else 12]
 
 
 def test_a_merge_spares_the_only_live_attempt_of_a_requeued_task() -> None:

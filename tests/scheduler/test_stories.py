@@ -388,9 +388,9 @@ def test_a_result_of_a_reassigned_task_is_acknowledged_and_not_recorded(world: W
     assert world.scheduler.stats.late_results == 1
 
 
-def test_a_returning_worker_must_end_an_abandoned_attempt(world: World) -> None:
+def test_a_returning_worker_must_end_an_abandoned_call(world: World) -> None:
     world.cluster(2, offer=offer(1))
-    (task,) = world.submit()
+    (task,) = world.submit(type="http")
     (first,) = world.where(task)
     world.cut(1, first)
     world.run(6)
