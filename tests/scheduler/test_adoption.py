@@ -268,3 +268,19 @@ def test_the_snapshot_of_the_survivor_is_kept_and_outranks_that_of_the_loser() -
     assert of_survivor in archives_of_task(world.hosts[1].rows[task]).spare
     come_back(world)
     assert archives_of_task(world.hosts[1].rows[task]).of_newest == {of_survivor}
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_the_first_worker_back_from_an_outage_does_not_take_the_place_of_the_others(returns: bool) -> None:
+    world = World().cluster(workers=2)
+    (task,) = world.submit(limits={"licence": 1})
+    (urgent,) = world.submit(limits={"licence": 1}, priority=1)
+    world.cut(1, 12)
+    give_up(world, task)
+    world.run(700)
+    world.connect(1, 12)
+    world.run(4)
+    if returns:
+        come_back(world)
+    world.run(1)
+    assert (goes_on(world, task), world.where(urgent)) == ((True, []) if returns else (False, [12]))

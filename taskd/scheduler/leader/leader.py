@@ -38,6 +38,7 @@ from taskd.scheduler.leader.job_counter import with_job_number
 from taskd.scheduler.leader.late_results import LateResults
 from taskd.scheduler.leader.lifecycle import TaskLifecycle
 from taskd.scheduler.leader.missing_inputs import judge_missing_inputs
+from taskd.scheduler.leader.outages import OUTAGE_SPREAD_S, take_expected_with
 from taskd.scheduler.leader.placement_rules import PlacementRules
 from taskd.scheduler.leader.policy import SchedulingPolicy
 from taskd.scheduler.leader.preemption import Preemption
@@ -161,6 +162,7 @@ class Leader:
             self.standbys.expect_nobody(now)
         self._at_most_once.begin(now + self.context.settings.restart_grace_s, is_behind=is_behind)
         for worker in self.registry:
+            worker.lost_at = now
             if worker.assigned:
                 self._start_grace_period(worker, self.context.settings.restart_grace_s, now)
         for node_id, node in self._connected.items():
@@ -199,6 +201,7 @@ class Leader:
         if worker is None or not worker.is_connected:
             return
         worker.on_disconnected(self.context.utc(now), has_stopped=event.is_orderly)
+        worker.lost_at = now
         self.worker_expiry.remember(worker, now)
         kind = "node.stopped" if event.is_orderly else "node.lost"
         self.outbox.after_durable(AnnounceNode(kind, worker.node_id, event.reason))
@@ -277,6 +280,9 @@ class Leader:
         if message.unacknowledged:
             # The results follow at once. Their tasks must not be handed out again before that.
             self._pause_placement_for(sender, now)
+        for other in take_expected_with(worker, self.registry):
+            self._awaited_workers[other.node_id] = None
+            self._timers.set("await", now + OUTAGE_SPREAD_S)
         held = set(message.held)
         reported = {*held, *message.unacknowledged}
         self.rules.breakers.on_resumed(worker)
@@ -744,6 +750,7 @@ class Leader:
             lost = [task for task in lost if not self._is_worth_waiting(task, now)]
         if lost or not spares_long_tasks:
             self._log("warning", "worker declared lost", worker=worker.name, open=len(lost))
+        worker.has_lost_commands |= any(task.state is RUNNING and task.spec.type == "command" for task in lost)
         self._declare_lost(worker, lost, "its worker is gone", "worker_lost", now)
 
     def _recall_overdue(self, now: float) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, islice
+from math import inf
 
 from msgspec.structs import replace
 
@@ -87,6 +88,8 @@ class KnownWorker:
         self.last_end_utc = 0.0  # when the last attempt that has run there ended, by the worker's clock
         self.sole_task: Task | None = None  # an assigned task that needs the whole machine
         self.has_stopped = False  # whether the worker disconnected in an orderly way
+        self.lost_at = -inf  # when it last disconnected, or this term began without it; monotonic
+        self.has_lost_commands = False  # Running commands were declared lost during its absence (see outages.py).
         self.excused_until_utc = 0.0  # from the last offer, which a later leader does not know
         self.usage: Usage | None = None  # the measured usage of the worker's machine; only for display
         self._cpus_per_slot = 0  # one slot's share of the cpus; a task that asks for no cpus takes this amount
@@ -106,6 +109,7 @@ class KnownWorker:
         self.runs_sent = 0
         self.seen_utc = now_utc
         self.has_stopped = False
+        self.has_lost_commands = False
         self.set_offer(offer)
 
     def on_disconnected(self, now_utc: float, *, has_stopped: bool) -> None:
