@@ -5,7 +5,7 @@ from __future__ import annotations
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import TaskSpec, encode
-from tests.support.core_world import World
+from tests.support.core_world import World, offer
 
 
 def cluster(world: World, schedulers: int = 2, workers: int = 1, **options: object) -> World:
@@ -36,3 +36,24 @@ def submit(world: World, node_id: int, count: int = 1, **options: object) -> lis
         lambda call: ev.Submitted(call, [ev.NewTask(task_id, spec, encode(spec)) for task_id in ids]), node_id
     )
     return ids
+
+
+def merged_with_an_unstarted_attempt(type: str = "command", **options: object) -> tuple[World, bytes]:
+    """A task runs on worker 11, now absent. Across a partition, a greater term has dispatched it without a start."""
+    world = cluster(World(), workers=2)
+    (task,) = world.submit(1, type, not_before_utc=world.utc + 5, **options)
+    for one, other in ((1, 2), (2, 11), (1, 12)):
+        world.cut(one, other)
+    world.run(4)
+    world.holds_commits = True
+    world.run(2)
+    world.post(12, ev.OfferChanged(offer(0)))  # It crosses the Run message, so the worker gives the attempt back.
+    world.settle()
+    world.holds_commits = False
+    for node_id in (1, 2):
+        world.commit(node_id)
+    world.run(1)
+    world.cut(1, 11)
+    world.connect(1, 2)
+    world.run(1)
+    return world, task

@@ -10,7 +10,7 @@ from taskd.core import events as ev
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.scheduler.disk import nodes
 from taskd.scheduler.leader.explain import explain
-from tests.scheduler.schedulers import cluster
+from tests.scheduler.schedulers import cluster, merged_with_an_unstarted_attempt
 from tests.support.core_world import World
 
 
@@ -116,3 +116,13 @@ def test_nothing_is_deferred_while_all_schedulers_are_present(schedulers: int) -
     world.run(5)
     assert world.state(task) is TaskState.FAILED
     assert TaskState.DEFERRED not in [change.state for change in world.changes]
+
+
+@pytest.mark.parametrize("type", ["command", "http"])
+def test_a_merge_does_not_rerun_a_task_that_must_run_once(type: str) -> None:
+    world, task = merged_with_an_unstarted_attempt(type, on_lost="fail")
+    assert world.outcomes(task) == [Outcome.LOST, Outcome.PREEMPTED]
+    world.add(13, "worker")
+    world.run(30)
+    assert (world.state(task), world.where(task)) == (TaskState.FAILED, [11])
+    assert "on_lost is fail" in world.record(task).reason

@@ -30,7 +30,7 @@ from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.scheduling_class import SchedulingClass
-from taskd.core.tasks.spec import Attempt, Condition, Outcome, ResumeState, TaskState, decode_record, encode
+from taskd.core.tasks.spec import Attempt, Condition, Outcome, Record, ResumeState, TaskState, decode_record, encode
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
 from taskd.node import Node
@@ -1870,7 +1870,7 @@ def fails_as_soon_as_the_scheduler_returns(patch: Patch) -> None:
 
 
 @mutant
-def forgets_a_deferral_in_a_join(patch: Patch) -> None:
+def reruns_a_deferred_task_after_a_join(patch: Patch) -> None:
     """The join requeues a deferred task, which must get no further attempt."""
     unfinished_state = join_module._unfinished_state
 
@@ -1879,3 +1879,4 @@ def forgets_a_deferral_in_a_join(patch: Patch) -> None:
         return TaskState.QUEUED if state is TaskState.DEFERRED else state
 
     patch.set(join_module, "_unfinished_state", requeued)
+    patch.set(Record, "is_last_run_lost", False)

@@ -1697,7 +1697,7 @@ def ignores_generations_in_a_join(world: World) -> None:
 
 
 @scripted_case("3")
-def forgets_a_deferral_in_a_join(world: World) -> None:
+def reruns_a_deferred_task_after_a_join(world: World) -> None:
     """Two schedulers that have both deferred a failure meet before the worker returns."""
     s1, s2, w11, w12 = _long_command(world, on_lost="fail")
     cut(world, w11, s1, s2)

@@ -162,6 +162,8 @@ class BacklogLoader:
         if record.cancel_wanted or record.runs_alone:
             return False
         scheduling_class = _decode_class(spec)
+        if scheduling_class.on_lost == "fail" and record.is_last_run_lost:
+            return False
         if scheduling_class.deadline_utc and not record.may_have_begun:
             self._deadlines += timed_id_of(scheduling_class.deadline_utc, task_id)
         is_of_array = is_entry(task_id)

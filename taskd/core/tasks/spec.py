@@ -98,7 +98,8 @@ TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     SCHEDULED: frozenset({QUEUED, OPEN, CANCELLED, EXPIRED, SUCCEEDED}),
     WAITING: frozenset({SCHEDULED, QUEUED, OPEN, CANCELLED, EXPIRED, SUCCEEDED}),
     OPEN: frozenset({SUCCEEDED, FAILED, CANCELLED}),
-    QUEUED: frozenset({ASSIGNED, CANCELLED, EXPIRED, SUCCEEDED}),
+    # To DEFERRED: a merge has closed the attempt of a task that must not run twice.
+    QUEUED: frozenset({ASSIGNED, CANCELLED, EXPIRED, SUCCEEDED, DEFERRED}),
     # Back to QUEUED: taken back unstarted, or lost with a worker. A result can arrive before the report of the start.
     ASSIGNED: _ENDED | {RUNNING, QUEUED, RETRYING, CANCELLING, DEFERRED},
     RUNNING: _ENDED | {QUEUED, RETRYING, CANCELLING, DEFERRED},
@@ -633,6 +634,16 @@ class Record(Struct, array_like=True, gc=False):
     def may_have_begun(self) -> bool:
         """Whether any attempt may have started."""
         return any(attempt.may_have_begun for attempt in self.attempts)
+
+    @property
+    def last_run(self) -> Attempt | None:
+        """The last attempt that may have started."""
+        return next((attempt for attempt in reversed(self.attempts) if attempt.may_have_begun), None)
+
+    @property
+    def is_last_run_lost(self) -> bool:
+        last = self.last_run
+        return last is not None and last.outcome is Outcome.LOST and last.started_utc > 0
 
     @property
     def restarts(self) -> int:

@@ -87,7 +87,7 @@ class TaskLifecycle:
         for task in tasks:
             if task.spec.after:
                 self.report_to_dependencies(task)
-            self._finish_if_cancelled(task, now_utc)
+            self._resolve_merged(task, now_utc)
         return [task for task in tasks if task.key is not None]
 
     def adopt(self, row: TaskRow, *, is_new: bool, now_utc: float) -> Task:
@@ -107,7 +107,7 @@ class TaskLifecycle:
             self.report_to_dependencies(task)
         if task.state < SUCCEEDED:
             self.task_cache.add(task)
-            self._finish_if_cancelled(task, now_utc)
+            self._resolve_merged(task, now_utc)
         elif task.spec.entry is not None and is_entry(task.id):
             self.task_cache.array_counts.add_entry(task.id, task.state)
         return task
@@ -117,14 +117,16 @@ class TaskLifecycle:
         self.dependency_changes.append(task)
         self.has_dependents = True
 
-    def _finish_if_cancelled(self, task: Task, now_utc: float) -> None:
-        """Finish a task whose cancellation was requested, and that has no open attempt any more.
+    def _resolve_merged(self, task: Task, now_utc: float) -> None:
+        """Keep a task from running again if a merge has left it without an open attempt, and it must not get another.
 
-        A merge leaves such a task if one leader stored the request while the attempt ended under another. An open array
-        is skipped, because it ends only after its entries.
+        One leader may have stored a cancellation while the attempt ended under another. An open array is skipped,
+        because it ends only after its entries. And the merge itself closes attempts, regardless of `on_lost`.
         """
         if task.key is None and task.record.cancel_wanted and task.state is not OPEN:
             self.finish(task, CANCELLED, now_utc)
+        elif task.state is QUEUED and task.spec.on_lost == "fail" and task.record.is_last_run_lost:
+            self._defer(task, now_utc)
 
     def accept(self, new: NewTask, now_utc: float) -> bool:
         """Accept a new task. Returns False if its id is known, because the submission was sent twice. Such a task may
@@ -310,10 +312,13 @@ class TaskLifecycle:
     def _fail_or_defer(self, task: Task, now_utc: float) -> None:
         """Fail a task, or leave that to deferred_failures.py if its command may still run somewhere."""
         if task.spec.type == "command" and any(attempt.may_still_run for attempt in task.record.attempts):
-            self.task_cache.move(task, DEFERRED, now_utc)
-            self._outbox.update(task)
+            self._defer(task, now_utc)
         else:
             self.fail(task, now_utc)
+
+    def _defer(self, task: Task, now_utc: float) -> None:
+        self.task_cache.move(task, DEFERRED, now_utc)
+        self._outbox.update(task)
 
     def fail(self, task: Task, now_utc: float) -> None:
         """Finish a task that gets no further attempt, with the state and the reason that its last attempt implies."""
@@ -487,7 +492,7 @@ class TaskLifecycle:
 
 def _failure_reason(task: Task) -> str:
     """Why a task has failed; empty if the report of its last attempt shows that."""
-    last = task.record.attempts[-1]
+    last = task.record.last_run or task.record.attempts[-1]
     if last.outcome is _PREEMPTED:
         return "its worker stopped while it ran, and on_lost is fail"
     if last.outcome is not _LOST:
