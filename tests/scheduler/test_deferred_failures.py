@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from taskd.core import events as ev
+from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.scheduler.disk import nodes
 from taskd.scheduler.leader.explain import explain
@@ -126,3 +127,14 @@ def test_a_merge_does_not_rerun_a_task_that_must_run_once(type: str) -> None:
     world.run(30)
     assert (world.state(task), world.where(task)) == (TaskState.FAILED, [11])
     assert "on_lost is fail" in world.record(task).reason
+
+
+def test_deferred_entries_do_not_stall_their_sweep() -> None:
+    world = cluster(World())
+    array = world.submit_array(5, max_concurrent=2, on_lost="fail")
+    world.kill(2)
+    world.crash(11)
+    world.work = lambda begin: Outcome.OK
+    world.add(12, "worker")
+    world.run(6)
+    assert [world.state(entry_id(array, number)).word for number in range(1, 6)] == ["waiting"] * 2 + ["succeeded"] * 3

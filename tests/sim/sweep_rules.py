@@ -214,7 +214,7 @@ class SweepRules:
         for task_id in host.database.rows:
             if is_entry(task_id) and array_prefix_of(task_id) in families:
                 entry = find(task_id)
-                count += entry is not None and not is_final(entry)
+                count += entry is not None and not is_final(entry) and entry.state != TaskState.DEFERRED
         if count > most:
             raise Violation("16", f"{host.name} has {count} entries of {short(array_id)} open, of at most {most}")
 

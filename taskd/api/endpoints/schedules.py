@@ -315,7 +315,7 @@ async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
             return None
         if schedule.overlap == "skip" and run.last_utc:
             states = await _states_of_run(row, schedule, run.last_utc, service)
-            if any(state < SUCCEEDED for state in states.values()):
+            if any(state < SUCCEEDED and state != TaskState.DEFERRED for state in states.values()):
                 return RunLeftOut(run, "skipped", OVERLAPS)
         await _submit(run, row, service, schedule.origin)
     except TaskdError as error:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, Entries, array_prefix_of, number_of
-from taskd.core.tasks.spec import SUCCEEDED, TaskState
+from taskd.core.tasks.spec import DEFERRED, SUCCEEDED, TaskState
 from taskd.core.tasks.task import Task
 
 
@@ -130,11 +130,13 @@ class ArrayCounts:
     def move(self, task_id: bytes, before: TaskState, state: TaskState) -> None:
         """Count an entry's change of state.
 
-        Its end marks the array as dirty, because that makes room for another entry.
+        Its end or deferral marks the array as dirty, because that makes room for another entry.
         """
         tally = self._by_prefix[task_id[:ARRAY_PREFIX_BYTES]]
         tally.counts[before] -= 1
         tally.counts[state] += 1
         if state >= SUCCEEDED:
             tally.unfinished.discard(number_of(task_id))
+            self.dirty[tally] = None
+        elif state is DEFERRED:
             self.dirty[tally] = None

@@ -16,7 +16,17 @@ from msgspec import Struct
 from taskd.core.effects import Log, ReadEntries, ReadIds
 from taskd.core.events import EntriesRead, IdsRead, NewTask
 from taskd.core.tasks.arrays import count_of, entry_id, has_number, is_entry, number_of, numbers_from
-from taskd.core.tasks.spec import CANCELLED, CANCELLING, FAILED, FAILED_STATES, RUNNING, SUCCEEDED, TaskSpec, encode
+from taskd.core.tasks.spec import (
+    CANCELLED,
+    CANCELLING,
+    DEFERRED,
+    FAILED,
+    FAILED_STATES,
+    RUNNING,
+    SUCCEEDED,
+    TaskSpec,
+    encode,
+)
 from taskd.core.tasks.sweeps import running_text
 from taskd.core.tasks.task import Task
 from taskd.scheduler.context import LeaderContext
@@ -174,9 +184,11 @@ class Arrays:
         if tally.numbers is None:  # The array came from another scheduler.
             self._read_entry_counts(tally, array, self._restore_progress)
             return 0
-        unfinished = sum(len(other.unfinished) for other in self._array_counts.sharing_limit(tally))
+        # Deferred entries do not count, or a dead machine would stall the sweep.
+        sharing = self._array_counts.sharing_limit(tally)
+        unfinished = sum(len(other.unfinished) - other.counts[DEFERRED] for other in sharing)
         room = (array_spec.max_concurrent or WINDOW) - unfinished
-        if room < BATCH and tally.unfinished and not array_spec.max_concurrent:
+        if room < BATCH and unfinished and not array_spec.max_concurrent:
             room = 0  # Wait until a whole batch can be written.
         written = 0
         while written < min(room, count_max):
