@@ -15,9 +15,9 @@ from taskd.api.server import unix_auth
 from taskd.api.service import ApiRequest, Caller
 from taskd.core.events import RunLeftOut
 from taskd.core.tasks.schedule import ScheduledRun, watermark_name
-from taskd.core.tasks.spec import decode_spec
+from taskd.core.tasks.spec import Outcome, TaskState, decode_spec
 from taskd.errors import FilesMissing, Overloaded
-from taskd.protocol.messages import MetadataRow, Role
+from taskd.protocol.messages import MetadataRow, Role, id_text
 from taskd.util.system.user_pool import Lease, Leases
 from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService
 
@@ -100,6 +100,14 @@ async def test_a_run_is_named_by_its_moment_and_waits_for_the_last_one(service: 
     assert int.from_bytes(made[0][:6]) == (NOW_UTC + 10) * 1000
     assert {decode_spec(row.spec).owner for row in service.stored.values()} == {"alice"}
     assert await start_run(second, service) == RunLeftOut(second, "skipped", "the previous run had not ended")
+
+
+async def test_a_run_does_not_wait_for_a_deferred_failure(service: FakeService) -> None:
+    await service.ask("PUT", PATH, NIGHTLY)
+    await start_run(due(service, NOW_UTC + 10), service)
+    service.end(id_text(*service.stored), b"", Outcome.LOST, TaskState.DEFERRED)
+    assert await start_run(due(service, NOW_UTC + 20, NOW_UTC + 10), service) is None
+    assert len(service.stored) == 2
 
 
 async def test_a_run_that_was_left_out_is_shown_until_the_next_one(service: FakeService) -> None:

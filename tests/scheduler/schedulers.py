@@ -41,10 +41,10 @@ def submit(world: World, node_id: int, count: int = 1, **options: object) -> lis
 def merged_with_an_unstarted_attempt(type: str = "command", **options: object) -> tuple[World, bytes]:
     """A task runs on worker 11, now absent. Across a partition, a greater term has dispatched it without a start."""
     world = cluster(World(), workers=2)
-    (task,) = world.submit(1, type, not_before_utc=world.utc + 5, **options)
+    (task,) = world.submit(1, type, not_before_utc=world.utc + 15, **options)
     for one, other in ((1, 2), (2, 11), (1, 12)):
         world.cut(one, other)
-    world.run(4)
+    world.run(14)
     world.holds_commits = True
     world.run(2)
     world.post(12, ev.OfferChanged(offer(0)))  # It crosses the Run message, so the worker gives the attempt back.

@@ -1701,7 +1701,7 @@ def reruns_a_deferred_task_after_a_join(world: World) -> None:
     """Two schedulers that have both deferred a failure meet before the worker returns."""
     s1, s2, w11, w12 = _long_command(world, on_lost="fail")
     cut(world, w11, s1, s2)
-    cut(world, s2, s1, w12)
+    cut(world, s1, s2, w12)
     wait(world, 12.0)
-    mend(world, s2, s1, w12)
+    mend(world, s1, s2, w12)
     wait(world, 10.0)

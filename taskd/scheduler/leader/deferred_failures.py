@@ -56,6 +56,8 @@ class DeferredFailures:
         self._review(self._task_cache.take_newly_deferred(), now)
 
     def _review(self, tasks: Iterable[Task], now: float) -> None:
+        if self._standbys.is_merging:
+            return  # Node rows come last in a merge, so a worker that seems forgotten may only be unknown so far.
         may_be_partitioned = self._may_be_partitioned(now)
         for task in tasks:
             workers = self.awaited_workers(task)

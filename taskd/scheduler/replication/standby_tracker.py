@@ -200,6 +200,10 @@ class StandbyTracker:
         """Schedulers that were recently part of the cluster and are not in sync now."""
         return self._nodes.away(self._context.utc(now), (self._term.node_id, *self.in_sync))
 
+    @property
+    def is_merging(self) -> bool:
+        return self._merger.is_busy
+
     def has_all_commits(self, now: float) -> bool:
         """Whether we have everything that any scheduler knows."""
         return not self._merger.is_busy and not self.away(now)
