@@ -45,8 +45,15 @@ def follow(
     Raises ApiError, NoDaemon.
     """
     waiting = _Waiting(session, task_id, returns_files)
+    last_attempts: dict[str, int] = {}  # by stream
     for part in follow_output(session.transport, task_id, streams, attempt, silence_s=SILENCE_S):
         if part is not None:
+            if part.attempt < last_attempts.get(part.stream, 0):
+                warn(
+                    f"attempt {part.attempt} has survived the loss of its worker, and its {part.stream} continues "
+                    f"here. For its output without that of other attempts: taskd logs {short(task_id)}"
+                )
+            last_attempts[part.stream] = part.attempt
             printer.report_missing(part.stream, part.missing)
             printer.write(part.stream, part.data)
         elif not is_quiet:
@@ -69,7 +76,7 @@ class _Waiting:
     def report(self) -> None:
         """Ask the daemon what the task is waiting for, and print the answer if it is news. Raises NoDaemon.
 
-        Call this after each second without output. Once the task runs, only the delivery of its files is reported.
+        Call this after each second without output. A started task is polled only if it returns files.
         """
         now = time.monotonic()
         has_started = self._seen_running >= SEEN_RUNNING_MAX
@@ -79,7 +86,7 @@ class _Waiting:
             why = self._session.ask(endpoints.explain(self._id))
         except (ConnectionLost, ApiError):
             return  # The stream of output reports errors that last.
-        if has_started and why["reason"] != "Delivery":
+        if has_started and why["reason"] not in ("Delivery", "MayStillRun"):
             self._next_poll_at = now + ASK_AGAIN_S
             return
         is_setup = why["reason"] == "Setup"

@@ -30,7 +30,9 @@ def taskd(line: str) -> str:
     return subprocess.check_output([*TASKD, *shlex.split(line)], stdin=subprocess.DEVNULL, text=True, timeout=60)
 
 
-def test_followed_output_returns_to_the_adopted_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_followed_output_returns_to_the_adopted_attempt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
     script = 'echo start $TASKD_ATTEMPT; until [ -e "$0" ]; do sleep 0.1; done; echo end $TASKD_ATTEMPT'
     release, output = tmp_path / "release", tmp_path / "output"
     with replicas(tmp_path, 1, 2, env={"TASKD_SCHEDULER_WORKER_GRACE_S": "1"}) as cluster:
@@ -51,6 +53,7 @@ def test_followed_output_returns_to_the_adopted_attempt(tmp_path: Path, monkeypa
                 assert logs.wait(60) == 0
             finally:
                 logs.kill()
+        assert "attempt 1 has survived" in capfd.readouterr().err
         assert output.read_text() == "start 1\nstart 2\nend 1\n"
         assert taskd(f"logs --attempt 1 {task}") == "start 1\nend 1\n"
 

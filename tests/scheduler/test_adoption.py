@@ -95,6 +95,7 @@ def test_a_command_whose_task_has_moved_on_is_ended(why: str) -> None:
     world.add(12, "worker")
     come_back(world)
     assert world.hosts[11].signals == [fx.Terminate(world.record(task).attempts[0].key(task))]
+    assert ("filled its limit" in world.record(task).attempts[0].reason) == (why != "cancelled")
 
 
 def test_a_command_that_has_got_term_is_not_adopted() -> None:

@@ -21,6 +21,7 @@ from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import parameters_of
 from taskd.api.visibility import check_visible
 from taskd.core.tasks.arrays import is_entry, number_of
+from taskd.core.tasks.retry import without_duplicates
 from taskd.core.tasks.spec import Attempt, TaskState, decode_record, decode_spec
 from taskd.curves.joining import AttemptSeries, curves_of
 from taskd.curves.queries import RecordedStream, SeriesQuery, StreamSeries
@@ -198,4 +199,5 @@ async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow
 
 
 def _started_attempts(row: TaskRow) -> list[tuple[bytes, Attempt]]:
-    return [(row.id, it) for it in decode_record(row.record).attempts if it.started_utc and it.may_have_begun]
+    attempts = without_duplicates(decode_record(row.record))
+    return [(row.id, it) for it in attempts if it.started_utc and it.may_have_begun]

@@ -242,6 +242,7 @@ class _Cursor:
         self.offset = wanted.offset
         self._wanted = wanted
         self._key: AttemptKey | None = None
+        self._generation = 0
         self._has_left = False
         self._left_at: dict[AttemptKey, int] = {}  # offsets
 
@@ -252,12 +253,14 @@ class _Cursor:
             attempt = _find_attempt(record, self._wanted.number)
         elif self._key not in keys:  # A record need not keep attempts that were returned.
             attempt = next((it for it in record.attempts if it.number > self._key.number), None)
-        elif self._has_left:
-            attempt = next(iter(record.attempts[keys.index(self._key) + 1 :]), None)
         else:
-            attempt = record.attempts[keys.index(self._key)]
+            attempt, *later = record.attempts[keys.index(self._key) :]
+            was_adopted = attempt.generation > self._generation
+            if self._has_left and not was_adopted:
+                attempt = later[0] if later else None
         if attempt is not None:
             self._key = attempt.key(self._wanted.task_id)
+            self._generation = attempt.generation
             if self._has_left:
                 self._has_left = False
                 self.offset = self._left_at.get(self._key, 0)

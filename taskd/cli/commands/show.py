@@ -85,6 +85,8 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
         _show_files(session, task)
     if not task.type:  # The setting [api] read hides the details.
         note("only its owner and administrators see more")
+    elif task.state == "waiting" and task.attempts:
+        _show_absent_worker(session, task, now_utc)
     elif task.state in ("queued", "scheduled", "retrying", "assigned", "waiting"):
         note(f"why it waits: taskd explain {name_of(task)}")
     elif task.state == "running" and not is_array(task.id):
@@ -92,11 +94,13 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
 
 
 def _show_absent_worker(session: Session, task: TaskDetail, now_utc: float) -> None:
-    """If the worker of a running task is away, print what happens to the task, and when."""
+    """If the worker of a started task is away, print what happens to the task, and when."""
     # Only the leader can answer, and the cluster may have no leader at the moment.
     with suppress(TaskdError, TimeoutError):
         why = session.read(endpoints.explain(task.id), Explanation, Deadline(LEADER_S))
-        if why.reason == "WorkerAway" and why.until is not None:
+        if why.reason == "MayStillRun":
+            click.echo(clean(why.text))
+        elif why.reason == "WorkerAway" and why.until is not None:
             then = "fails" if task.on_lost == "fail" else "runs elsewhere"
             if task.on_lost == "fail" and task.type == "command":
                 then += ", unless a scheduler is missing,"

@@ -24,10 +24,10 @@ def is_failure(outcome: Outcome | None) -> bool:
 
 def failures(record: Record) -> int:
     """Attempts that count against `retries`."""
-    return sum(1 for attempt in _without_duplicates(record) if is_failure(attempt.outcome))
+    return sum(1 for attempt in without_duplicates(record) if is_failure(attempt.outcome))
 
 
-def _without_duplicates(record: Record) -> list[Attempt]:
+def without_duplicates(record: Record) -> list[Attempt]:
     """The attempts, without those that were dispatched in place of one that was later adopted."""
     kept: list[Attempt] = []
     for attempt in record.attempts:
@@ -61,7 +61,7 @@ def _unavailable_for_s(record: Record, now_utc: float) -> float:
 
 def is_lost_too_often(record: Record, crash_limit: int) -> bool:
     """Whether the task may be the cause of its losses. Each long run starts the count for `crash_limit` again."""
-    attempts = _without_duplicates(record)
+    attempts = without_duplicates(record)
     since_long_run = list(takewhile(lambda attempt: not attempt.has_run_long, reversed(attempts)))
     return losses(since_long_run) >= crash_limit or losses(attempts) >= max(crash_limit, LOSSES_MAX)
 

@@ -77,7 +77,7 @@ export class Output {
     this.writers[name] ??= { name, attempt, decoder: new TextDecoder(), parser: new Anser(), rest: "" };
     const writer = this.writers[name];
     if (attempt !== writer.attempt) {
-      const isFirst = Object.values(this.writers).every((other) => other.attempt < attempt);
+      const isFirst = Object.values(this.writers).every((other) => other.attempt !== attempt);
       if (isFirst) this.waiting.push([{ name: "calm" }, `attempt ${attempt}\n`]);
       Object.assign(writer, { attempt, rest: "" });
     }

@@ -55,6 +55,9 @@ class Adoption:
             if self._should_adopt(task, best, now):
                 self._adopt(task, best, now)
                 orphans.remove(best)
+            elif current is None:
+                best.reason = "its worker was unreachable, and other tasks filled its limit or queue meanwhile"
+                self._context.outbox.amend(task)
         for orphan in orphans:
             self._stop(task, orphan)
 
