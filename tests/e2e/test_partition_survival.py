@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from taskd import Client
 from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.lan import Lan, lan, why_not
 from tests.support.replicas import leader_at, replication
@@ -28,7 +27,12 @@ SETTINGS = {
     "TASKD_SCHEDULER_RESTART_GRACE_S": "4",
     "TASKD_SCHEDULER_HAND_OVER_AFTER_S": "1",
 }
-SCRIPT = 'echo loss=$TASKD_ATTEMPT | tee attempt scratch; until [ -e "$0" ]; do sleep 0.1; done; echo done'
+SCRIPT = """
+echo $TASKD_ATTEMPT | tee attempt scratch
+printf 'loss=%s\\n' 3 2 1 >&2
+until [ -e "$0" ]; do sleep 0.1; done
+echo done
+"""
 NEEDS_NETWORK = f"[ $TASKD_ATTEMPT = 1 ] || exit 3; {SCRIPT}"
 
 
@@ -104,12 +108,11 @@ def test_the_original_processes_finish(nodes: list[Daemon], network: Lan, idle_i
     cut_off(1, duplicate=3)
     release.touch()
     assert {result["state"] for result in head.wait(tasks).values()} == {"succeeded"}
-    assert [taskd(head, "logs", task) for task in tasks] == ["loss=1\ndone"] * 4
-    with Client(socket=head.socket) as client:
-        assert client.task(tasks[1]).curves()[0].curves["loss"].y == [1]
+    assert [taskd(head, "logs", task) for task in tasks] == ["1\ndone"] * 4
+    assert head.ok("GET", f"/v1/tasks/{tasks[1]}/curves")["curves"]["loss"]["y"] == [3, 2, 1]
     for task in tasks[:2]:
         taskd(head, "fetch", "--force", "--attempt", "3", task, "scratch")
-        assert (head.home / "scratch").read_text() == "loss=3\n", "the directory of the loser is kept"
+        assert (head.home / "scratch").read_text() == "3\n", "the directory of the loser is kept"
         (head.home / "scratch").unlink()
 
 
