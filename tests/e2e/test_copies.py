@@ -85,6 +85,20 @@ def test_the_files_the_curve_and_the_output_outlive_their_machine(
         assert (taskd(["logs", "last", "--attempt", "1"]), capfd.readouterr().out.count("epoch")) == (0, 3)
 
 
+def test_a_duplicate_on_the_same_machine_leaves_the_directory_of_a_live_attempt_alone(fresh: Cluster) -> None:
+    go = fifo(fresh.start(2))
+    with Client(fetch=["result"], resume=True) as client:
+        task = client.submit_command(f'touch state; echo saved; cat {go}; echo $TASKD_ATTEMPT > "$PWD/result"')
+        wait_for_copy(task, b"saved")
+        worker = worker_of(fresh, task)
+        worker.kill()
+        eventually(lambda: "still runs on this machine" in str(task.info().attempts))
+        worker.start()
+        go.write_text("")
+        assert end_of(task).is_success
+        assert (task.fetch(), Path("result").read_text()) == (["./result"], "1\n")
+
+
 def test_a_state_that_fails_at_once_gives_way_to_the_last_copy(fresh: Cluster) -> None:
     go = fifo(fresh.start())
     script = f"test -e ckpt && exec grep whole ckpt; echo whole | tee ckpt; cat {go}; echo torn > ckpt; exit 1"

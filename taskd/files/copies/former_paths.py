@@ -7,6 +7,7 @@ they would write their results to the old path, where nobody looks for them.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 from collections.abc import Iterable
 
@@ -25,9 +26,17 @@ class FormerPaths:
         self._work = f"{top}/{WORK}"
         self.paths = [f"{other}/{WORK}" for other in map(os.fsdecode, tops) if _is_former(other, top)]
         self._created: list[str] = []  # directories, the outer ones first
+        self._lock: int | None = None  # a descriptor of our own directory, locked from `link` until `remove`
+
+    def find_in_use(self) -> str:
+        """A former path in which an earlier attempt still runs, and may yet be adopted; empty if there is none."""
+        return next(filter(_is_in_use, self.paths), "")
 
     def link(self) -> None:
         """Make the links. If this machine also has the directory of the earlier attempt, that is moved aside."""
+        with contextlib.suppress(OSError):  # Not all file systems can lock a directory.
+            self._lock = os.open(os.path.dirname(self._work), os.O_RDONLY | os.O_DIRECTORY)
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         for path in self.paths:
             with contextlib.suppress(OSError):
                 if os.path.lexists(path) and not self.leads_here(path):
@@ -56,6 +65,9 @@ class FormerPaths:
         for directory in reversed(self._created):
             with contextlib.suppress(OSError):
                 os.rmdir(directory)
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
 
     def _link(self, path: str) -> None:
         with contextlib.suppress(OSError):
@@ -67,6 +79,21 @@ class FormerPaths:
             self._make_directory(os.path.dirname(path))
             os.mkdir(path, 0o755)
             self._created.append(path)
+
+
+def _is_in_use(path: str) -> bool:
+    """Whether a running attempt has locked the directory of this former path."""
+    try:
+        descriptor = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY)
+    except OSError:
+        return False
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    finally:
+        os.close(descriptor)
+    return False
 
 
 def _is_former(other: str, top: str) -> bool:

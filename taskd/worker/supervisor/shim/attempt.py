@@ -249,6 +249,9 @@ class ShimAttempt:
             if self._start.is_guest:
                 self._adopt_earlier_directory()
             if self._resumed is not None:
+                if path := self._resumed.former_paths.find_in_use():
+                    text = f"an earlier attempt still runs on this machine, in {path}: start its worker again"
+                    raise command.NotStarted(MACHINE_ERROR, text, command.SETUP_FAILED_STATUS)
                 self._resumed.former_paths.link()
                 self._copier = self._make_copier(self._resumed)
                 self._copier.start()
