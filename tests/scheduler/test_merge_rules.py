@@ -7,6 +7,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from taskd.core import events as ev
@@ -217,3 +218,10 @@ def test_an_adoption_outranks_later_attempts_of_an_older_generation() -> None:
     adopted = make(TaskState.RUNNING, replace(attempt(1), generation=1))
     stale = make(TaskState.RUNNING, attempt(1, outcome=Outcome.LOST), attempt(2, RIGHT))
     assert [(it.number, it.outcome) for it in record_of(adopted, stale).attempts] == [(2, Outcome.LOST), (1, None)]
+
+
+def test_an_adoption_by_version_0_11_does_not_outrank_the_next_attempt() -> None:
+    fields = msgpack.decode(encode(attempt(1, outcome=Outcome.LOST)))[:15]
+    adopted_once = msgpack.decode(encode([*fields, 1]), type=Attempt)
+    row = make(TaskState.RUNNING, adopted_once, attempt(2))
+    assert [(it.number, it.outcome) for it in record_of(row, row).attempts] == [(1, Outcome.LOST), (2, None)]

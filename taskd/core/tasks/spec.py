@@ -560,10 +560,11 @@ class Attempt(Struct, array_like=True, gc=False):
     copies: tuple[CheckpointCopy, ...] = ()  # its last ones, oldest first. See checkpoints.py for which are kept.
     has_run_long: bool = False  # It ran for so long that the count for `crash_limit` starts again: see retry.py.
     stopped_because: str = ""  # why a leader has told it to give way, in words; empty if none has
-    # A Lamport clock that orders attempts in a merge. A new attempt inherits it, and an adoption increments it.
-    generation: int = 0
+    reserved: int = 0  # Version 0.11 stored a count here. Fields are encoded by position.
     origin: AttemptOrigin | None = None  # with `resume`, once its command has started
     snapshot_work_s: float = 0.0  # with `resume`: the work in the snapshot that it was to start from when dispatched
+    # A Lamport clock that orders attempts in a merge. A new attempt inherits it, and an adoption increments it.
+    generation: int = 0
 
     def key(self, task_id: bytes) -> AttemptKey:
         """The key of this attempt, given the id of its task."""

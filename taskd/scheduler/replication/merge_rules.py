@@ -156,6 +156,7 @@ def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
         copies=join_copies((*one.copies, *other.copies)),
         has_run_long=one.has_run_long or other.has_run_long,
         stopped_because=max(one.stopped_because, other.stopped_because),
+        reserved=max(one.reserved, other.reserved),
         snapshot_work_s=max(one.snapshot_work_s, other.snapshot_work_s),
         generation=max(one.generation, other.generation),
     )
