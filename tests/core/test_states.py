@@ -26,7 +26,7 @@ from taskd.core.tasks.spec import (
 from taskd.core.tasks.task import IllegalTransition, Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, Finished, Term
 from tests.scheduler.arrays import submit as submit_array
-from tests.scheduler.schedulers import cluster, merged_with_an_unstarted_attempt
+from tests.scheduler.schedulers import cluster, merged_with_a_stale_deferral, merged_with_an_unstarted_attempt
 from tests.support.core_world import World, elsewhere, offer
 
 S = TaskState
@@ -178,6 +178,7 @@ def succeeded_late() -> None:
 
 
 def deferred() -> None:
+    merged_with_a_stale_deferral()
     merged_with_an_unstarted_attempt(on_lost="fail")
     world = cluster(World())
     world.post(11, ev.OfferChanged(offer(5)))

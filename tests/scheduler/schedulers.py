@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.spec import TaskSpec, encode
+from taskd.core.tasks.spec import Outcome, TaskSpec, encode
 from tests.support.core_world import World, offer
 
 
@@ -56,4 +56,18 @@ def merged_with_an_unstarted_attempt(type: str = "command", **options: object) -
     world.cut(1, 11)
     world.connect(1, 2)
     world.run(1)
+    return world, task
+
+
+def merged_with_a_stale_deferral() -> tuple[World, bytes]:
+    """An isolated standby has deferred a task whose command then fails under the leader, with a retry left."""
+    world = cluster(World())
+    (task,) = world.submit(on_lost="fail", retries=1)
+    for other in (1, 11):
+        world.cut(2, other)
+    world.run(60)
+    world.end(task, Outcome.EXIT_NONZERO)
+    for other in (1, 11):
+        world.connect(2, other)
+    world.run(40)
     return world, task

@@ -11,7 +11,7 @@ from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.scheduler.disk import nodes
 from taskd.scheduler.leader.explain import explain
-from tests.scheduler.schedulers import cluster, merged_with_an_unstarted_attempt
+from tests.scheduler.schedulers import cluster, merged_with_a_stale_deferral, merged_with_an_unstarted_attempt
 from tests.support.core_world import World
 
 
@@ -66,6 +66,11 @@ def test_a_result_that_the_returning_worker_has_announced_is_awaited() -> None:
     world.commit(1)
     world.settle()
     assert world.state(task) is TaskState.SUCCEEDED
+
+
+def test_a_stale_deferral_does_not_cost_a_task_its_retries() -> None:
+    world, task = merged_with_a_stale_deferral()
+    assert world.outcomes(task) == [Outcome.EXIT_NONZERO, None]
 
 
 def test_the_task_fails_when_its_worker_returns_without_the_command() -> None:

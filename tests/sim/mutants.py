@@ -1860,7 +1860,7 @@ def ignores_generations_in_a_join(patch: Patch) -> None:
 @mutant
 def fails_a_command_behind_a_partition(patch: Patch) -> None:
     """An isolated scheduler fails a task whose command still runs on the other side."""
-    patch.set(TaskLifecycle, "_fail_or_defer", TaskLifecycle.fail)
+    patch.set(TaskLifecycle, "_fail_or_defer", TaskLifecycle._fail)
 
 
 @mutant

@@ -103,7 +103,7 @@ TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     # Back to QUEUED: taken back unstarted, or lost with a worker. A result can arrive before the report of the start.
     ASSIGNED: _ENDED | {RUNNING, QUEUED, RETRYING, CANCELLING, DEFERRED},
     RUNNING: _ENDED | {QUEUED, RETRYING, CANCELLING, DEFERRED},
-    DEFERRED: _ENDED | {QUEUED, CANCELLED},  # An adoption passes through QUEUED.
+    DEFERRED: _ENDED | {QUEUED, RETRYING, CANCELLED},  # An adoption passes through QUEUED.
     RETRYING: frozenset({QUEUED, CANCELLED, SUCCEEDED}),
     # A success that came first wins over the wish to cancel.
     CANCELLING: frozenset({CANCELLED, SUCCEEDED}),

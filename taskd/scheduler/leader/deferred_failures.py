@@ -63,7 +63,7 @@ class DeferredFailures:
             workers = self.awaited_workers(task)
             is_returning = any(worker.is_connected or worker.node_id in self._registering for worker in workers)
             if not workers or not (may_be_partitioned or is_returning):
-                self._lifecycle.fail(task, self._context.utc(now))
+                self._lifecycle.end_deferral(task, self._context.utc(now))
 
     def _may_be_partitioned(self, now: float) -> bool:
         """Whether a scheduler is missing, or has returned so recently that its workers may still be reconnecting."""

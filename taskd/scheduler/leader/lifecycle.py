@@ -292,8 +292,8 @@ class TaskLifecycle:
                 self._fail_or_defer(task, now_utc)
             else:
                 self._requeue(task, now_utc)
-        else:
-            self._retry_or_fail(task, outcome, now_utc)
+        elif not self._schedule_retry(task, now_utc):
+            self._fail_or_defer(task, now_utc)
 
     def lose_attempt(self, task: Task, reason: str, cause: str, now_utc: float) -> None:
         """Close the open attempt as lost. The task runs again, unless `on_lost` or the crash limit forbids that."""
@@ -314,13 +314,18 @@ class TaskLifecycle:
         if task.spec.type == "command" and any(attempt.may_still_run for attempt in task.record.attempts):
             self._defer(task, now_utc)
         else:
-            self.fail(task, now_utc)
+            self._fail(task, now_utc)
 
     def _defer(self, task: Task, now_utc: float) -> None:
         self.task_cache.move(task, DEFERRED, now_utc)
         self._outbox.update(task)
 
-    def fail(self, task: Task, now_utc: float) -> None:
+    def end_deferral(self, task: Task, now_utc: float) -> None:
+        """Fail a deferred task, or retry it if a merge has shown that its attempt was not lost but failed."""
+        if not (retry.is_failure(task.record.attempts[-1].outcome) and self._schedule_retry(task, now_utc)):
+            self._fail(task, now_utc)
+
+    def _fail(self, task: Task, now_utc: float) -> None:
         """Finish a task that gets no further attempt, with the state and the reason that its last attempt implies."""
         has_timed_out = task.record.attempts[-1].outcome is Outcome.TIMEOUT
         self.finish(task, TIMED_OUT if has_timed_out else FAILED, now_utc, _failure_reason(task))
@@ -392,20 +397,22 @@ class TaskLifecycle:
                 _add_late_copy(task, late)
             self._outbox.update(task)
 
-    def _retry_or_fail(self, task: Task, outcome: Outcome, now_utc: float) -> None:
-        """After a failed attempt, schedule a retry, or finish the task if it has no retries left.
+    def _schedule_retry(self, task: Task, now_utc: float) -> bool:
+        """Schedule a retry of the last attempt, which has failed. Returns False if the task has no retries left.
 
         With an exception, a handler or a service can forbid the retry or choose its delay.
         """
         failure_count = retry.failures(task.record)
-        may_have_retry_hints = outcome is _EXCEPTION and failure_count <= task.spec.retries
-        report = decode_report(task.record.attempts[-1].report) if may_have_retry_hints else NO_REPORT
-        if failure_count > task.spec.retries or report.is_final:
-            self._fail_or_defer(task, now_utc)
-            return
+        if failure_count > task.spec.retries:
+            return False
+        failed = task.record.attempts[-1]
+        report = decode_report(failed.report) if failed.outcome is _EXCEPTION else NO_REPORT
+        if report.is_final:
+            return False
         self._stats.retries += 1
         delay_s = retry.delay_s(task.spec.backoff, failure_count, self._random)
         self._retry_after(task, delay_s if report.retry_after_s is None else report.retry_after_s, now_utc)
+        return True
 
     def _retry_after(self, task: Task, delay_s: float, now_utc: float) -> None:
         task.record.due_utc = now_utc + delay_s
