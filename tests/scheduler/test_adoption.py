@@ -85,17 +85,27 @@ def test_a_paused_queue_and_a_drain_let_the_command_go_on() -> None:
 def test_a_command_whose_task_has_moved_on_is_ended(why: str) -> None:
     world = World().cluster()
     options: dict[str, Any] = {"limits": {"licence": 1}} if why == "limit" else {}
+    if why == "max_concurrent":
+        world.set_queue("default", b'{"at_once":1}')
     (task,) = world.submit(**options)
     give_up(world, task)
     if why == "cancelled":
         world.cancel(task)
-    if why == "max_concurrent":
-        world.set_queue("default", b'{"at_once":1}')
     world.submit(priority=1, **options)
     world.add(12, "worker")
     come_back(world)
     assert world.hosts[11].signals == [fx.Terminate(world.record(task).attempts[0].key(task))]
     assert ("filled its limit" in world.record(task).attempts[0].reason) == (why != "cancelled")
+
+
+def test_a_lowered_queue_limit_stops_no_command() -> None:
+    world = World().cluster()
+    tasks = world.submit(2)
+    world.run(1)
+    world.set_queue("default", b'{"at_once":1}')
+    give_up(world, tasks[0])
+    come_back(world)
+    assert all(goes_on(world, task) for task in tasks)
 
 
 def test_a_command_that_has_got_term_is_not_adopted() -> None:
@@ -240,35 +250,72 @@ def test_nothing_is_decided_while_the_current_attempt_is_unreachable(returns: bo
     assert world.where(task) == [11, 12]
 
 
-def test_a_command_that_has_exited_does_not_displace_one_that_runs() -> None:
-    world, task = duplicated()
-    first = world.record(task).attempts[0]
+def begin_upload(world: World, node_id: int) -> None:
+    ((key, started_utc),) = world.hosts[node_id].began_utc.items()
     uploading = msg.AttemptProgress(None, "sends", "sending_results")
-    world.post(11, ev.Progressed([msg.AttemptStarted(first.key(task), first.started_utc, uploading)], []))
+    world.post(node_id, ev.Progressed([msg.AttemptStarted(key, started_utc, uploading)], []))
+    world.run(1)
+
+
+def test_a_command_that_has_exited_does_not_displace_one_that_runs() -> None:
+    world, _ = duplicated()
+    begin_upload(world, 11)
     come_back(world)
     assert stopped(world) == [11]
 
 
-def test_the_snapshot_of_the_survivor_is_kept_and_outranks_that_of_the_loser() -> None:
+@pytest.mark.parametrize(
+    ("outcome", "state", "losers"),
+    [(Outcome.OK, TaskState.SUCCEEDED, [11]), (Outcome.EXIT_NONZERO, TaskState.RUNNING, [])],
+)
+def test_nothing_is_decided_while_the_current_attempt_uploads_its_results(
+    outcome: Outcome, state: TaskState, losers: list[int]
+) -> None:
+    world, task = duplicated()
+    begin_upload(world, 12)
+    come_back(world)
+    assert (stopped(world), world.record(task).attempts[-1].worker) == ([], 12)
+    end_on(world, 12, outcome)
+    assert (world.state(task), stopped(world)) == (state, losers)
+
+
+def take_snapshot(world: World, node_id: int) -> str:
+    ((key, started_utc),) = world.hosts[node_id].began_utc.items()
+    copy = msg.CheckpointCopy(1, f"{node_id:064}", (), "0" * 64, 1, world.utc, world.utc - started_utc, False)
+    status = msg.CopyStatus(msg.AttemptOrigin("directory", "", ""), copy)
+    world.post(node_id, ev.Progressed([msg.AttemptStarted(key, started_utc, copies=status)], []))
+    world.settle()
+    return copy.index
+
+
+def resumed_elsewhere() -> tuple[World, bytes, dict[int, str]]:
+    """The absent worker 11 and its replacement on worker 12 have each taken a snapshot. Returns those by worker."""
     world = World().cluster(workers=2)
     (task,) = world.submit(files=FilesSpec(resume=True))
-
-    def take_snapshot(node_id: int) -> str:
-        ((key, started_utc),) = world.hosts[node_id].began_utc.items()
-        copy = msg.CheckpointCopy(1, f"{node_id:064}", (), "0" * 64, 1, world.utc, world.utc - started_utc, False)
-        status = msg.CopyStatus(msg.AttemptOrigin("directory", "", ""), copy)
-        world.post(node_id, ev.Progressed([msg.AttemptStarted(key, started_utc, copies=status)], []))
-        world.settle()
-        return copy.index
-
     world.run(50)
-    of_survivor = take_snapshot(11)
+    snapshots = {11: take_snapshot(world, 11)}
     give_up(world, task)
     world.run(700)
-    take_snapshot(12)
-    assert of_survivor in archives_of_task(world.hosts[1].rows[task]).spare
+    snapshots[12] = take_snapshot(world, 12)
+    return world, task, snapshots
+
+
+def test_the_snapshot_of_the_survivor_is_kept_and_outranks_that_of_the_loser() -> None:
+    world, task, snapshots = resumed_elsewhere()
+    assert snapshots[11] in archives_of_task(world.hosts[1].rows[task]).spare
     come_back(world)
-    assert archives_of_task(world.hosts[1].rows[task]).of_newest == {of_survivor}
+    assert archives_of_task(world.hosts[1].rows[task]).of_newest == {snapshots[11]}
+
+
+@pytest.mark.parametrize(("suspended_s", "winner"), [(0, 11), (1100, 12)])
+def test_the_snapshot_of_an_attempt_that_has_ended_counts_as_work(suspended_s: float, winner: int) -> None:
+    world, task, snapshots = resumed_elsewhere()
+    world.crash(12)
+    world.run(400)
+    world.post(11, ev.SuspendMeasured(suspended_s))
+    come_back(world)
+    assert archives_of_task(world.hosts[1].rows[task]).of_newest == {snapshots[winner]}
+    assert stopped(world) == ([] if winner == 11 else [11])
 
 
 @pytest.mark.parametrize("returns", [True, False])

@@ -35,6 +35,7 @@ class SimulatedAdoptions:
                 self._generations[key] = attempt.generation
                 self._world.checker.closed.pop(key, None)
                 self._world.count_fault("adopted")
+                self._world.partitions.on_adopted(host, row, key)
 
     def is_stale_loss(self, key: AttemptKey, attempt: Attempt) -> bool:
         """Whether some leader has adopted this attempt in a later generation than that of its loss."""

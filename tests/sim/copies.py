@@ -56,6 +56,18 @@ class SimulatedCopies:
         copy = CheckpointCopy(number, name, (), "0" * 64, 1, max(1.0, now_utc), max(0.0, process.ran_s), is_final)
         return CopyStatus(ORIGIN, copy)
 
+    def work_s(self, copy: CheckpointCopy) -> float:
+        """The true work in a snapshot, in seconds."""
+        return self._work_s[copy.index]
+
+    def snapshots_of_rivals_s(self, key: AttemptKey) -> list[float]:
+        """The true work in each snapshot that another attempt of the same task has taken."""
+        return [
+            self._work_s[name]
+            for name, taken in self._taken.items()
+            if taken.attempt.task_id == key.task_id and taken.attempt != key
+        ]
+
     def as_retry(self, spec: TaskSpec, old: TaskRow, ids: list[bytes]) -> TaskSpec:
         """The spec of these retries of a finished task, with what the API lets them inherit."""
         if spec.files is None or not spec.resumes:

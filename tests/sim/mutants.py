@@ -49,6 +49,7 @@ from taskd.scheduler.election.election import Election
 from taskd.scheduler.election.leadership import Leadership
 from taskd.scheduler.election.other_versions import OtherVersions
 from taskd.scheduler.election.quiesce import Quiesce
+from taskd.scheduler.leader import adoption as adoption_module
 from taskd.scheduler.leader import leader as leader_module
 from taskd.scheduler.leader import lifecycle as lifecycle_module
 from taskd.scheduler.leader import missing_inputs
@@ -1828,13 +1829,20 @@ def ignores_the_work_in_a_snapshot(patch: Patch) -> None:
 @mutant
 def counts_the_duplicate_against_the_limit(patch: Patch) -> None:
     """An orphan is stopped because its own duplicate fills its limit."""
-    should_adopt = Adoption._should_adopt
+    refusal = Adoption._refusal
 
-    def within_limit(adoption: Adoption, task: Task, orphan: Attempt, now: float) -> bool:
-        is_full = adoption._registry.policy.is_at_limit(adoption._lifecycle.queue.class_of(task.spec))
-        return not is_full and should_adopt(adoption, task, orphan, now)
+    def strict(adoption: Adoption, task: Task, orphan: Attempt, now: float) -> str:
+        scheduling_class = adoption._lifecycle.queue.class_of(task.spec)
+        is_full = adoption._registry.policy.has_lost_its_place(scheduling_class, orphan.dispatched_utc)
+        return "its limit is full" if is_full else refusal(adoption, task, orphan, now)
 
-    patch.set(Adoption, "_should_adopt", within_limit)
+    patch.set(Adoption, "_refusal", strict)
+
+
+@mutant
+def discards_the_snapshot_of_an_ended_attempt(patch: Patch) -> None:
+    """An orphan is adopted although an attempt that has ended has left a snapshot with more work."""
+    patch.set(adoption_module, "snapshot_work_s", lambda *_: 0.0)
 
 
 @mutant

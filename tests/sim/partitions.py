@@ -2,7 +2,7 @@
 
 52. A command that every scheduler knew had started is not stopped, unless its task was cancelled, another attempt has
     succeeded or has more work, or another task has taken its limit. Its task fails only if its worker is absent while
-    all schedulers are in sync.
+    all schedulers are in sync. Its adoption discards no snapshot with more work.
 
 The checker measures work on the simulated processes, independently of the leader's estimates. It compares the work of
 all running commands, including duplicates that only one side knew.
@@ -160,15 +160,33 @@ class Partitions:
         )
         holders = [task for task in tasks.values() if task.id != key.task_id and task.key and task.spec.limits]
         is_limit_taken = bool(live[key].begin.spec.limits) and len(holders) >= LIMIT
-        rivals = [process for other, process in live.items() if other.task_id == key.task_id and other != key]
+        rivals_s = [*map(self._work_s, self._rivals(key)), *self._world.copies.snapshots_of_rivals_s(key)]
         work_s = self._work_s(live[key])
-        is_outdone = any(self._work_s(rival) >= work_s - WORK_TOLERANCE_S for rival in rivals)
+        is_outdone = any(rival_s >= work_s - WORK_TOLERANCE_S for rival_s in rivals_s)
         is_success = any(
             it.task_id == key.task_id and end is Outcome.OK for it, end in self._world.checker.ended.items()
         )
         if not (has_finished or is_success or is_limit_taken or is_outdone):
             raise Violation("52", f"{host.name} stops {key} after {work_s:.1f} s of work, and no attempt has more")
         self._excused.add((key, host.boot))
+
+    def on_adopted(self, host: Host, row: TaskRow, key: AttemptKey) -> None:
+        """Check that an attempt without a running rival has no less work than the snapshot of its successor."""
+        live = self._live_processes()
+        before = host.database.rows.get(row.id)
+        if not self.is_checked or key not in live or before is None or self._rivals(key):
+            return
+        attempts = record_of(before.record).attempts
+        if len(attempts) != len(record_of(row.record).attempts):
+            return  # A merge has added attempts, so the row on disk does not show what the leader compared.
+        last = attempts[-1]
+        if key_of(before, last) != key and last.is_presumed_lost and last.copies:
+            work_s = self._work_s(live[key])
+            snapshot_s = self._world.copies.work_s(last.copies[-1])
+            if snapshot_s > work_s + WORK_TOLERANCE_S:
+                raise Violation(
+                    "52", f"{host.name} prefers {work_s:.1f} s of {key} to a snapshot of {snapshot_s:.1f} s"
+                )
 
     def on_stop_sent(self, host: Host, key: AttemptKey) -> None:
         """Check that the decision to stop an attempt is durable."""
@@ -182,6 +200,9 @@ class Partitions:
     def _live_processes(self) -> dict[AttemptKey, Process]:
         running = (item for host in self._world.hosts for item in host.processes.running.items())
         return {key: process for key, process in running if key not in self._world.adoptions.terminated}
+
+    def _rivals(self, key: AttemptKey) -> list[Process]:
+        return [it for other, it in self._live_processes().items() if other.task_id == key.task_id and other != key]
 
     def _work_s(self, process: Process) -> float:
         return self._world.copies.initial_work_s.get(process.begin.key, 0.0) + process.ran_s

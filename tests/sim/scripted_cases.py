@@ -1681,6 +1681,16 @@ def ignores_the_work_in_a_snapshot(world: World) -> None:
     wait(world, 20.0)
 
 
+@scripted_case("52")
+def discards_the_snapshot_of_an_ended_attempt(world: World) -> None:
+    """The replacement overtakes the sleeping laptop, and loses power before the laptop wakes."""
+    _, _, laptop, other = _long_command(world, resumes=True)
+    laptop.suspend(45.0)
+    wait(world, 35.0)
+    other.lose_power()
+    wait(world, 15.0)
+
+
 @scripted_case("38")
 def ignores_generations_in_a_join(world: World) -> None:
     """A scheduler that has missed an adoption is merged while the survivor's worker is unreachable."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from math import inf
 
 from taskd.core.effects import Log
+from taskd.core.tasks.checkpoints import snapshot_work_s
 from taskd.core.tasks.spec import Attempt
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import Cancel
@@ -24,7 +25,7 @@ class Adoption:
         self._context = context
         self._lifecycle = lifecycle
         self._registry = registry
-        # Tasks with orphans, whose open attempt cannot be compared until its worker registers or is declared lost.
+        # Tasks with orphans, whose open attempt cannot be compared yet.
         self.postponed: dict[bytes, Task] = {}
 
     def orphans(self, task: Task) -> list[Attempt]:
@@ -47,16 +48,16 @@ class Adoption:
         if not orphans:
             return
         if self._lifecycle.tasks.get(task.id) is task and not task.record.cancel_wanted:
-            current = task.record.open_attempt
-            if current is not None and not self._worker_of(current).is_connected:
+            if self._is_outcome_pending(task):
                 self.postponed[task.id] = task
                 return
             best = max(orphans, key=lambda orphan: self._work_s(task, orphan, now))
-            if self._should_adopt(task, best, now):
+            refusal = self._refusal(task, best, now)
+            if not refusal:
                 self._adopt(task, best, now)
                 orphans.remove(best)
-            elif current is None:
-                best.reason = "its worker was unreachable, and other tasks filled its limit or queue meanwhile"
+            elif task.key is None:  # Otherwise the open attempt shows why.
+                best.reason = f"its worker was unreachable, and {refusal}"
                 self._context.outbox.amend(task)
         for orphan in orphans:
             self._stop(task, orphan)
@@ -66,11 +67,35 @@ class Adoption:
         for task in list(self.postponed.values()):
             self.decide(task, now)
 
-    def _should_adopt(self, task: Task, orphan: Attempt, now: float) -> bool:
-        if (current := task.record.open_attempt) is not None:
-            return self._work_s(task, orphan, now) > self._work_s(task, current, now)
-        # Another task may have taken its place in a limit, which may protect a licence or a database.
-        return not self._registry.policy.is_at_limit(self._lifecycle.queue.class_of(task.spec))
+    def _is_outcome_pending(self, task: Task) -> bool:
+        """Whether the open attempt may be about to be lost, or has exited and may be about to succeed."""
+        current = task.record.open_attempt
+        if current is None:
+            return False
+        worker = self._worker_of(current)
+        has_exited = current.started_utc > 0 and worker.commands.get(current.key(task.id)) is None
+        return has_exited or not worker.is_connected
+
+    def _refusal(self, task: Task, orphan: Attempt, now: float) -> str:
+        """Why this orphan must not be adopted; empty if it should be."""
+        rival_s = self._rival_work_s(task, orphan, now)
+        if rival_s is not None and self._work_s(task, orphan, now) <= rival_s:
+            return "another attempt has done more work"
+        # A limit may protect a licence or a database. An open attempt passes its place on to the orphan.
+        scheduling_class = self._lifecycle.queue.class_of(task.spec)
+        if task.key is None and self._registry.policy.has_lost_its_place(scheduling_class, orphan.dispatched_utc):
+            return "other tasks filled its limit or queue meanwhile"
+        return ""
+
+    def _rival_work_s(self, task: Task, orphan: Attempt, now: float) -> float | None:
+        """The work that adopting this orphan would discard; None if there is no open attempt and no later snapshot."""
+        current = task.record.open_attempt
+        if current is not None and (work_s := self._work_s(task, current, now)) > -inf:
+            return work_s
+        attempts = task.record.attempts
+        if any(successor.copies for successor in attempts[attempts.index(orphan) + 1 :]):
+            return snapshot_work_s(task.id, task.spec, task.record)
+        return None if current is None else -inf
 
     def _work_s(self, task: Task, attempt: Attempt, now: float) -> float:
         """The running time of an attempt, plus the work in its starting snapshot; -inf if it is not running."""

@@ -34,6 +34,7 @@ class SchedulingPolicy:
         self._has_preemption = False
         self._open_attempts: dict[str, Counter[SchedulingClass]] = {}  # the open attempts, by owner
         self.queues: dict[str, QueueSettings] = {}
+        self._queues_changed_utc: dict[str, float] = {}
         self.rates = RateLimits()
         self._in_use: Counter[Cap] = Counter()
         # Changes that `_apply_pending_counts` has not applied yet.
@@ -52,7 +53,11 @@ class SchedulingPolicy:
 
     def load(self, rows: Iterable[MetadataRow], now: float) -> None:
         """Replace the settings of all queues."""
-        self.queues = {row.name: decode_queue_settings(row.value) for row in rows}
+        self.queues = {}
+        self._queues_changed_utc = {}
+        for row in rows:
+            self.queues[row.name] = decode_queue_settings(row.value)
+            self._queues_changed_utc[row.name] = row.changed_s
         self.rates.set_rates({name: queue.rate for name, queue in self.queues.items() if queue.rate}, now)
 
     # -- What is in use ------------------------------------------------------------------------------------------------
@@ -173,11 +178,18 @@ class SchedulingPolicy:
             (("limit", name) for name, most in scheduling_class.limits if self.in_use["limit", name] >= most), None
         )
 
-    def is_at_limit(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether one more such task would exceed one of its limits, or the `max_concurrent` of its queue."""
-        max_concurrent = self.queues.get(scheduling_class.queue, NORMAL).max_concurrent
-        is_queue_full = max_concurrent is not None and self.in_use["queue", scheduling_class.queue] >= max_concurrent
-        return is_queue_full or any(self.in_use["limit", name] >= most for name, most in scheduling_class.limits)
+    def has_lost_its_place(self, scheduling_class: SchedulingClass, dispatched_utc: float) -> bool:
+        """Whether reopening an attempt would exceed one of its limits, or the `max_concurrent` of its queue.
+
+        A queue that was reconfigured after the dispatch is ignored, because a lowered limit only holds back new starts.
+        """
+        if any(self.in_use["limit", name] >= most for name, most in scheduling_class.limits):
+            return True
+        queue = scheduling_class.queue
+        max_concurrent = self.queues.get(queue, NORMAL).max_concurrent
+        if max_concurrent is None or self._queues_changed_utc[queue] > dispatched_utc:
+            return False
+        return self.in_use["queue", queue] >= max_concurrent
 
     def beyond_user_max(self, scheduling_class: SchedulingClass, *, even_alone: bool = False) -> str:
         """The resource of which its owner would hold too much with one more such task; empty if there is none."""
