@@ -45,6 +45,7 @@ def test_every_invariant_holds_in_random_worlds(first: int) -> None:
         pytest.param(5591, id="a merge purges a task that counted for its queue"),
         pytest.param(6309, id="a merge resumes a drained worker"),
         pytest.param(7759, id="a standby leads after it has followed only a part of a purge"),
+        pytest.param(65689, id="a merge reopens an attempt that is being stopped"),
     ],
 )
 def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:

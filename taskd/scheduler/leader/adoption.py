@@ -122,7 +122,7 @@ class Adoption:
 
     def _stop(self, task: Task, attempt: Attempt) -> None:
         key = attempt.key(task.id)
-        self._worker_of(attempt).commands.pop(key, None)
+        self._worker_of(attempt).on_cancel_sent(key)
         self._context.outbox.send(attempt.worker, Cancel(self._context.term, (key,), is_given_up=True))
 
     def _worker_of(self, attempt: Attempt) -> KnownWorker:

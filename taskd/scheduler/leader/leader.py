@@ -339,6 +339,7 @@ class Leader:
             return
         reported = set(message.keys)
         worker.commands = {key: started_at for key, started_at in worker.commands.items() if key in reported}
+        worker.pending_results &= reported
         sent = [task for task in worker.assigned.values() if task.run_number <= message.runs_seen]
         lost = [task for task in sent if task.key not in reported]
         self._declare_lost(worker, lost, "its worker has lost it", "worker_forgot", now)

@@ -81,7 +81,7 @@ class Reconciler:
         if not worker.is_connected:
             return
         for key in keys:
-            worker.commands.pop(key, None)
+            worker.on_cancel_sent(key)
         term = self._context.term
         cancelled = tuple(key for key in keys if self._lifecycle.task_of_open_attempt(key) is not None)
         if cancelled:
@@ -156,8 +156,8 @@ class Reconciler:
         """
         worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.assign(task)
-        is_held = was_open_here or key in worker.foreign_attempts or key in worker.commands
-        if worker.is_connected and not is_held:
+        is_held = key in worker.foreign_attempts or key in worker.commands or key in worker.pending_results
+        if worker.is_connected and not is_held and not was_open_here:
             # The worker has reported all its attempts, and this attempt was not among them.
             worker.release(task)
             self._lifecycle.lose_attempt(task, "its worker has lost it", "worker_forgot", now_utc)

@@ -79,7 +79,7 @@ class KnownWorker:
         # Its adoptable commands while it is connected, open or not. Each has its start on the leader's clock
         # (Node.awake), or None if it is not running.
         self.commands: dict[AttemptKey, float | None] = {}
-        self.pending_results: set[AttemptKey] = set()  # announced by its registration, and not received yet
+        self.pending_results: set[AttemptKey] = set()  # announced by its registration, or due after a Cancel
         self.used: dict[str, int] = {}
         self.runs_sent = 0  # Run messages sent since the worker registered
         self.seen_utc = 0.0  # when the worker was last connected
@@ -155,6 +155,11 @@ class KnownWorker:
     def set_commands(self, commands: Iterable[AdoptableCommand], awake_now: float) -> None:
         """Apply the commands of a registration that arrived at `awake_now`."""
         self.commands = {it.key: None if it.ran_s is None else awake_now - it.ran_s for it in commands}
+
+    def on_cancel_sent(self, key: AttemptKey) -> None:
+        """Record that an attempt can no longer be adopted, although the worker holds it until it reports the result."""
+        self.commands.pop(key, None)
+        self.pending_results.add(key)
 
     def on_command_progressed(self, report: AttemptStarted, awake_now: float) -> None:
         """Record that an adoptable command has started, or has exited and uploads its results."""
