@@ -68,7 +68,8 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
         return "that it does not wait for others any more"
     if newer.record is older.record or newer.record == older.record:
         is_same = older.state in (newer.state, _S.WAITING)
-        return "" if is_same else f"state {newer.state} instead of {older.state}"
+        is_deferred = (older.state, newer.state) == (_S.QUEUED, _S.DEFERRED)  # by the other leader
+        return "" if is_same or is_deferred else f"state {newer.state} instead of {older.state}"
     new, old = record_of(newer.record), record_of(older.record)
     if old.cancel_wanted and not new.cancel_wanted:
         return "the wish to cancel"
