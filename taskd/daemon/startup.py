@@ -50,6 +50,7 @@ from taskd.daemon.state_dir import Identity, StateDirectory
 from taskd.daemon.store_reader import LeaderWatch
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.daemon.usual_socket import UsualSocket
+from taskd.daemon.watch_resync import resync_watches
 from taskd.daemon.worker.runners import WorkerRunners, task_user
 from taskd.discovery import Discovery
 from taskd.errors import DirectoryHangs, NoRoom, StoreError, TaskdError
@@ -526,6 +527,7 @@ def start_background_work(parts: Parts) -> None:
         start(files.deletion.keep_pruning_cache())
     else:
         problems = parts.service.problems
+        start(resync_watches(shell, store))
         start(files.process.keep_checking_claims(store))
         start(parts.service.archive_retention.run(lambda: problems.own_problem(LOST_STATE) is not None))
         start(store.watch_for_hangs())

@@ -196,13 +196,20 @@ class Subscriptions:
         else:
             watch.as_sole_watcher = ()  # Breaks the reference cycle, so the watch is freed at once.
 
+    def watched_ids(self) -> list[bytes]:
+        return list(self._watches)
+
+    def notify_watches(self, changes: list[Change]) -> None:
+        """Pass the changes that finish a task on to its watches. Idempotent."""
+        for change in changes:
+            if change.state >= SUCCEEDED:
+                for watch in self._watches.pop(change.id, ()):
+                    watch.on_ended(change)
+
     def announce(self, changes: list[Change]) -> None:
         """Pass changes on to watches and streams."""
         if self._watches:
-            for change in changes:
-                if change.state >= SUCCEEDED:
-                    for watch in self._watches.pop(change.id, ()):
-                        watch.on_ended(change)
+            self.notify_watches(changes)
         if self._streams:
             kinds = {_KINDS[state] for state in {change.state for change in changes}}
             # Results can be large, so streams do not store them.

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -129,3 +130,20 @@ def test_a_restarted_standby_waits_for_a_slow_leader_whose_address_it_has_not_sa
     leader.signal(signal.SIGCONT)
     wait_until_healed(nodes)
     assert "stepping down" not in leader.log.read_text()
+
+
+def test_a_wait_on_the_deposed_leader_sees_a_task_that_ended_on_the_other_side(
+    nodes: list[Daemon], network: Lan, tmp_path: Path
+) -> None:
+    leader, standby = nodes
+    release = tmp_path / "release"
+    task = taskd(leader, "submit", "--constraint", "node=lab2", "--", "sh", "-c", SCRIPT, str(release))
+    eventually(lambda: states(standby, [task]) == ["running"])
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(taskd, leader, "wait", task)
+        network.cut(2)
+        eventually(lambda: leader_at(standby) == 2)
+        release.touch()
+        eventually(lambda: states(standby, [task]) == ["succeeded"])
+        network.mend(2)
+        waiting.result()
