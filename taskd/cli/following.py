@@ -48,17 +48,23 @@ def follow(
     last_attempts: dict[str, int] = {}  # by stream
     for part in follow_output(session.transport, task_id, streams, attempt, silence_s=SILENCE_S):
         if part is not None:
-            if part.attempt < last_attempts.get(part.stream, 0):
-                warn(
-                    f"attempt {part.attempt} has survived the loss of its worker, and its {part.stream} continues "
-                    f"here. For its output without that of other attempts: taskd logs {short(task_id)}"
-                )
+            previous = last_attempts.get(part.stream, part.attempt)
+            if part.attempt != previous:
+                _report_attempt_change(task_id, part.stream, previous, part.attempt)
             last_attempts[part.stream] = part.attempt
             printer.report_missing(part.stream, part.missing)
             printer.write(part.stream, part.data)
         elif not is_quiet:
             waiting.report()
     printer.end()
+
+
+def _report_attempt_change(task_id: str, stream: str, previous: int, current: int) -> None:
+    if current > previous:
+        change = f"attempt {current} has replaced attempt {previous}, and its {stream} begins here"
+    else:
+        change = f"attempt {current} has survived the loss of its worker, and its {stream} continues here"
+    warn(f"{change}. For its output without that of other attempts: taskd logs {short(task_id)}")
 
 
 class _Waiting:

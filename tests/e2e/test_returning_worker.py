@@ -53,7 +53,9 @@ def test_followed_output_returns_to_the_adopted_attempt(
                 assert logs.wait(60) == 0
             finally:
                 logs.kill()
-        assert "attempt 1 has survived" in capfd.readouterr().err
+        warnings = capfd.readouterr().err
+        assert "attempt 2 has replaced attempt 1" in warnings
+        assert "attempt 1 has survived" in warnings
         assert output.read_text() == "start 1\nstart 2\nend 1\n"
         assert taskd(f"logs --attempt 1 {task}") == "start 1\nend 1\n"
 
