@@ -60,6 +60,29 @@ def test_followed_output_returns_to_the_adopted_attempt(
         assert taskd(f"logs --attempt 1 {task}") == "start 1\nend 1\n"
 
 
+def test_a_success_that_arrives_after_the_failure_keeps_its_output_and_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = 'until [ -e "$0" ]; do sleep 0.1; done; echo 42 | tee result; touch "$0.done"'
+    release = tmp_path / "release"
+    with replicas(tmp_path, 1, 1, env={"TASKD_SCHEDULER_WORKER_GRACE_S": "1"}) as cluster:
+        head, worker = cluster.daemons
+        monkeypatch.setenv("TASKD_SOCKET", str(head.socket))
+        monkeypatch.chdir(tmp_path)
+        (task,) = head.submit({"argv": ["sh", "-c", script, str(release)], "on_lost": "fail", "fetch": ["result"]})
+        eventually(lambda: head.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
+        worker.kill()
+        head.wait([task])
+        release.touch()
+        eventually(release.with_suffix(".done").exists)
+        worker.start()
+        eventually(lambda: head.ok("GET", f"/v1/tasks/{task}/attempts")["attempts"][0]["outcome"] == "ok")
+        assert subprocess.run([*TASKD, "wait", task], stdin=subprocess.DEVNULL, check=False).returncode != 0
+        assert taskd(f"logs {task}") == "42\n"
+        taskd(f"fetch --force {task}")
+        assert (tmp_path / "result").read_text() == "42\n"
+
+
 @pytest.mark.parametrize("options", [[], ["--resume"]], ids=["plain", "resume"])
 def test_an_adopted_command_is_like_any_other(
     options: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -390,7 +390,8 @@ class TaskLifecycle:
             late = Attempt.of(ended.key, worker, ended.started_utc)
             attempts.insert(max(0, len(attempts) - 1), late)  # The last attempt stays the task's result.
         is_deciding = task.state >= SUCCEEDED and late is attempts[-1]
-        if late.outcome is None or (late.outcome is _LOST and not is_deciding):
+        is_success = ended.outcome == _OK  # Always recorded, or its output and its files would be deleted.
+        if late.outcome is None or (late.outcome is _LOST and (is_success or not is_deciding)):
             _write_result(late, ended)
             successors = attempts[attempts.index(late) + 1 :]
             if not any(successor.copies for successor in successors):
