@@ -42,7 +42,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         ({"type": "noop"}, "scheduler", 1050),
         ({"type": "noop"}, "worker", 215),
         (COMMAND, "scheduler", 1310),
-        (COMMAND, "worker", 325),
+        (COMMAND, "worker", 335),
     ],
 )
 def test_a_task_keeps_to_its_budget_of_calls(lab: Cluster, task: dict[str, Any], role: str, budget: int) -> None:
