@@ -620,8 +620,7 @@ def a_lost_attempt_beats_its_result(patch: Patch) -> None:
     progress = join_module._progress
 
     def backwards(attempt: Attempt) -> tuple[object, ...]:
-        stage, *rest = progress(attempt)
-        return (3 if attempt.outcome is Outcome.LOST else stage, *rest)
+        return attempt.outcome is Outcome.LOST, progress(attempt)
 
     patch.set(join_module, "_progress", backwards)
 

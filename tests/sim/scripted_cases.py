@@ -390,12 +390,12 @@ def passes_on_no_purge_that_it_had_nothing_of(world: World) -> None:
 
 @scripted_case("2")
 def takes_up_an_attempt_that_was_given_up(world: World) -> None:
-    """Both sides of a cut run a task; the join gives one attempt up, the other one is lost, and the worker of the first
+    """Both sides of a cut run a call; the join gives one attempt up, the other one is lost, and the worker of the first
     comes while the history of its leader is here in part only."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings(worker_grace_s=1.0)) for node_id in (1, 2))
     w11, w12 = (world.add(node_id, "worker") for node_id in (11, 12))
     lead_and_follow(world, s1, s2)
-    (task_id,) = ids = submit(world, [s1, s2], [Plan((LONG_S, LONG_S, 0.1))])
+    (task_id,) = ids = submit(world, [s1, s2], [Plan((LONG_S, LONG_S, 0.1))], type="http")
     cut(world, s1, s2, w12)
     cut(world, s2, w11)
     wait_for_lead(world, s2)
@@ -1488,7 +1488,7 @@ def joins_copies_by_the_outcome(world: World) -> None:
 
 @scripted_case("38")
 def takes_the_copy_of_a_cut_off_attempt(world: World) -> None:
-    """A worker is cut off, and comes back with many copies when the next attempt has taken a few."""
+    """A worker is suspended, and comes back with many copies when the next attempt has overtaken it with a few."""
     s1 = world.add(1, "scheduler", settings=settings(worker_grace_s=1.0))
     first, second = (world.add(node_id, "worker") for node_id in (11, 12))
     s1.start()
@@ -1496,11 +1496,8 @@ def takes_the_copy_of_a_cut_off_attempt(world: World) -> None:
     wait_for_lead(world, s1)
     ids = submit(world, [s1], [Plan((LONG_S, 20.0))], resumes=True)
     wait(world, 10.0)
-    cut(world, first, s1)
+    first.suspend(8.0)
     second.start()
-    wait_for_attempts(world, s1, ids[0], 2)
-    wait(world, 1.0)
-    mend(world, first, s1)
     wait_for_state(world, s1, ids, TaskState.SUCCEEDED)
 
 
@@ -1563,10 +1560,8 @@ def takes_a_given_up_attempt_for_a_failure(world: World) -> None:
     ids = submit(world, [s1], [Plan((55.0,))])
     wait_for_state(world, s2, ids, TaskState.RUNNING)
     s2.kill()
-    cut(world, s1, first)
+    first.suspend(15.0)  # Its replacement does more work.
     second.start()
-    until(world, lambda: bool(second.processes.running), "the task runs again")
-    mend(world, s1, first)
     until(world, lambda: bool(world.adoptions.terminated), "the first attempt gets TERM")
     s1.kill()
     s2.start()
