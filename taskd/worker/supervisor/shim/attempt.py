@@ -46,7 +46,7 @@ from taskd.curves.queries import CopiedOutput, CopiedStream
 from taskd.errors import TaskdError, describe
 from taskd.files.copies.tree import tree_checksum
 from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
-from taskd.files.staging import FileTransfer, Staging, StoredFiles
+from taskd.files.staging import Staging, StoredFiles
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
 from taskd.protocol.messages import CopyStatus
 from taskd.util.ipc.frames import close_all
@@ -56,6 +56,7 @@ from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.children import KILL_POLL_S, KILL_S_MAX
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
 from taskd.worker.supervisor.shim import apptainer, command, directories
+from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.copier import Copier, briefly_for_room
 from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage
@@ -68,7 +69,7 @@ from taskd.worker.supervisor.shim.reader import read_directory
 from taskd.worker.supervisor.shim.resumed_directory import ResumedDirectory
 from taskd.worker.supervisor.shim.sessions import Sessions
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
-from taskd.worker.supervisor.shim.task_setup import WITHOUT_USER_PACKAGES, TaskSetup
+from taskd.worker.supervisor.shim.task_setup import TaskSetup
 from taskd.worker.supervisor.shim.termination import Termination
 from taskd.worker.supervisor.shim_messages import ProcessEnvironment, memory_full, out_of_memory
 from taskd.worker.supervisor.workdirs import remove_contents
@@ -89,7 +90,6 @@ WARNING_CHARS_MAX = 1000
 STANDARD_STREAMS = (0, 1)  # The positions of stdout and stderr among the open files of StartProcess.
 CALL_OUTPUT_BYTES_MAX = 1 << 20  # For each stream of a process that is not a command. The worker reads only the end.
 PERHAPS_KILLED = "the machine ran out of memory just when a large process of this task ended. It may have been killed"
-NO_FILES = FileTransfer(socket="", key="")
 
 
 def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, common: ProcessEnvironment) -> None:
@@ -127,31 +127,26 @@ class ShimAttempt:
     ) -> None:
         self.processes = Descendants()
         self._supervisor = supervisor
-        self._directory = directory
-        self._process_environment = common
-        self._start = assignment.start
-        self._command_line = msg.decode_command_line(assignment.start.command)
+        self._config = AttemptConfig(assignment, directory, common)
         self._oom = oom
         self._memory_meter = MemoryMeter(assignment.memory_group)
         self._reported_memory_bytes = 0
         self._reserved_call_until = 0.0  # monotonic
-        self._assignment = assignment
         self._cgroup_fd = files[assignment.start.descriptors] if assignment.has_cgroup else None
         self._freezer_fd = files[-1] if assignment.has_freezer else None
         self._open_files = files
         self._outputs: list[OutputCopier] = []
-        self._tails = OutputTails(POINTS_COPIED) if self._start.chain else OutputTails()
+        self._tails = OutputTails(POINTS_COPIED) if self._config.start.chain else OutputTails()
         self._output_lock = threading.RLock()  # for `_outputs` and `_tails`, which the thread of the copier reads
-        self._transfer = self._command_line.files or NO_FILES
         given = files[: assignment.start.descriptors]  # see StartProcess
-        inherited = 2 if self._start.is_command else len(given) - self._start.stored
+        inherited = 2 if self._config.start.is_command else len(given) - self._config.start.stored
         self._passed_files = given[:inherited]
-        self._piped_positions = STANDARD_STREAMS if self._start.is_command else self._start.piped
-        self._inputs_fd = given.pop() if self._command_line.has_inputs else None
-        self._stored_files = StoredFiles.of(self._transfer, given[inherited:])
-        self._staging = Staging(self._transfer, directory.work, self._stored_files.names, self._on_unpacked)
+        self._piped_positions = STANDARD_STREAMS if self._config.start.is_command else self._config.start.piped
+        self._inputs_fd = given.pop() if self._config.command_line.has_inputs else None
+        self._stored_files = StoredFiles.of(self._config.transfer, given[inherited:])
+        self._staging = Staging(self._config.transfer, directory.work, self._stored_files.names, self._on_unpacked)
         self._needs_autogroup = common.settings.nice != 0
-        self._sessions = Sessions(has_terminal=self._command_line.has_terminal)
+        self._sessions = Sessions(has_terminal=self._config.command_line.has_terminal)
         self.processes.on_child_ended = self._on_child_ended
         self._termination: Termination | None = None
         self._resumed: ResumedDirectory | None = None
@@ -159,7 +154,7 @@ class ShimAttempt:
         self._copy_status: CopyStatus | None = None  # as last reported
         self._wait_briefly = briefly_for_room(self._wait_for_files)
         self._ending = AttemptEnding(
-            time.monotonic(), self._start.timeout_s, self._start.grace_s, self._start.term_delay_s
+            time.monotonic(), self._config.start.timeout_s, self._config.start.grace_s, self._config.start.term_delay_s
         )
 
         # Monotonic times at which something is due.
@@ -181,10 +176,6 @@ class ShimAttempt:
         self._tools_deadline = math.inf
         self._unpacked_bytes = 0  # by the current step of the setup
         self._activation_variables: dict[str, str] = {}  # the variables that activate the project's environment
-
-    @property
-    def _reserved_bytes(self) -> int | None:
-        return self._start.limits.memory_bytes if self._start.limits is not None else None
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
@@ -215,38 +206,38 @@ class ShimAttempt:
         self._close()
         return self._keep_or_discard_directory(self._build_report(status))
 
-    # -- The steps -----------------------------------------------------------------------------------------------------
-
     def _prepare(self) -> int:
         """Make the directories and pipes, and put the files in place. Returns the descriptor of the standard input."""
         try:
             os.umask(0o077)
             self._make_directories()
-            if self._command_line.needs_home:
-                directories.require_home(self._process_environment.variables["HOME"])
-            if self._start.is_command:
+            if self._config.command_line.needs_home:
+                directories.require_home(self._config.environment.variables["HOME"])
+            if self._config.start.is_command:
                 self._require_space()
             for position in self._piped_positions:
                 self._outputs.append(self._make_output(position))
 
             stored = self._stored_files
-            has_files_to_unpack = stored.send or stored.after_files or stored.input or self._start.chain
+            has_files_to_unpack = stored.send or stored.after_files or stored.input or self._config.start.chain
             if has_files_to_unpack:
                 self.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
             stdin = self._open_stdin()
             if self._inputs_fd is not None:
                 self._write_inputs_file(self._inputs_fd)
 
-            os.umask(self._command_line.umask)  # The files above stay private. Those below follow the user's umask.
-            if self._transfer.resume is not None:
+            os.umask(
+                self._config.command_line.umask
+            )  # The files above stay private. Those below follow the user's umask.
+            if self._config.transfer.resume is not None:
                 self._restore_resumed_directory()
-            elif self._command_line.files is not None:
+            elif self._config.command_line.files is not None:
                 self._staging.unpack_sent(self._stored_files)
-            if self._start.cached:
+            if self._config.start.cached:
                 self._set_up_from_cache()
 
             self._known_files = self._staging.known_files()
-            if self._start.is_guest:
+            if self._config.start.is_guest:
                 self._adopt_earlier_directory()
             if self._resumed is not None:
                 if path := self._resumed.former_paths.find_in_use():
@@ -264,22 +255,26 @@ class ShimAttempt:
 
     def _write_inputs_file(self, inputs_fd: int) -> None:
         """Write the read-only file that the task finds through INPUTS_VARIABLE."""
-        with open(self._directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
+        with open(self._config.directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
             self._staging.copy_input(inputs_fd, file)
 
     def _restore_resumed_directory(self) -> None:
         """With `resume`: fill the directory with the state of the earlier attempt, if any, and with the sent files."""
         self._resumed = ResumedDirectory(
-            self._directory, self._transfer, self._stored_files, self._start.name, self._on_unpacked
+            self._config.directory,
+            self._config.transfer,
+            self._stored_files,
+            self._config.start.name,
+            self._on_unpacked,
         )
         self._resumed.fill(self._staging)
         self._close_unpacked_archives(self._stored_files.copy)
 
     def _adopt_earlier_directory(self) -> None:
         """For a guest: add the known files of the earlier attempt, and take the checksum that shows later changes."""
-        earlier = KnownFiles.load(self._directory.top)
+        earlier = KnownFiles.load(self._config.directory.top)
         self._known_files = replace(earlier, sent=earlier.sent | self._known_files.sent)
-        if self._assignment.is_resumable:
+        if self._config.assignment.is_resumable:
             self._initial_checksum = self._directory_checksum()
 
     def _make_directories(self) -> None:
@@ -288,8 +283,8 @@ class ShimAttempt:
         An error counts as a fault of the machine, because the supervisor has chosen all these paths.
         """
         try:
-            self._directory.make()
-            for path in self._assignment.cached.values():
+            self._config.directory.make()
+            for path in self._config.assignment.cached.values():
                 os.stat(path)
         except OSError as error:
             message = f"its user cannot use the worker's directories: {describe(error)}"
@@ -307,10 +302,10 @@ class ShimAttempt:
 
         A command's output is also scanned for metrics. With `resume`, its end is remembered for the copies.
         """
-        if self._start.is_command:
-            kept_bytes = self._process_environment.settings.output_bytes_max
+        if self._config.start.is_command:
+            kept_bytes = self._config.environment.settings.output_bytes_max
             tail = self._tails.streams[position]
-            copied_bytes = OUTPUT_TAIL_BYTES if self._start.chain else 0
+            copied_bytes = OUTPUT_TAIL_BYTES if self._config.start.chain else 0
             return OutputCopier(
                 self._passed_files[position], kept_bytes, self._pause_before_retry, tail.add, copied_bytes
             )
@@ -321,25 +316,18 @@ class ShimAttempt:
         """Provide the task's data and environment from the worker's cache, and then close the archives of the data."""
         setup = TaskSetup(
             self,
-            self._assignment,
-            self._transfer,
+            self._config.assignment,
+            self._config.transfer,
             self._staging,
-            directory=self._directory,
-            worker_variables=self._worker_variables(),
-            task_variables=self._command_line.environment,
+            directory=self._config.directory,
+            worker_variables=self._config.worker_variables(),
+            task_variables=self._config.command_line.environment,
         )
         data_times_ns = self._resumed.data_times_ns() if self._resumed is not None else {}
         self._activation_variables = setup.run(self._stored_files, data_times_ns)
         self._close_unpacked_archives(
             {archive for parts in self._stored_files.data.values() for archive in parts.values()}
         )
-
-    def _worker_variables(self) -> dict[str, str]:
-        """What the task gets from its worker. Its own variables, and those of its environment, replace these."""
-        variables = {**self._process_environment.variables, "TMPDIR": self._directory.tmp}
-        if self._transfer.project is not None and not self._command_line.software:
-            variables |= WITHOUT_USER_PACKAGES
-        return variables
 
     def _close_unpacked_archives(self, archives: Collection[int]) -> None:
         """Close archives that have been unpacked, because evicting an archive frees no space while it is open."""
@@ -354,7 +342,10 @@ class ShimAttempt:
 
     def _why_no_space(self) -> str:
         """Which disk of this command is full. Empty if none is."""
-        for place, name in ((self._directory.work, "its private directory"), (self._passed_files[0], "its output")):
+        for place, name in (
+            (self._config.directory.work, "its private directory"),
+            (self._passed_files[0], "its output"),
+        ):
             with contextlib.suppress(OSError):  # The command may have removed its directory.
                 if problem := check_space(place, name):
                     return problem.text
@@ -362,35 +353,35 @@ class ShimAttempt:
 
     def _open_stdin(self) -> int:
         """Return the descriptor for the command's standard input: a new file with the task's input, or /dev/null."""
-        if not self._command_line.input and self._stored_files.input is None:
+        if not self._config.command_line.input and self._stored_files.input is None:
             if not stat.S_ISCHR(os.fstat(0).st_mode):  # Our own standard input is /dev/null.
                 message = "/dev/null is not a device on this machine, so its standard input would not be empty"
                 raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS)
             return 0
-        with open(self._directory.input, "xb") as file:
+        with open(self._config.directory.input, "xb") as file:
             if self._stored_files.input is not None:
                 self._staging.copy_input(self._stored_files.input, file)
             else:
-                file.write(self._command_line.input)
-        self._open_files.append(os.open(self._directory.input, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC))
+                file.write(self._config.command_line.input)
+        self._open_files.append(os.open(self._config.directory.input, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC))
         return self._open_files[-1]
 
     def _start_command(self, stdin: int) -> None:
         """Start the first process with its directory, variables and streams. Raises NotStarted, Interrupted."""
-        line = self._command_line
+        line = self._config.command_line
         command.require_software(line)
         working_directory = self._enter_working_directory()
         environment = {
-            **apptainer.variables(self._directory.path, self._process_environment.variables.get("HOME", "")),
-            **self._worker_variables(),
+            **apptainer.variables(self._config.directory.path, self._config.environment.variables.get("HOME", "")),
+            **self._config.worker_variables(),
             "PWD": working_directory,
             **line.environment,
             **self._activation_variables,
         }
         if line.has_inputs:
-            environment[INPUTS_VARIABLE] = self._directory.inputs
-        if self._start.is_command:
-            environment |= self._directory.variables()
+            environment[INPUTS_VARIABLE] = self._config.directory.inputs
+        if self._config.start.is_command:
+            environment |= self._config.directory.variables()
 
         pipes = {
             position: output.write_end for position, output in zip(self._piped_positions, self._outputs, strict=True)
@@ -399,12 +390,12 @@ class ShimAttempt:
         if line.has_port:
             line = self._with_port(line)
             environment["TASKD_PORT"] = str(self._sessions.port)
-        if self._start.is_command:
+        if self._config.start.is_command:
             directories.require_mounts(line.argv)
         command.require_program(line, environment)
 
         is_private = not os.path.isabs(line.cwd) and (line.submit_dir is None or self._missed_submit_dir)
-        self._may_keep_directory = is_private and bool(self._start.directory)
+        self._may_keep_directory = is_private and bool(self._config.start.directory)
         self._supervisor.send(shim_msg.CommandStarting(self._may_keep_directory))
         if line.has_terminal:
             terminal, environment["TERM"] = self._wait_for_terminal()
@@ -423,7 +414,7 @@ class ShimAttempt:
         """Start a process with the OOM score of this task, and return its id. Raises NotStarted."""
         if cgroup is None and self._oom.group is not None:
             cgroup = self._oom.group.fd_for_children
-        with self._oom.score.for_children(has_reservation=self._reserved_bytes is not None):
+        with self._oom.score.for_children(has_reservation=self._config.reserved_bytes is not None):
             return command.start_process(line, variables, files, cgroup)
 
     def _enter_working_directory(self) -> str:
@@ -431,7 +422,7 @@ class ShimAttempt:
 
         The submitter's directory comes first, then an absolute `cwd`, then the private directory.
         """
-        line = self._command_line
+        line = self._config.command_line
         if line.submit_dir is not None:
             # Another user might not be able to write in the submitter's directory.
             if line.runs_as_submitter and directories.enter_submit_dir(line.submit_dir):
@@ -439,7 +430,9 @@ class ShimAttempt:
             self._missed_submit_dir = True
         if os.path.isabs(line.cwd):
             return directories.enter_cwd(line.cwd)
-        return directories.enter_directory(os.path.join(self._directory.work, self._transfer.directory, line.cwd))
+        return directories.enter_directory(
+            os.path.join(self._config.directory.work, self._config.transfer.directory, line.cwd)
+        )
 
     def _with_port(self, line: msg.CommandLine) -> msg.CommandLine:
         """Choose a free port for the task, and return the command line with `{port}` filled in."""
@@ -475,7 +468,7 @@ class ShimAttempt:
         try:
             with self._copier.pauses.held_off() if self._copier is not None else contextlib.nullcontext():
                 return self._spawn(
-                    replace(self._command_line, argv=tuple(argv)), environment | more, files, self._cgroup_fd
+                    replace(self._config.command_line, argv=tuple(argv)), environment | more, files, self._cgroup_fd
                 )
         finally:
             os.chdir("/")
@@ -499,7 +492,7 @@ class ShimAttempt:
         """Save which files are not new, so that readers of the directory can tell even after a power cut."""
         if self._may_keep_directory and (self._known_files.sent or self._known_files.returned):
             with contextlib.suppress(OSError):  # All files count as new then.
-                self._known_files.save(self._directory.top)
+                self._known_files.save(self._config.directory.top)
 
     def _wait_for_leftovers(self) -> None:
         """Give the leftovers a moment to exit, and warn about those that are about to be killed."""
@@ -537,7 +530,7 @@ class ShimAttempt:
 
     def _report_full_disk(self) -> None:
         """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
-        has_failed_by_itself = self._start.is_command and self.processes.status and not self._ending.last_signal
+        has_failed_by_itself = self._config.start.is_command and self.processes.status and not self._ending.last_signal
         if has_failed_by_itself and (why := self._why_no_space()):
             self._fail(error_info("DiskFull", f"the command failed, and {why}"))
 
@@ -546,7 +539,7 @@ class ShimAttempt:
 
         A cancel or a timeout does not interrupt this step. The supervisor ends it if it stalls: see delivery.py.
         """
-        if not self._transfer.fetch or (self._resumed is not None and self._resumed.is_replaced):
+        if not self._config.transfer.fetch or (self._resumed is not None and self._resumed.is_replaced):
             return
         ended = self._build_report(self.processes.status)
         self._supervisor.send(shim_msg.DeliveryBegan(ended))
@@ -555,7 +548,7 @@ class ShimAttempt:
         wait: Wait = self._wait_for_files if is_success or self._copier is None else self._wait_briefly
         try:
             if found := self._staging.find_results(self.warn, status=self.processes.status):
-                upload = ResultUpload(self._transfer, found, self._report_delivery, wait, copy_id)
+                upload = ResultUpload(self._config.transfer, found, self._report_delivery, wait, copy_id)
                 self._returned_files = upload.run(self.warn)
                 self._known_files = self._staging.known_files(with_results=True)
                 self._results_bytes = sum(member.size for member in found)
@@ -575,12 +568,12 @@ class ShimAttempt:
 
         A command that runs as another user gets no warning, because it never starts in the submitter's directory.
         """
-        wanted = self._command_line.submit_dir
+        wanted = self._config.command_line.submit_dir
         if (
             wanted is not None
             and self._missed_submit_dir
-            and self._start.is_command
-            and self._command_line.runs_as_submitter
+            and self._config.start.is_command
+            and self._config.command_line.runs_as_submitter
         ):
             self.warn(f"the command ran in a private directory, because its worker cannot enter your {wanted.path}")
 
@@ -589,21 +582,25 @@ class ShimAttempt:
 
         The directory is kept if the command ran there and has left files, has not succeeded, or is a guest.
         """
-        top = self._directory.top
+        top = self._config.directory.top
         if self._may_keep_directory and self.processes.first_pid:
             # Scanning a million files is slow. DeliveryBegan keeps the supervisor from killing this shim as overdue.
             announce = partial(self._supervisor.send, shim_msg.DeliveryBegan(ended))
-            found = survey(top, self._known_files, self._transfer.data, on_many=announce, has_ended=True)
-            if found.left or ended.outcome is not Outcome.OK or self._start.is_guest:
+            found = survey(top, self._known_files, self._config.transfer.data, on_many=announce, has_ended=True)
+            if found.left or ended.outcome is not Outcome.OK or self._config.start.is_guest:
                 announce()
                 report = replace(
                     ended.report, left=self._keep_directory(found), has_changed_no_file=self._is_directory_unchanged()
                 )
                 return replace(ended, report=report, kept=found.usage)
-        is_own = self._start.directory and self._start.owns_directory(has_resumed=self._copy_status is not None)
+        is_own = self._config.start.directory and self._config.start.owns_directory(
+            has_resumed=self._copy_status is not None
+        )
         if is_own and not self._lacks_room:  # Otherwise the supervisor removes it, after it has seen the full disk.
-            self._directory.give_up_top()
-        report = replace(ended.report, has_changed_no_file=self._start.is_guest and self._assignment.is_resumable)
+            self._config.directory.give_up_top()
+        report = replace(
+            ended.report, has_changed_no_file=self._config.start.is_guest and self._config.assignment.is_resumable
+        )
         return replace(
             ended, report=report, free_bytes_needed=self._staging.free_bytes_needed, lacks_room=self._lacks_room
         )
@@ -614,10 +611,10 @@ class ShimAttempt:
         They are notable if the user may miss them: a pattern of files to return has matched nothing, or more bytes stay
         here than were returned.
         """
-        remove_contents(self._directory.path)  # TMPDIR must not take the room that the private directory needs.
+        remove_contents(self._config.directory.path)  # TMPDIR must not take the room that the private directory needs.
         self._record_known_files()
         may_be_missed = not self._staging.has_matched_all or found.left_bytes > self._results_bytes
-        is_notable = bool(found.left) and may_be_missed and not self._start.is_guest
+        is_notable = bool(found.left) and may_be_missed and not self._config.start.is_guest
         largest_bytes = min(max(found.left.values(), default=0), found.left_bytes)
         return LeftFiles(len(found.left), found.left_bytes, largest_bytes, is_notable)
 
@@ -642,8 +639,8 @@ class ShimAttempt:
         error = self._ending.error
         if error is not None and error.type == MEMORY_FULL:
             error = memory_full(peak_bytes)  # The size of the killed process is only known after its end.
-        if self._start.is_command and self.processes.status is not None:
-            result, own_error = self._directory.read_result(has_failed=status != 0)
+        if self._config.start.is_command and self.processes.status is not None:
+            result, own_error = self._config.directory.read_result(has_failed=status != 0)
             error = error or own_error
         with self._output_lock:
             self._tails.read(has_ended=True)
@@ -661,8 +658,6 @@ class ShimAttempt:
         )
         return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_utc or time.time(), report)
 
-    # -- With `resume` -------------------------------------------------------------------------------------------------
-
     def _make_copier(self, resumed: ResumedDirectory) -> Copier:
         """Create the copier.
 
@@ -670,9 +665,16 @@ class ShimAttempt:
         """
         freezer: Freezer = SignalFreezer()
         if self._freezer_fd is not None:
-            freezer = GroupFreezer(self._freezer_fd, self._assignment.memory_group)
+            freezer = GroupFreezer(self._freezer_fd, self._config.assignment.memory_group)
         installed = resumed.installed(self._known_files.sent)
-        return Copier(self._directory, self._transfer, resumed.index, installed, Pauses(freezer), self._copied_output)
+        return Copier(
+            self._config.directory,
+            self._config.transfer,
+            resumed.index,
+            installed,
+            Pauses(freezer),
+            self._copied_output,
+        )
 
     def _announce_origin(self, resumed: ResumedDirectory) -> None:
         """Tell the supervisor, and the user on stderr, from which earlier state this attempt starts."""
@@ -682,7 +684,7 @@ class ShimAttempt:
 
     def _directory_checksum(self) -> int | None:
         with contextlib.suppress(OSError):
-            return tree_checksum(os.fsencode(self._directory.top))
+            return tree_checksum(os.fsencode(self._config.directory.top))
         return None
 
     def _is_directory_unchanged(self) -> bool:
@@ -699,7 +701,7 @@ class ShimAttempt:
             for tail, output in zip(self._tails.streams, self._outputs, strict=True):
                 tail.read(has_ended=False)
                 streams.append(CopiedStream(tail.series(), *output.tail()))
-            return msgspec.msgpack.encode(CopiedOutput(self._start.name, *streams))
+            return msgspec.msgpack.encode(CopiedOutput(self._config.start.name, *streams))
 
     def _monitor_copies(self) -> None:
         """With `resume`: enforce the copier's limits, check the paths, and report a new copy or problem."""
@@ -748,8 +750,6 @@ class ShimAttempt:
             self._copy_status = CopyStatus(self._copy_status.origin, self._copier.newest)
             self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
 
-    # -- For the setup: see SetupHost ----------------------------------------------------------------------------------
-
     def report_step(self, step: shim_msg.SetupStep) -> None:
         """Report a new step of the setup, and suspend the task's time limit, which does not cover the setup."""
         self._unpacked_bytes = 0
@@ -774,7 +774,7 @@ class ShimAttempt:
         tool = Descendants()
         cgroup = self._cgroup_fd if has_limits else None
         tool.add_first(self._spawn(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
-        memory_bytes_max = self._assignment.memory_bytes if has_limits else None
+        memory_bytes_max = self._config.assignment.memory_bytes if has_limits else None
         self._tools_deadline = min(self._tools_deadline, time.monotonic() + TOOL_S_MAX)
         try:
             while tool.status is None:
@@ -788,8 +788,6 @@ class ShimAttempt:
         finally:
             self._kill_all(tool)
         return ToolEnd(tool.status, tool.cpu_s)
-
-    # -- Waiting -------------------------------------------------------------------------------------------------------
 
     def _wait_while(self, condition: Callable[[], bool], until: float = math.inf) -> None:
         """Handle events and timers while `condition` holds, but not beyond the monotonic time `until`."""
@@ -822,7 +820,7 @@ class ShimAttempt:
             if output in self._outputs[len(STANDARD_STREAMS) :]:
                 for printed in self._outputs[: len(STANDARD_STREAMS)]:
                     self._write_output(printed.copy_rest)
-            self._write_output(output.copy_some if self._start.is_command else output.copy)
+            self._write_output(output.copy_some if self._config.start.is_command else output.copy)
 
         now = time.monotonic()
         if self._termination is not None and now >= self._termination.due_at:
@@ -850,7 +848,7 @@ class ShimAttempt:
                 self._sessions.connect(message)
             else:  # TerminateProcess
                 self._ending.stop(time.monotonic())
-        while self._user_signals and job_processes.has_started(self._directory.work):
+        while self._user_signals and job_processes.has_started(self._config.directory.work):
             self._pass_signal(self._user_signals.popleft())
         if self._supervisor.is_closed:
             self._ending.end_now()  # The worker reports this attempt as lost, so it will run elsewhere.
@@ -868,7 +866,7 @@ class ShimAttempt:
         if message.target == "all":
             self.processes.send_signal(message.number)
         else:
-            job_processes.send_signal(self._directory.work, message.target, message.number)
+            job_processes.send_signal(self._config.directory.work, message.target, message.number)
 
     def _pause_before_retry(self) -> bool:
         """Pause before a retry. Returns False if the attempt has to end at once."""
@@ -889,8 +887,6 @@ class ShimAttempt:
         if self._supervisor.is_closed:
             raise Interrupted(f"the task was ended while its files had to wait: {reason}")
 
-    # -- Limits --------------------------------------------------------------------------------------------------------
-
     def _report_alive(self, now: float) -> None:
         if now >= self._next_heartbeat_at and self._supervisor.is_writable:
             self._next_heartbeat_at = now + ALIVE_S
@@ -901,15 +897,15 @@ class ShimAttempt:
         if not self.processes.are_alive:
             return
         # The command must not wait for a supervisor that does not read.
-        if self._start.is_command and self._supervisor.is_writable:
+        if self._config.start.is_command and self._supervisor.is_writable:
             self._report_progress()
-        if self._assignment.memory_bytes is not None:
-            self._enforce_memory_limit(self._assignment.memory_bytes)
+        if self._config.assignment.memory_bytes is not None:
+            self._enforce_memory_limit(self._config.assignment.memory_bytes)
         if self._needs_autogroup:
             self._set_autogroup()
 
     def _report_progress(self) -> None:
-        if found := self._directory.read_progress():
+        if found := self._config.directory.read_progress():
             self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
         with self._output_lock:
             has_new_metrics = self._tails.read()
@@ -924,22 +920,24 @@ class ShimAttempt:
         """Measure the memory, prepare for an OOM kill, and report the recent peak if it has changed noticeably."""
         self._memory_meter.sample()
         is_large = self._memory_meter.recent_peak_bytes >= LIKELY_VICTIM_BYTES
-        if self._oom.group is not None and is_large and not self._assignment.has_cgroup:
+        if self._oom.group is not None and is_large and not self._config.assignment.has_cgroup:
             self._oom.group.leave()
-        if self._reserved_bytes is None:
+        if self._config.reserved_bytes is None:
             has_reservation = time.monotonic() < self._reserved_call_until
             self._oom.score.update(
                 self._memory_meter.process_bytes, self._memory_meter.growth_bytes, has_reservation=has_reservation
             )
         if (
             self._memory_meter.has_lost_large_process
-            and self._start.is_command
+            and self._config.start.is_command
             and PERHAPS_KILLED not in self._written_notices
         ):
             self._written_notices.add(PERHAPS_KILLED)  # Warn now: a process pool may wait for its lost member for ever.
             self._write_notice(PERHAPS_KILLED)
         size_bytes = max(1, self._memory_meter.recent_peak_bytes)
-        is_notable = self._start.is_command and max(size_bytes, self._reported_memory_bytes) >= NOTABLE_MEMORY_BYTES
+        is_notable = (
+            self._config.start.is_command and max(size_bytes, self._reported_memory_bytes) >= NOTABLE_MEMORY_BYTES
+        )
         is_news = not math.isclose(size_bytes, self._reported_memory_bytes, rel_tol=MEMORY_STEP)
         if is_notable and is_news and self._supervisor.is_writable:
             self._reported_memory_bytes = size_bytes
@@ -952,8 +950,8 @@ class ShimAttempt:
         """
         if self._ending.error is not None:
             return
-        if self._reserved_bytes and self._memory_meter.has_reached_own_limit():
-            self._fail(out_of_memory(self._reserved_bytes), Outcome.OOM)
+        if self._config.reserved_bytes and self._memory_meter.has_reached_own_limit():
+            self._fail(out_of_memory(self._config.reserved_bytes), Outcome.OOM)
         else:
             self._fail(memory_full(self._memory_meter.peak_bytes()), Outcome.OOM)
 
@@ -964,10 +962,8 @@ class ShimAttempt:
         """
         with contextlib.suppress(OSError):  # The kernel allows ten such changes a second. The next check tries again.
             with open(f"/proc/{self.processes.first_pid}/autogroup", "w") as file:
-                file.write(str(self._process_environment.settings.nice))
+                file.write(str(self._config.environment.settings.nice))
             self._needs_autogroup = False
-
-    # -- Ending --------------------------------------------------------------------------------------------------------
 
     def _advance_ending(self) -> None:
         """Send TERM or KILL if one is due.
@@ -977,7 +973,7 @@ class ShimAttempt:
         has_program = self._copier is not None and self.processes.are_alive
         number = self._ending.advance(time.monotonic(), is_quiet=not has_program)
         if self._copier is not None and self._ending.stage is EndingStage.STOPPING:
-            is_quiet = self._copier.is_quiet_for_stop(self._start.term_delay_s)
+            is_quiet = self._copier.is_quiet_for_stop(self._config.start.term_delay_s)
             number = self._ending.advance(time.monotonic(), is_quiet=is_quiet)
         if number:
             self._terminate_or_kill(number)
@@ -989,18 +985,18 @@ class ShimAttempt:
         if number == signal.SIGKILL:
             self.processes.kill()
         elif self._gets_term_in_rounds():
-            self._termination = Termination(hangs_up=self._command_line.has_terminal)
+            self._termination = Termination(hangs_up=self._config.command_line.has_terminal)
             self._termination.begin(time.monotonic())
         else:
             self.processes.terminate()
-            if self._command_line.has_terminal:
+            if self._config.command_line.has_terminal:
                 self.processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
 
     def _gets_term_in_rounds(self) -> bool:
         """Whether TERM goes to the main program before its helpers (see termination.py), rather than to all at once."""
         if not self.processes.first_pid:
             return False
-        if self._start.is_command and not self._command_line.is_slurm_job:
+        if self._config.start.is_command and not self._config.command_line.is_slurm_job:
             return True
         # The processes of a Slurm job or a function usually get TERM at once. That would take a container's image away
         # from a program that saves.
