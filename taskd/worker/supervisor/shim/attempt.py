@@ -23,7 +23,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import msgspec
@@ -46,10 +46,9 @@ from taskd.curves.queries import CopiedOutput, CopiedStream
 from taskd.errors import TaskdError, describe
 from taskd.files.copies.tree import tree_checksum
 from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
-from taskd.files.staging import Staging, StoredFiles
+from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
 from taskd.protocol.messages import CopyStatus
-from taskd.util.ipc.frames import close_all
 from taskd.util.system import job_processes
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg
@@ -59,6 +58,7 @@ from taskd.worker.supervisor.shim import apptainer, command, directories
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.copier import Copier, briefly_for_room
 from taskd.worker.supervisor.shim.descendants import Descendants
+from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
 from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage
 from taskd.worker.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
 from taskd.worker.supervisor.shim.memory_meter import LIKELY_VICTIM_BYTES, MemoryMeter
@@ -128,23 +128,18 @@ class ShimAttempt:
         self.processes = Descendants()
         self._supervisor = supervisor
         self._config = AttemptConfig(assignment, directory, common)
+        self._descriptors = AttemptDescriptors(self._config, files)
         self._oom = oom
         self._memory_meter = MemoryMeter(assignment.memory_group)
         self._reported_memory_bytes = 0
         self._reserved_call_until = 0.0  # monotonic
-        self._cgroup_fd = files[assignment.start.descriptors] if assignment.has_cgroup else None
-        self._freezer_fd = files[-1] if assignment.has_freezer else None
-        self._open_files = files
         self._outputs: list[OutputCopier] = []
         self._tails = OutputTails(POINTS_COPIED) if self._config.start.chain else OutputTails()
         self._output_lock = threading.RLock()  # for `_outputs` and `_tails`, which the thread of the copier reads
-        given = files[: assignment.start.descriptors]  # see StartProcess
-        inherited = 2 if self._config.start.is_command else len(given) - self._config.start.stored
-        self._passed_files = given[:inherited]
         self._piped_positions = STANDARD_STREAMS if self._config.start.is_command else self._config.start.piped
-        self._inputs_fd = given.pop() if self._config.command_line.has_inputs else None
-        self._stored_files = StoredFiles.of(self._config.transfer, given[inherited:])
-        self._staging = Staging(self._config.transfer, directory.work, self._stored_files.names, self._on_unpacked)
+        self._staging = Staging(
+            self._config.transfer, directory.work, self._descriptors.stored.names, self._on_unpacked
+        )
         self._needs_autogroup = common.settings.nice != 0
         self._sessions = Sessions(has_terminal=self._config.command_line.has_terminal)
         self.processes.on_child_ended = self._on_child_ended
@@ -218,13 +213,13 @@ class ShimAttempt:
             for position in self._piped_positions:
                 self._outputs.append(self._make_output(position))
 
-            stored = self._stored_files
+            stored = self._descriptors.stored
             has_files_to_unpack = stored.send or stored.after_files or stored.input or self._config.start.chain
             if has_files_to_unpack:
                 self.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
             stdin = self._open_stdin()
-            if self._inputs_fd is not None:
-                self._write_inputs_file(self._inputs_fd)
+            if self._descriptors.inputs is not None:
+                self._write_inputs_file(self._descriptors.inputs)
 
             os.umask(
                 self._config.command_line.umask
@@ -232,7 +227,7 @@ class ShimAttempt:
             if self._config.transfer.resume is not None:
                 self._restore_resumed_directory()
             elif self._config.command_line.files is not None:
-                self._staging.unpack_sent(self._stored_files)
+                self._staging.unpack_sent(self._descriptors.stored)
             if self._config.start.cached:
                 self._set_up_from_cache()
 
@@ -263,12 +258,12 @@ class ShimAttempt:
         self._resumed = ResumedDirectory(
             self._config.directory,
             self._config.transfer,
-            self._stored_files,
+            self._descriptors.stored,
             self._config.start.name,
             self._on_unpacked,
         )
         self._resumed.fill(self._staging)
-        self._close_unpacked_archives(self._stored_files.copy)
+        self._descriptors.close_unpacked_archives(self._descriptors.stored.copy)
 
     def _adopt_earlier_directory(self) -> None:
         """For a guest: add the known files of the earlier attempt, and take the checksum that shows later changes."""
@@ -307,10 +302,10 @@ class ShimAttempt:
             tail = self._tails.streams[position]
             copied_bytes = OUTPUT_TAIL_BYTES if self._config.start.chain else 0
             return OutputCopier(
-                self._passed_files[position], kept_bytes, self._pause_before_retry, tail.add, copied_bytes
+                self._descriptors.passed[position], kept_bytes, self._pause_before_retry, tail.add, copied_bytes
             )
         bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: answers to the worker
-        return OutputCopier(self._passed_files[position], bytes_max, self._pause_before_retry)
+        return OutputCopier(self._descriptors.passed[position], bytes_max, self._pause_before_retry)
 
     def _set_up_from_cache(self) -> None:
         """Provide the task's data and environment from the worker's cache, and then close the archives of the data."""
@@ -324,15 +319,10 @@ class ShimAttempt:
             task_variables=self._config.command_line.environment,
         )
         data_times_ns = self._resumed.data_times_ns() if self._resumed is not None else {}
-        self._activation_variables = setup.run(self._stored_files, data_times_ns)
-        self._close_unpacked_archives(
-            {archive for parts in self._stored_files.data.values() for archive in parts.values()}
+        self._activation_variables = setup.run(self._descriptors.stored, data_times_ns)
+        self._descriptors.close_unpacked_archives(
+            {archive for parts in self._descriptors.stored.data.values() for archive in parts.values()}
         )
-
-    def _close_unpacked_archives(self, archives: Collection[int]) -> None:
-        """Close archives that have been unpacked, because evicting an archive frees no space while it is open."""
-        self._open_files = [file for file in self._open_files if file not in archives]
-        close_all(archives)
 
     def _require_space(self) -> None:
         """Raises NotStarted on a full disk. Empty files can often still be made there, so the command would start and
@@ -344,7 +334,7 @@ class ShimAttempt:
         """Which disk of this command is full. Empty if none is."""
         for place, name in (
             (self._config.directory.work, "its private directory"),
-            (self._passed_files[0], "its output"),
+            (self._descriptors.passed[0], "its output"),
         ):
             with contextlib.suppress(OSError):  # The command may have removed its directory.
                 if problem := check_space(place, name):
@@ -353,18 +343,19 @@ class ShimAttempt:
 
     def _open_stdin(self) -> int:
         """Return the descriptor for the command's standard input: a new file with the task's input, or /dev/null."""
-        if not self._config.command_line.input and self._stored_files.input is None:
+        if not self._config.command_line.input and self._descriptors.stored.input is None:
             if not stat.S_ISCHR(os.fstat(0).st_mode):  # Our own standard input is /dev/null.
                 message = "/dev/null is not a device on this machine, so its standard input would not be empty"
                 raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS)
             return 0
         with open(self._config.directory.input, "xb") as file:
-            if self._stored_files.input is not None:
-                self._staging.copy_input(self._stored_files.input, file)
+            if self._descriptors.stored.input is not None:
+                self._staging.copy_input(self._descriptors.stored.input, file)
             else:
                 file.write(self._config.command_line.input)
-        self._open_files.append(os.open(self._config.directory.input, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC))
-        return self._open_files[-1]
+        stdin = os.open(self._config.directory.input, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        self._descriptors.close_at_end(stdin)
+        return stdin
 
     def _start_command(self, stdin: int) -> None:
         """Start the first process with its directory, variables and streams. Raises NotStarted, Interrupted."""
@@ -386,7 +377,7 @@ class ShimAttempt:
         pipes = {
             position: output.write_end for position, output in zip(self._piped_positions, self._outputs, strict=True)
         }
-        files = [stdin, *(pipes.get(position, file) for position, file in enumerate(self._passed_files))]
+        files = [stdin, *(pipes.get(position, file) for position, file in enumerate(self._descriptors.passed))]
         if line.has_port:
             line = self._with_port(line)
             environment["TASKD_PORT"] = str(self._sessions.port)
@@ -402,7 +393,7 @@ class ShimAttempt:
             files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
 
         self._raise_if_ending()
-        self.processes.add_first(self._spawn(line, environment, files, self._cgroup_fd))
+        self.processes.add_first(self._spawn(line, environment, files, self._descriptors.cgroup))
         if self._resumed is not None and self._copier is not None:
             self._announce_origin(self._resumed)
             self._copier.on_command_started()
@@ -468,7 +459,10 @@ class ShimAttempt:
         try:
             with self._copier.pauses.held_off() if self._copier is not None else contextlib.nullcontext():
                 return self._spawn(
-                    replace(self._config.command_line, argv=tuple(argv)), environment | more, files, self._cgroup_fd
+                    replace(self._config.command_line, argv=tuple(argv)),
+                    environment | more,
+                    files,
+                    self._descriptors.cgroup,
                 )
         finally:
             os.chdir("/")
@@ -626,7 +620,7 @@ class ShimAttempt:
             self._resumed.former_paths.remove()
         self._sessions.close()
         self._memory_meter.close()
-        close_all(self._open_files)
+        self._descriptors.close()
         for output in self._outputs:
             output.close()
 
@@ -664,8 +658,8 @@ class ShimAttempt:
         It pauses the command with the cgroup freezer if there is one, and with signals otherwise.
         """
         freezer: Freezer = SignalFreezer()
-        if self._freezer_fd is not None:
-            freezer = GroupFreezer(self._freezer_fd, self._config.assignment.memory_group)
+        if self._descriptors.freezer is not None:
+            freezer = GroupFreezer(self._descriptors.freezer, self._config.assignment.memory_group)
         installed = resumed.installed(self._known_files.sent)
         return Copier(
             self._config.directory,
@@ -762,7 +756,7 @@ class ShimAttempt:
         self._raise_if_ending(SETUP_POLL_S)
 
     def close_at_end(self, descriptor: int) -> None:
-        self._open_files.append(descriptor)
+        self._descriptors.close_at_end(descriptor)
 
     def run_tool(
         self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
@@ -772,7 +766,7 @@ class ShimAttempt:
         With `has_limits`, the task's resource limits apply. All tools of an attempt together may take TOOL_S_MAX.
         """
         tool = Descendants()
-        cgroup = self._cgroup_fd if has_limits else None
+        cgroup = self._descriptors.cgroup if has_limits else None
         tool.add_first(self._spawn(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
         memory_bytes_max = self._config.assignment.memory_bytes if has_limits else None
         self._tools_deadline = min(self._tools_deadline, time.monotonic() + TOOL_S_MAX)

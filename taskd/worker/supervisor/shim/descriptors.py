@@ -1,0 +1,34 @@
+"""The file descriptors that a shim holds for one attempt."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from taskd.files.staging import StoredFiles
+from taskd.util.ipc.frames import close_all
+from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
+
+
+class AttemptDescriptors:
+    """Sorts the descriptors of an assignment by purpose, and owns them until `close`."""
+
+    def __init__(self, config: AttemptConfig, files: list[int]) -> None:
+        self.cgroup = files[config.start.descriptors] if config.assignment.has_cgroup else None
+        self.freezer = files[-1] if config.assignment.has_freezer else None
+        self._open_files = files
+        given = files[: config.start.descriptors]  # see StartProcess
+        inherited = 2 if config.start.is_command else len(given) - config.start.stored
+        self.passed = given[:inherited]
+        self.inputs = given.pop() if config.command_line.has_inputs else None
+        self.stored = StoredFiles.of(config.transfer, given[inherited:])
+
+    def close_at_end(self, descriptor: int) -> None:
+        self._open_files.append(descriptor)
+
+    def close_unpacked_archives(self, archives: Collection[int]) -> None:
+        """Close archives that have been unpacked, because evicting an archive frees no space while it is open."""
+        self._open_files = [file for file in self._open_files if file not in archives]
+        close_all(archives)
+
+    def close(self) -> None:
+        close_all(self._open_files)
