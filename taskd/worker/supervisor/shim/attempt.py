@@ -33,7 +33,6 @@ from taskd.core.tasks.spec import (
     MEMORY_FULL,
     NOTABLE_MEMORY_BYTES,
     OUTPUT_TAIL_BYTES,
-    ErrorInfo,
     LeftFiles,
     Outcome,
     Report,
@@ -52,7 +51,6 @@ from taskd.protocol.messages import CopyStatus
 from taskd.util.system import job_processes
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg
-from taskd.worker.supervisor.children import KILL_POLL_S, KILL_S_MAX
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
 from taskd.worker.supervisor.shim import apptainer, command, directories
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
@@ -70,7 +68,7 @@ from taskd.worker.supervisor.shim.resumed_directory import ResumedDirectory
 from taskd.worker.supervisor.shim.sessions import Sessions
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
 from taskd.worker.supervisor.shim.task_setup import TaskSetup
-from taskd.worker.supervisor.shim.termination import Termination
+from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 from taskd.worker.supervisor.shim_messages import ProcessEnvironment, memory_full, out_of_memory
 from taskd.worker.supervisor.workdirs import remove_contents
 
@@ -143,7 +141,6 @@ class ShimAttempt:
         self._needs_autogroup = common.settings.nice != 0
         self._sessions = Sessions(has_terminal=self._config.command_line.has_terminal)
         self.processes.on_child_ended = self._on_child_ended
-        self._termination: Termination | None = None
         self._resumed: ResumedDirectory | None = None
         self._copier: Copier | None = None
         self._copy_status: CopyStatus | None = None  # as last reported
@@ -171,6 +168,7 @@ class ShimAttempt:
         self._tools_deadline = math.inf
         self._unpacked_bytes = 0  # by the current step of the setup
         self._activation_variables: dict[str, str] = {}  # the variables that activate the project's environment
+        self._terminator = AttemptTerminator(self._supervisor, self._config, self.processes, self._ending)
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
@@ -240,6 +238,7 @@ class ShimAttempt:
                     raise command.NotStarted(MACHINE_ERROR, text, command.SETUP_FAILED_STATUS)
                 self._resumed.former_paths.link()
                 self._copier = self._make_copier(self._resumed)
+                self._terminator.attach_copier(self._copier)
                 self._copier.start()
         except (OSError, TaskdError) as error:
             raise _setup_failure(error) from None
@@ -500,9 +499,9 @@ class ShimAttempt:
 
     def _kill_leftovers(self) -> None:
         """Kill the leftovers, and copy the rest of the output. The attempt fails if a process survives."""
-        self._kill_all(self.processes)
+        self._terminator.kill_all(self.processes)
         if self.processes.are_alive:
-            self._fail(
+            self._terminator.fail(
                 error_info("Unkillable", f"it left processes that do not exit: {', '.join(self.processes.names())}")
             )
         for output in self._outputs:
@@ -526,7 +525,7 @@ class ShimAttempt:
         """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
         has_failed_by_itself = self._config.start.is_command and self.processes.status and not self._ending.last_signal
         if has_failed_by_itself and (why := self._why_no_space()):
-            self._fail(error_info("DiskFull", f"the command failed, and {why}"))
+            self._terminator.fail(error_info("DiskFull", f"the command failed, and {why}"))
 
     def _send_results(self) -> None:
         """Upload the files that the task returns. If that fails, a command that has succeeded fails too.
@@ -549,7 +548,7 @@ class ShimAttempt:
         except (OSError, TaskdError, Interrupted) as error:
             message = f"its results cannot be returned: {describe(error)}"
             if self.processes.status == 0:
-                self._fail(error_info(error_type(error), message))
+                self._terminator.fail(error_info(error_type(error), message))
             else:
                 self.warn(message)  # The command's own failure is the error.
 
@@ -717,10 +716,12 @@ class ShimAttempt:
         """
         assert self._resumed is not None
         if self._resumed.is_replaced:
-            self._fail(error_info(MACHINE_ERROR, "a later attempt has taken the path of its directory"), Outcome.LOST)
+            self._terminator.fail(
+                error_info(MACHINE_ERROR, "a later attempt has taken the path of its directory"), Outcome.LOST
+            )
         elif path := self._resumed.former_paths.find_stray():
             text = f"its former directory {path} exists here, and files in it would be missed: remove it, and retry"
-            self._fail(error_info("StrayDirectory", text))
+            self._terminator.fail(error_info("StrayDirectory", text))
 
     def _copy_last_state(self) -> None:
         """With `resume`: stop the copier, and upload a final copy of the directory for the next attempt.
@@ -775,18 +776,18 @@ class ShimAttempt:
                 if time.monotonic() > self._tools_deadline:
                     raise not_built(f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours")
                 if memory_bytes_max is not None and tool.exceed(memory_bytes_max):
-                    self._fail(out_of_memory(memory_bytes_max), Outcome.OOM)
+                    self._terminator.fail(out_of_memory(memory_bytes_max), Outcome.OOM)
                 self.pause()
                 tool.reap()
             self._raise_if_ending()  # The supervisor may have killed the tool together with the control group.
         finally:
-            self._kill_all(tool)
+            self._terminator.kill_all(tool)
         return ToolEnd(tool.status, tool.cpu_s)
 
     def _wait_while(self, condition: Callable[[], bool], until: float = math.inf) -> None:
         """Handle events and timers while `condition` holds, but not beyond the monotonic time `until`."""
         while condition() and (now := time.monotonic()) < until:
-            term_at = self._termination.due_at if self._termination is not None else math.inf
+            term_at = self._terminator.next_round_at
             sample_at = self._memory_meter.due_at if self.processes.are_alive else math.inf
             quiet_at = now + QUIET_POLL_S if self._ending.stage is EndingStage.STOPPING else math.inf
             due_at = min(until, self._ending.due_at, quiet_at, term_at, self._next_check_at, sample_at)
@@ -817,8 +818,7 @@ class ShimAttempt:
             self._write_output(output.copy_some if self._config.start.is_command else output.copy)
 
         now = time.monotonic()
-        if self._termination is not None and now >= self._termination.due_at:
-            self._termination.advance(now)
+        self._terminator.advance_rounds(now)
         if now >= self._memory_meter.due_at and self.processes.are_alive:
             self._sample_memory()
         if now >= self._next_check_at:
@@ -846,14 +846,12 @@ class ShimAttempt:
             self._pass_signal(self._user_signals.popleft())
         if self._supervisor.is_closed:
             self._ending.end_now()  # The worker reports this attempt as lost, so it will run elsewhere.
-        self._advance_ending()
+        self._terminator.send_due_signal()
 
     def _on_child_ended(self, pid: int, status: int) -> None:
         self._sessions.on_child_ended(pid, status)
         if pid == self.processes.first_pid:
-            self._ending.on_exit()
-            if self._copier is not None:
-                self._copier.close()
+            self._terminator.on_command_exit()
 
     def _pass_signal(self, message: msg.SignalProcess) -> None:
         """Send a user's signal to all processes, or only to the script or the steps of a Slurm job."""
@@ -908,7 +906,7 @@ class ShimAttempt:
 
     def _enforce_memory_limit(self, limit_bytes: int) -> None:
         if self.processes.exceed(limit_bytes):
-            self._fail(out_of_memory(limit_bytes), Outcome.OOM)
+            self._terminator.fail(out_of_memory(limit_bytes), Outcome.OOM)
 
     def _sample_memory(self) -> None:
         """Measure the memory, prepare for an OOM kill, and report the recent peak if it has changed noticeably."""
@@ -945,9 +943,9 @@ class ShimAttempt:
         if self._ending.error is not None:
             return
         if self._config.reserved_bytes and self._memory_meter.has_reached_own_limit():
-            self._fail(out_of_memory(self._config.reserved_bytes), Outcome.OOM)
+            self._terminator.fail(out_of_memory(self._config.reserved_bytes), Outcome.OOM)
         else:
-            self._fail(memory_full(self._memory_meter.peak_bytes()), Outcome.OOM)
+            self._terminator.fail(memory_full(self._memory_meter.peak_bytes()), Outcome.OOM)
 
     def _set_autogroup(self) -> None:
         """Apply the worker's `nice` setting to the command's whole session: see "autogroup" in sched(7).
@@ -959,51 +957,6 @@ class ShimAttempt:
                 file.write(str(self._config.environment.settings.nice))
             self._needs_autogroup = False
 
-    def _advance_ending(self) -> None:
-        """Send TERM or KILL if one is due.
-
-        With `resume`, TERM waits for a quiet moment, in which no save is under way.
-        """
-        has_program = self._copier is not None and self.processes.are_alive
-        number = self._ending.advance(time.monotonic(), is_quiet=not has_program)
-        if self._copier is not None and self._ending.stage is EndingStage.STOPPING:
-            is_quiet = self._copier.is_quiet_for_stop(self._config.start.term_delay_s)
-            number = self._ending.advance(time.monotonic(), is_quiet=is_quiet)
-        if number:
-            self._terminate_or_kill(number)
-
-    def _terminate_or_kill(self, number: int) -> None:
-        """Stop making copies, and end the attempt's processes with the signal `number`, which is TERM or KILL."""
-        if self._copier is not None:
-            self._copier.close()
-        if number == signal.SIGKILL:
-            self.processes.kill()
-        elif self._gets_term_in_rounds():
-            self._termination = Termination(hangs_up=self._config.command_line.has_terminal)
-            self._termination.begin(time.monotonic())
-        else:
-            self.processes.terminate()
-            if self._config.command_line.has_terminal:
-                self.processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
-
-    def _gets_term_in_rounds(self) -> bool:
-        """Whether TERM goes to the main program before its helpers (see termination.py), rather than to all at once."""
-        if not self.processes.first_pid:
-            return False
-        if self._config.start.is_command and not self._config.command_line.is_slurm_job:
-            return True
-        # The processes of a Slurm job or a function usually get TERM at once. That would take a container's image away
-        # from a program that saves.
-        return apptainer.runs_container()
-
-    def _kill_all(self, processes: Descendants) -> None:
-        """Kill processes, and wait up to KILL_S_MAX until they are gone."""
-        give_up_at = time.monotonic() + KILL_S_MAX
-        while processes.are_alive and time.monotonic() < give_up_at:
-            processes.kill()
-            self._supervisor.wait(KILL_POLL_S)
-            processes.reap()
-
     def _write_notice(self, text: str) -> None:
         """Add a line of our own to the command's stderr."""
         self._write_output(lambda: self._outputs[1].write(f"taskd: {text}\n".encode()))
@@ -1014,12 +967,7 @@ class ShimAttempt:
             with self._output_lock:
                 write()
         except OutputLost as problem:
-            self._fail(error_info("OutputLost", str(problem)))
-
-    def _fail(self, error: ErrorInfo, outcome: Outcome | None = None) -> None:
-        """End the attempt with this error, unless the attempt already has an error."""
-        self._ending.fail(error, outcome)
-        self._advance_ending()
+            self._terminator.fail(error_info("OutputLost", str(problem)))
 
     def warn(self, text: str) -> None:
         # Make room for the newest warning, because the last warnings are summaries.
