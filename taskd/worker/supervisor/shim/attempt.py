@@ -19,29 +19,23 @@ import math
 import os
 import signal
 import stat
-import threading
 import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
-import msgspec
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (
     MEMORY_FULL,
     NOTABLE_MEMORY_BYTES,
-    OUTPUT_TAIL_BYTES,
     LeftFiles,
     Outcome,
     Report,
     ReturnedFiles,
-    encodable,
     error_info,
 )
-from taskd.curves.newest import POINTS_COPIED, OutputTails
-from taskd.curves.queries import CopiedOutput, CopiedStream
 from taskd.errors import TaskdError, describe
 from taskd.files.copies.tree import tree_checksum
 from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
@@ -54,13 +48,13 @@ from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
 from taskd.worker.supervisor.shim import apptainer, command, directories
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
+from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings
 from taskd.worker.supervisor.shim.copier import Copier, briefly_for_room
 from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
 from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage
 from taskd.worker.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
 from taskd.worker.supervisor.shim.memory_meter import LIKELY_VICTIM_BYTES, MemoryMeter
-from taskd.worker.supervisor.shim.output import OutputCopier, OutputLost
 from taskd.worker.supervisor.shim.pause import Freezer, GroupFreezer, Pauses, SignalFreezer
 from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnection
 from taskd.worker.supervisor.shim.reader import read_directory
@@ -83,10 +77,6 @@ LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessio
 MEMORY_STEP = 0.03  # The leader hears of a recent peak that has changed by this fraction.
 RESERVED_CALL_S = 3.0  # While a handler runs a call with a reservation, CheckMemory arrives at least once a second.
 USER_SIGNALS_MAX = 100
-WARNINGS_MAX = 10
-WARNING_CHARS_MAX = 1000
-STANDARD_STREAMS = (0, 1)  # The positions of stdout and stderr among the open files of StartProcess.
-CALL_OUTPUT_BYTES_MAX = 1 << 20  # For each stream of a process that is not a command. The worker reads only the end.
 PERHAPS_KILLED = "the machine ran out of memory just when a large process of this task ended. It may have been killed"
 
 
@@ -131,10 +121,6 @@ class ShimAttempt:
         self._memory_meter = MemoryMeter(assignment.memory_group)
         self._reported_memory_bytes = 0
         self._reserved_call_until = 0.0  # monotonic
-        self._outputs: list[OutputCopier] = []
-        self._tails = OutputTails(POINTS_COPIED) if self._config.start.chain else OutputTails()
-        self._output_lock = threading.RLock()  # for `_outputs` and `_tails`, which the thread of the copier reads
-        self._piped_positions = STANDARD_STREAMS if self._config.start.is_command else self._config.start.piped
         self._staging = Staging(
             self._config.transfer, directory.work, self._descriptors.stored.names, self._on_unpacked
         )
@@ -155,7 +141,6 @@ class ShimAttempt:
 
         # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
         self._user_signals: deque[msg.SignalProcess] = deque(maxlen=USER_SIGNALS_MAX)
-        self._warnings: list[str] = []
         self._written_notices: set[str] = set()  # notices that were already written to stderr
         self._returned_files: ReturnedFiles | None = None
         self._missed_submit_dir = False
@@ -169,6 +154,8 @@ class ShimAttempt:
         self._unpacked_bytes = 0  # by the current step of the setup
         self._activation_variables: dict[str, str] = {}  # the variables that activate the project's environment
         self._terminator = AttemptTerminator(self._supervisor, self._config, self.processes, self._ending)
+        self._warnings = AttemptWarnings()
+        self._output = AttemptOutput(self._config, self._descriptors, self._terminator)
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
@@ -208,8 +195,7 @@ class ShimAttempt:
                 directories.require_home(self._config.environment.variables["HOME"])
             if self._config.start.is_command:
                 self._require_space()
-            for position in self._piped_positions:
-                self._outputs.append(self._make_output(position))
+            self._output.open_pipes(self._pause_before_retry)
 
             stored = self._descriptors.stored
             has_files_to_unpack = stored.send or stored.after_files or stored.input or self._config.start.chain
@@ -291,21 +277,6 @@ class ShimAttempt:
             self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
             self._raise_if_ending()
 
-    def _make_output(self, position: int) -> OutputCopier:
-        """Create the pipe whose content is copied to the worker's open file at `position`.
-
-        A command's output is also scanned for metrics. With `resume`, its end is remembered for the copies.
-        """
-        if self._config.start.is_command:
-            kept_bytes = self._config.environment.settings.output_bytes_max
-            tail = self._tails.streams[position]
-            copied_bytes = OUTPUT_TAIL_BYTES if self._config.start.chain else 0
-            return OutputCopier(
-                self._descriptors.passed[position], kept_bytes, self._pause_before_retry, tail.add, copied_bytes
-            )
-        bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: answers to the worker
-        return OutputCopier(self._descriptors.passed[position], bytes_max, self._pause_before_retry)
-
     def _set_up_from_cache(self) -> None:
         """Provide the task's data and environment from the worker's cache, and then close the archives of the data."""
         setup = TaskSetup(
@@ -373,10 +344,7 @@ class ShimAttempt:
         if self._config.start.is_command:
             environment |= self._config.directory.variables()
 
-        pipes = {
-            position: output.write_end for position, output in zip(self._piped_positions, self._outputs, strict=True)
-        }
-        files = [stdin, *(pipes.get(position, file) for position, file in enumerate(self._descriptors.passed))]
+        files = [stdin, *self._output.files_for_command()]
         if line.has_port:
             line = self._with_port(line)
             environment["TASKD_PORT"] = str(self._sessions.port)
@@ -492,7 +460,7 @@ class ShimAttempt:
         until = self._ending.leftovers_end_at(time.monotonic())
         self._wait_while(lambda: self.processes.are_alive and not self._ending.must_end_now, until)
         if self.processes.are_alive and not self._ending.last_signal and (names := self.processes.names()):
-            self.warn(
+            self._warnings.add(
                 f"the command left processes behind, which were killed after {LEFTOVERS_S:g} s: {', '.join(names)}. "
                 "If they have work to do, end the script with `wait`"
             )
@@ -504,8 +472,7 @@ class ShimAttempt:
             self._terminator.fail(
                 error_info("Unkillable", f"it left processes that do not exit: {', '.join(self.processes.names())}")
             )
-        for output in self._outputs:
-            self._write_output(output.copy_rest)
+        self._output.copy_rest()
 
     def _look_for_oom_kill(self) -> None:
         """Fail the attempt if the kernel has killed one of its processes for lack of memory; warn if that is uncertain.
@@ -519,7 +486,7 @@ class ShimAttempt:
         ):
             self._on_oom_kill()
         elif self._memory_meter.has_lost_large_process:
-            self.warn(PERHAPS_KILLED)
+            self._warnings.add(PERHAPS_KILLED)
 
     def _report_full_disk(self) -> None:
         """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
@@ -540,9 +507,9 @@ class ShimAttempt:
         copy_id = self._copier.result_id(is_success=is_success) if self._copier is not None else None
         wait: Wait = self._wait_for_files if is_success or self._copier is None else self._wait_briefly
         try:
-            if found := self._staging.find_results(self.warn, status=self.processes.status):
+            if found := self._staging.find_results(self._warnings.add, status=self.processes.status):
                 upload = ResultUpload(self._config.transfer, found, self._report_delivery, wait, copy_id)
-                self._returned_files = upload.run(self.warn)
+                self._returned_files = upload.run(self._warnings.add)
                 self._known_files = self._staging.known_files(with_results=True)
                 self._results_bytes = sum(member.size for member in found)
         except (OSError, TaskdError, Interrupted) as error:
@@ -550,7 +517,7 @@ class ShimAttempt:
             if self.processes.status == 0:
                 self._terminator.fail(error_info(error_type(error), message))
             else:
-                self.warn(message)  # The command's own failure is the error.
+                self._warnings.add(message)  # The command's own failure is the error.
 
     def _report_delivery(self, progress: DeliveryProgress) -> None:
         if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
@@ -568,7 +535,9 @@ class ShimAttempt:
             and self._config.start.is_command
             and self._config.command_line.runs_as_submitter
         ):
-            self.warn(f"the command ran in a private directory, because its worker cannot enter your {wanted.path}")
+            self._warnings.add(
+                f"the command ran in a private directory, because its worker cannot enter your {wanted.path}"
+            )
 
     def _keep_or_discard_directory(self, ended: shim_msg.AssignmentEnded) -> shim_msg.AssignmentEnded:
         """Keep or discard the private directory, and return `ended` with the details added.
@@ -620,8 +589,7 @@ class ShimAttempt:
         self._sessions.close()
         self._memory_meter.close()
         self._descriptors.close()
-        for output in self._outputs:
-            output.close()
+        self._output.close()
 
     def _build_report(self, status: int | None) -> shim_msg.AssignmentEnded:
         """The outcome and the report of the attempt so far. `status` is an exit code or a negative signal number."""
@@ -635,8 +603,7 @@ class ShimAttempt:
         if self._config.start.is_command and self.processes.status is not None:
             result, own_error = self._config.directory.read_result(has_failed=status != 0)
             error = error or own_error
-        with self._output_lock:
-            self._tails.read(has_ended=True)
+        self._output.read_metrics(has_ended=True)
         report = Report(
             exit_code=status if status is not None and status >= 0 else None,
             signal=-status if status is not None and status < 0 else None,
@@ -645,9 +612,9 @@ class ShimAttempt:
             memory_peak_bytes=peak_bytes,
             cpu_s=self.processes.cpu_s,
             files=self._returned_files,
-            metrics=self._tails.metrics,
+            metrics=self._output.metrics,
             missed_submit_dir=self._missed_submit_dir,
-            warnings=tuple(self._warnings),
+            warnings=tuple(self._warnings.texts),
         )
         return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_utc or time.time(), report)
 
@@ -666,14 +633,14 @@ class ShimAttempt:
             resumed.index,
             installed,
             Pauses(freezer),
-            self._copied_output,
+            self._output.encode_for_snapshot,
         )
 
     def _announce_origin(self, resumed: ResumedDirectory) -> None:
         """Tell the supervisor, and the user on stderr, from which earlier state this attempt starts."""
         self._copy_status = CopyStatus(resumed.origin())
         self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
-        self._write_notice(self._copy_status.origin.text)
+        self._output.write_notice(self._copy_status.origin.text)
 
     def _directory_checksum(self) -> int | None:
         with contextlib.suppress(OSError):
@@ -684,18 +651,6 @@ class ShimAttempt:
         """Whether this is a guest that has changed nothing in the directory of a task with `resume`."""
         return self._initial_checksum is not None and self._initial_checksum == self._directory_checksum()
 
-    def _copied_output(self) -> bytes:
-        """Encode the metrics and the end of stdout and stderr, which are stored with each copy of the directory.
-
-        The copier's thread calls this too.
-        """
-        with self._output_lock:
-            streams = []
-            for tail, output in zip(self._tails.streams, self._outputs, strict=True):
-                tail.read(has_ended=False)
-                streams.append(CopiedStream(tail.series(), *output.tail()))
-            return msgspec.msgpack.encode(CopiedOutput(self._config.start.name, *streams))
-
     def _monitor_copies(self) -> None:
         """With `resume`: enforce the copier's limits, check the paths, and report a new copy or problem."""
         if self._copier is None or self._copy_status is None:
@@ -705,7 +660,7 @@ class ShimAttempt:
         status = replace(self._copy_status, newest=self._copier.newest, problem=self._copier.problem()).bounded()
         if status != self._copy_status and self._supervisor.is_writable:
             if status.problem and not self._copy_status.problem:
-                self._write_notice(status.problem)
+                self._output.write_notice(status.problem)
             self._copy_status = status
             self._supervisor.send(shim_msg.CopiesChanged(status))
 
@@ -740,7 +695,9 @@ class ShimAttempt:
         try:
             self._copier.copy_last(self._report_delivery, self._wait_briefly)
         except (OSError, TaskdError, Interrupted) as error:
-            self.warn(f"only its worker has the newest state, because no copy could be made: {describe(error)}")
+            self._warnings.add(
+                f"only its worker has the newest state, because no copy could be made: {describe(error)}"
+            )
         else:
             self._copy_status = CopyStatus(self._copy_status.origin, self._copier.newest)
             self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
@@ -751,6 +708,9 @@ class ShimAttempt:
         self._is_in_setup = True
         self._ending.suspend_timeout()
         self._supervisor.send(step)
+
+    def warn(self, text: str) -> None:
+        self._warnings.add(text)
 
     def pause(self) -> None:
         """Wait for a moment during the setup. Raises Interrupted if the attempt has to end."""
@@ -802,7 +762,7 @@ class ShimAttempt:
     def _handle_events(self, timeout_s: float) -> None:
         """Wait for an event, and do everything that is due."""
         oom_events = [] if self._memory_meter.events is None else [self._memory_meter.events]
-        readable = self._supervisor.wait(timeout_s, self._outputs, *self._sessions.descriptors(), oom_events)
+        readable = self._supervisor.wait(timeout_s, self._output.streams, *self._sessions.descriptors(), oom_events)
         if self._memory_meter.kills():
             self._on_oom_kill()
         self.processes.reap()
@@ -810,12 +770,7 @@ class ShimAttempt:
         if self._sessions:
             self._sessions.advance()
 
-        for output in readable:
-            # The other pipes carry a handler's answers. What the call has printed must reach the worker before them.
-            if output in self._outputs[len(STANDARD_STREAMS) :]:
-                for printed in self._outputs[: len(STANDARD_STREAMS)]:
-                    self._write_output(printed.copy_rest)
-            self._write_output(output.copy_some if self._config.start.is_command else output.copy)
+        self._output.copy(readable)
 
         now = time.monotonic()
         self._terminator.advance_rounds(now)
@@ -874,7 +829,7 @@ class ShimAttempt:
         if reason not in self._written_notices:
             self._written_notices.add(reason)
             self._record_known_files()
-            self._write_notice(f"files have to wait: {reason}")
+            self._output.write_notice(f"files have to wait: {reason}")
         self._handle_events(RETRY_S)
         if self._supervisor.is_closed:
             raise Interrupted(f"the task was ended while its files had to wait: {reason}")
@@ -899,10 +854,8 @@ class ShimAttempt:
     def _report_progress(self) -> None:
         if found := self._config.directory.read_progress():
             self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
-        with self._output_lock:
-            has_new_metrics = self._tails.read()
-        if has_new_metrics:
-            self._supervisor.send(shim_msg.MetricsRead(self._tails.metrics))
+        if self._output.read_metrics(has_ended=False):
+            self._supervisor.send(shim_msg.MetricsRead(self._output.metrics))
 
     def _enforce_memory_limit(self, limit_bytes: int) -> None:
         if self.processes.exceed(limit_bytes):
@@ -925,7 +878,7 @@ class ShimAttempt:
             and PERHAPS_KILLED not in self._written_notices
         ):
             self._written_notices.add(PERHAPS_KILLED)  # Warn now: a process pool may wait for its lost member for ever.
-            self._write_notice(PERHAPS_KILLED)
+            self._output.write_notice(PERHAPS_KILLED)
         size_bytes = max(1, self._memory_meter.recent_peak_bytes)
         is_notable = (
             self._config.start.is_command and max(size_bytes, self._reported_memory_bytes) >= NOTABLE_MEMORY_BYTES
@@ -956,23 +909,6 @@ class ShimAttempt:
             with open(f"/proc/{self.processes.first_pid}/autogroup", "w") as file:
                 file.write(str(self._config.environment.settings.nice))
             self._needs_autogroup = False
-
-    def _write_notice(self, text: str) -> None:
-        """Add a line of our own to the command's stderr."""
-        self._write_output(lambda: self._outputs[1].write(f"taskd: {text}\n".encode()))
-
-    def _write_output(self, write: Callable[[], object]) -> None:
-        """Call `write` under the output lock, and fail the attempt if its output cannot be stored."""
-        try:
-            with self._output_lock:
-                write()
-        except OutputLost as problem:
-            self._terminator.fail(error_info("OutputLost", str(problem)))
-
-    def warn(self, text: str) -> None:
-        # Make room for the newest warning, because the last warnings are summaries.
-        self._warnings[WARNINGS_MAX - 1 :] = []
-        self._warnings.append(encodable(text[:WARNING_CHARS_MAX]))
 
 
 def _setup_failure(error: OSError | TaskdError) -> command.NotStarted:

@@ -1,0 +1,124 @@
+"""What an attempt writes for its user: output streams, metrics and warnings."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from taskd.core.tasks.spec import (
+    OUTPUT_TAIL_BYTES,
+    encodable,
+    error_info,
+)
+from taskd.curves.newest import POINTS_COPIED, OutputTails
+from taskd.curves.queries import CopiedOutput, CopiedStream
+from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
+from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
+from taskd.worker.supervisor.shim.output import OutputCopier, OutputLost
+from taskd.worker.supervisor.shim.terminator import AttemptTerminator
+
+WARNINGS_MAX = 10
+WARNING_CHARS_MAX = 1000
+STANDARD_STREAMS = (0, 1)  # The positions of stdout and stderr among the open files of StartProcess.
+CALL_OUTPUT_BYTES_MAX = 1 << 20  # For each stream of a process that is not a command. The worker reads only the end.
+
+
+class AttemptOutput:
+    """Copies the pipes of an attempt to the worker's files, and extracts metrics from a command's output."""
+
+    def __init__(self, config: AttemptConfig, descriptors: AttemptDescriptors, terminator: AttemptTerminator) -> None:
+        self._config = config
+        self._descriptors = descriptors
+        self._terminator = terminator
+        self.streams: list[OutputCopier] = []
+        self._tails = OutputTails(POINTS_COPIED) if self._config.start.chain else OutputTails()
+        self._lock = threading.RLock()  # for `streams` and `_tails`, which the thread of the copier reads
+        self._piped_positions = STANDARD_STREAMS if self._config.start.is_command else self._config.start.piped
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        return self._tails.metrics
+
+    def open_pipes(self, wait_for_space: Callable[[], bool]) -> None:
+        """Raises OSError. For `wait_for_space`, see OutputCopier."""
+        for position in self._piped_positions:
+            self.streams.append(self._open_pipe(position, wait_for_space))
+
+    def files_for_command(self) -> list[int]:
+        """The descriptors that the first process inherits, from stdout on."""
+        pipes = {
+            position: output.write_end for position, output in zip(self._piped_positions, self.streams, strict=True)
+        }
+        return [pipes.get(position, file) for position, file in enumerate(self._descriptors.passed)]
+
+    def copy(self, readable: Sequence[OutputCopier]) -> None:
+        for output in readable:
+            # The other pipes carry a handler's answers. What the call has printed must reach the worker before them.
+            if output in self.streams[len(STANDARD_STREAMS) :]:
+                for printed in self.streams[: len(STANDARD_STREAMS)]:
+                    self._write(printed.copy_rest)
+            self._write(output.copy_some if self._config.start.is_command else output.copy)
+
+    def copy_rest(self) -> None:
+        for output in self.streams:
+            self._write(output.copy_rest)
+
+    def write_notice(self, text: str) -> None:
+        """Add a line of our own to the command's stderr."""
+        self._write(lambda: self.streams[1].write(f"taskd: {text}\n".encode()))
+
+    def read_metrics(self, *, has_ended: bool) -> bool:
+        """Update `metrics` from the new output, and return whether they have changed."""
+        with self._lock:
+            return self._tails.read(has_ended=has_ended)
+
+    def encode_for_snapshot(self) -> bytes:
+        """Encode the metrics and the end of stdout and stderr, which are stored with each copy of the directory.
+
+        The copier's thread calls this too.
+        """
+        with self._lock:
+            streams = []
+            for tail, output in zip(self._tails.streams, self.streams, strict=True):
+                tail.read(has_ended=False)
+                streams.append(CopiedStream(tail.series(), *output.tail()))
+            return msgspec.msgpack.encode(CopiedOutput(self._config.start.name, *streams))
+
+    def close(self) -> None:
+        for output in self.streams:
+            output.close()
+
+    def _open_pipe(self, position: int, wait_for_space: Callable[[], bool]) -> OutputCopier:
+        """Create the pipe whose content is copied to the worker's open file at `position`.
+
+        A command's output is also scanned for metrics. With `resume`, its end is remembered for the copies.
+        """
+        if self._config.start.is_command:
+            kept_bytes = self._config.environment.settings.output_bytes_max
+            tail = self._tails.streams[position]
+            copied_bytes = OUTPUT_TAIL_BYTES if self._config.start.chain else 0
+            return OutputCopier(self._descriptors.passed[position], kept_bytes, wait_for_space, tail.add, copied_bytes)
+        bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: answers to the worker
+        return OutputCopier(self._descriptors.passed[position], bytes_max, wait_for_space)
+
+    def _write(self, write: Callable[[], object]) -> None:
+        """Call `write` under the output lock, and fail the attempt if its output cannot be stored."""
+        try:
+            with self._lock:
+                write()
+        except OutputLost as problem:
+            self._terminator.fail(error_info("OutputLost", str(problem)))
+
+
+class AttemptWarnings:
+    """The warnings in the report of an attempt, limited in number and length."""
+
+    def __init__(self) -> None:
+        self.texts: list[str] = []
+
+    def add(self, text: str) -> None:
+        # Make room for the newest warning, because the last warnings are summaries.
+        self.texts[WARNINGS_MAX - 1 :] = []
+        self.texts.append(encodable(text[:WARNING_CHARS_MAX]))
