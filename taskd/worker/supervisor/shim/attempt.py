@@ -17,7 +17,6 @@ import contextlib
 import errno
 import math
 import os
-import signal
 import stat
 import time
 import traceback
@@ -29,7 +28,6 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (
     MEMORY_FULL,
-    NOTABLE_MEMORY_BYTES,
     LeftFiles,
     Outcome,
     Report,
@@ -54,7 +52,7 @@ from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
 from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage
 from taskd.worker.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
-from taskd.worker.supervisor.shim.memory_meter import LIKELY_VICTIM_BYTES, MemoryMeter
+from taskd.worker.supervisor.shim.memory_monitor import MemoryMonitor
 from taskd.worker.supervisor.shim.pause import Freezer, GroupFreezer, Pauses, SignalFreezer
 from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnection
 from taskd.worker.supervisor.shim.reader import read_directory
@@ -74,10 +72,7 @@ QUIET_POLL_S = 0.01  # Interval between checks whether the moment for TERM has c
 ATTACH_S_MAX = 60.0
 RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.
 LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
-MEMORY_STEP = 0.03  # The leader hears of a recent peak that has changed by this fraction.
-RESERVED_CALL_S = 3.0  # While a handler runs a call with a reservation, CheckMemory arrives at least once a second.
 USER_SIGNALS_MAX = 100
-PERHAPS_KILLED = "the machine ran out of memory just when a large process of this task ended. It may have been killed"
 
 
 def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, common: ProcessEnvironment) -> None:
@@ -118,9 +113,6 @@ class ShimAttempt:
         self._config = AttemptConfig(assignment, directory, common)
         self._descriptors = AttemptDescriptors(self._config, files)
         self._oom = oom
-        self._memory_meter = MemoryMeter(assignment.memory_group)
-        self._reported_memory_bytes = 0
-        self._reserved_call_until = 0.0  # monotonic
         self._staging = Staging(
             self._config.transfer, directory.work, self._descriptors.stored.names, self._on_unpacked
         )
@@ -156,6 +148,16 @@ class ShimAttempt:
         self._terminator = AttemptTerminator(self._supervisor, self._config, self.processes, self._ending)
         self._warnings = AttemptWarnings()
         self._output = AttemptOutput(self._config, self._descriptors, self._terminator)
+        self._memory = MemoryMonitor(
+            self._supervisor,
+            self._config,
+            self._oom,
+            self.processes,
+            self._ending,
+            self._terminator,
+            self._output,
+            self._warnings,
+        )
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
@@ -166,7 +168,7 @@ class ShimAttempt:
             self._end_sessions()
             self._wait_for_leftovers()
             self._kill_leftovers()
-            self._look_for_oom_kill()
+            self._memory.look_for_oom_kill()
             self._report_full_disk()
             self._copy_last_state()
             self._send_results()
@@ -474,20 +476,6 @@ class ShimAttempt:
             )
         self._output.copy_rest()
 
-    def _look_for_oom_kill(self) -> None:
-        """Fail the attempt if the kernel has killed one of its processes for lack of memory; warn if that is uncertain.
-
-        The exit status is ignored if this shim has signalled the command itself.
-        """
-        status = 0 if self._ending.last_signal else self.processes.status or 0
-        resident_bytes = self.processes.resident_peak_bytes
-        if self._memory_meter.was_killed(
-            resident_bytes, has_failed=status != 0, has_ended_by_kill=_signal_in(status) == signal.SIGKILL
-        ):
-            self._on_oom_kill()
-        elif self._memory_meter.has_lost_large_process:
-            self._warnings.add(PERHAPS_KILLED)
-
     def _report_full_disk(self) -> None:
         """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
         has_failed_by_itself = self._config.start.is_command and self.processes.status and not self._ending.last_signal
@@ -587,16 +575,14 @@ class ShimAttempt:
         if self._resumed is not None:
             self._resumed.former_paths.remove()
         self._sessions.close()
-        self._memory_meter.close()
+        self._memory.close()
         self._descriptors.close()
         self._output.close()
 
     def _build_report(self, status: int | None) -> shim_msg.AssignmentEnded:
         """The outcome and the report of the attempt so far. `status` is an exit code or a negative signal number."""
         result = b""
-        peak_bytes = max(
-            self._memory_meter.peak_bytes(self.processes.resident_peak_bytes), self.processes.checked_peak_bytes
-        )
+        peak_bytes = self._memory.peak_bytes()
         error = self._ending.error
         if error is not None and error.type == MEMORY_FULL:
             error = memory_full(peak_bytes)  # The size of the killed process is only known after its end.
@@ -748,7 +734,7 @@ class ShimAttempt:
         """Handle events and timers while `condition` holds, but not beyond the monotonic time `until`."""
         while condition() and (now := time.monotonic()) < until:
             term_at = self._terminator.next_round_at
-            sample_at = self._memory_meter.due_at if self.processes.are_alive else math.inf
+            sample_at = self._memory.sample_at
             quiet_at = now + QUIET_POLL_S if self._ending.stage is EndingStage.STOPPING else math.inf
             due_at = min(until, self._ending.due_at, quiet_at, term_at, self._next_check_at, sample_at)
             self._handle_events(max(0.0, due_at - now))
@@ -761,10 +747,10 @@ class ShimAttempt:
 
     def _handle_events(self, timeout_s: float) -> None:
         """Wait for an event, and do everything that is due."""
-        oom_events = [] if self._memory_meter.events is None else [self._memory_meter.events]
-        readable = self._supervisor.wait(timeout_s, self._output.streams, *self._sessions.descriptors(), oom_events)
-        if self._memory_meter.kills():
-            self._on_oom_kill()
+        readable = self._supervisor.wait(
+            timeout_s, self._output.streams, *self._sessions.descriptors(), self._memory.oom_events()
+        )
+        self._memory.handle_oom_events()
         self.processes.reap()
         self._handle_messages()
         if self._sessions:
@@ -774,8 +760,8 @@ class ShimAttempt:
 
         now = time.monotonic()
         self._terminator.advance_rounds(now)
-        if now >= self._memory_meter.due_at and self.processes.are_alive:
-            self._sample_memory()
+        if now >= self._memory.sample_at:
+            self._memory.sample()
         if now >= self._next_check_at:
             self._report_alive(now)
             self._monitor_copies()
@@ -789,8 +775,7 @@ class ShimAttempt:
             if isinstance(message, msg.KillProcess):
                 self._ending.end_now()
             elif isinstance(message, msg.CheckMemory):
-                self._reserved_call_until = time.monotonic() + RESERVED_CALL_S
-                self._enforce_memory_limit(message.limit_bytes)
+                self._memory.check_reserved_call(message.limit_bytes)
             elif isinstance(message, msg.SignalProcess):
                 self._user_signals.append(message)
             elif isinstance(message, msg.EnterProcess):
@@ -847,7 +832,7 @@ class ShimAttempt:
         if self._config.start.is_command and self._supervisor.is_writable:
             self._report_progress()
         if self._config.assignment.memory_bytes is not None:
-            self._enforce_memory_limit(self._config.assignment.memory_bytes)
+            self._memory.enforce_limit(self._config.assignment.memory_bytes)
         if self._needs_autogroup:
             self._set_autogroup()
 
@@ -856,49 +841,6 @@ class ShimAttempt:
             self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
         if self._output.read_metrics(has_ended=False):
             self._supervisor.send(shim_msg.MetricsRead(self._output.metrics))
-
-    def _enforce_memory_limit(self, limit_bytes: int) -> None:
-        if self.processes.exceed(limit_bytes):
-            self._terminator.fail(out_of_memory(limit_bytes), Outcome.OOM)
-
-    def _sample_memory(self) -> None:
-        """Measure the memory, prepare for an OOM kill, and report the recent peak if it has changed noticeably."""
-        self._memory_meter.sample()
-        is_large = self._memory_meter.recent_peak_bytes >= LIKELY_VICTIM_BYTES
-        if self._oom.group is not None and is_large and not self._config.assignment.has_cgroup:
-            self._oom.group.leave()
-        if self._config.reserved_bytes is None:
-            has_reservation = time.monotonic() < self._reserved_call_until
-            self._oom.score.update(
-                self._memory_meter.process_bytes, self._memory_meter.growth_bytes, has_reservation=has_reservation
-            )
-        if (
-            self._memory_meter.has_lost_large_process
-            and self._config.start.is_command
-            and PERHAPS_KILLED not in self._written_notices
-        ):
-            self._written_notices.add(PERHAPS_KILLED)  # Warn now: a process pool may wait for its lost member for ever.
-            self._output.write_notice(PERHAPS_KILLED)
-        size_bytes = max(1, self._memory_meter.recent_peak_bytes)
-        is_notable = (
-            self._config.start.is_command and max(size_bytes, self._reported_memory_bytes) >= NOTABLE_MEMORY_BYTES
-        )
-        is_news = not math.isclose(size_bytes, self._reported_memory_bytes, rel_tol=MEMORY_STEP)
-        if is_notable and is_news and self._supervisor.is_writable:
-            self._reported_memory_bytes = size_bytes
-            self._supervisor.send(shim_msg.MemoryChanged(size_bytes))
-
-    def _on_oom_kill(self) -> None:
-        """Fail the attempt, because the kernel has killed one of its processes for lack of memory.
-
-        This ends the other processes too. Otherwise a pipeline could still succeed, and a process pool would hang.
-        """
-        if self._ending.error is not None:
-            return
-        if self._config.reserved_bytes and self._memory_meter.has_reached_own_limit():
-            self._terminator.fail(out_of_memory(self._config.reserved_bytes), Outcome.OOM)
-        else:
-            self._terminator.fail(memory_full(self._memory_meter.peak_bytes()), Outcome.OOM)
 
     def _set_autogroup(self) -> None:
         """Apply the worker's `nice` setting to the command's whole session: see "autogroup" in sched(7).
@@ -915,8 +857,3 @@ def _setup_failure(error: OSError | TaskdError) -> command.NotStarted:
     message = f"its files cannot be put in place: {describe(error)}"
     lacks_room = isinstance(error, OSError) and error.errno == errno.ENOSPC
     return command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS, lacks_room=lacks_room)
-
-
-def _signal_in(status: int) -> int:
-    """The signal that has killed a process, or 0. Shells and wrappers pass it on as 128 plus its number."""
-    return status - 128 if 128 < status < 128 + signal.NSIG else max(0, -status)
