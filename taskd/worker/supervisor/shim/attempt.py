@@ -39,7 +39,6 @@ from taskd.files.copies.tree import tree_checksum
 from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
 from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
-from taskd.protocol.messages import CopyStatus
 from taskd.util.system import job_processes
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg
@@ -47,17 +46,16 @@ from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_space, er
 from taskd.worker.supervisor.shim import apptainer, command, directories
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings
-from taskd.worker.supervisor.shim.copier import Copier, briefly_for_room
+from taskd.worker.supervisor.shim.copier import briefly_for_room
 from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
-from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage
+from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage, Interrupted
 from taskd.worker.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
 from taskd.worker.supervisor.shim.memory_monitor import MemoryMonitor
-from taskd.worker.supervisor.shim.pause import Freezer, GroupFreezer, Pauses, SignalFreezer
 from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnection
 from taskd.worker.supervisor.shim.reader import read_directory
-from taskd.worker.supervisor.shim.resumed_directory import ResumedDirectory
 from taskd.worker.supervisor.shim.sessions import Sessions
+from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
 from taskd.worker.supervisor.shim.task_setup import TaskSetup
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
@@ -92,10 +90,6 @@ def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, co
         supervisor.send(shim_msg.ShimIdle())
 
 
-class Interrupted(Exception):
-    """The attempt has to end before its command has started, or its supervisor is gone."""
-
-
 class ShimAttempt:
     """One attempt of a command, or one process for handlers or functions. `run` lists the steps."""
 
@@ -119,9 +113,6 @@ class ShimAttempt:
         self._needs_autogroup = common.settings.nice != 0
         self._sessions = Sessions(has_terminal=self._config.command_line.has_terminal)
         self.processes.on_child_ended = self._on_child_ended
-        self._resumed: ResumedDirectory | None = None
-        self._copier: Copier | None = None
-        self._copy_status: CopyStatus | None = None  # as last reported
         self._wait_briefly = briefly_for_room(self._wait_for_files)
         self._ending = AttemptEnding(
             time.monotonic(), self._config.start.timeout_s, self._config.start.grace_s, self._config.start.term_delay_s
@@ -158,6 +149,9 @@ class ShimAttempt:
             self._output,
             self._warnings,
         )
+        self._snapshots = AttemptSnapshots(
+            self._supervisor, self._config, self._descriptors, self._terminator, self._output, self._warnings
+        )
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
@@ -170,7 +164,7 @@ class ShimAttempt:
             self._kill_leftovers()
             self._memory.look_for_oom_kill()
             self._report_full_disk()
-            self._copy_last_state()
+            self._upload_final_snapshot()
             self._send_results()
             self._warn_of_private_directory()
             status = self.processes.status
@@ -211,7 +205,7 @@ class ShimAttempt:
                 self._config.command_line.umask
             )  # The files above stay private. Those below follow the user's umask.
             if self._config.transfer.resume is not None:
-                self._restore_resumed_directory()
+                self._snapshots.restore(self._staging, self._on_unpacked)
             elif self._config.command_line.files is not None:
                 self._staging.unpack_sent(self._descriptors.stored)
             if self._config.start.cached:
@@ -220,14 +214,7 @@ class ShimAttempt:
             self._known_files = self._staging.known_files()
             if self._config.start.is_guest:
                 self._adopt_earlier_directory()
-            if self._resumed is not None:
-                if path := self._resumed.former_paths.find_in_use():
-                    text = f"an earlier attempt still runs on this machine, in {path}: start its worker again"
-                    raise command.NotStarted(MACHINE_ERROR, text, command.SETUP_FAILED_STATUS)
-                self._resumed.former_paths.link()
-                self._copier = self._make_copier(self._resumed)
-                self._terminator.attach_copier(self._copier)
-                self._copier.start()
+            self._snapshots.start(self._known_files)
         except (OSError, TaskdError) as error:
             raise _setup_failure(error) from None
         if self._is_in_setup:
@@ -239,18 +226,6 @@ class ShimAttempt:
         """Write the read-only file that the task finds through INPUTS_VARIABLE."""
         with open(self._config.directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
             self._staging.copy_input(inputs_fd, file)
-
-    def _restore_resumed_directory(self) -> None:
-        """With `resume`: fill the directory with the state of the earlier attempt, if any, and with the sent files."""
-        self._resumed = ResumedDirectory(
-            self._config.directory,
-            self._config.transfer,
-            self._descriptors.stored,
-            self._config.start.name,
-            self._on_unpacked,
-        )
-        self._resumed.fill(self._staging)
-        self._descriptors.close_unpacked_archives(self._descriptors.stored.copy)
 
     def _adopt_earlier_directory(self) -> None:
         """For a guest: add the known files of the earlier attempt, and take the checksum that shows later changes."""
@@ -290,8 +265,7 @@ class ShimAttempt:
             worker_variables=self._config.worker_variables(),
             task_variables=self._config.command_line.environment,
         )
-        data_times_ns = self._resumed.data_times_ns() if self._resumed is not None else {}
-        self._activation_variables = setup.run(self._descriptors.stored, data_times_ns)
+        self._activation_variables = setup.run(self._descriptors.stored, self._snapshots.data_times_ns())
         self._descriptors.close_unpacked_archives(
             {archive for parts in self._descriptors.stored.data.values() for archive in parts.values()}
         )
@@ -363,9 +337,7 @@ class ShimAttempt:
 
         self._raise_if_ending()
         self.processes.add_first(self._spawn(line, environment, files, self._descriptors.cgroup))
-        if self._resumed is not None and self._copier is not None:
-            self._announce_origin(self._resumed)
-            self._copier.on_command_started()
+        self._snapshots.on_command_started()
         os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
         self._sessions.on_task_started(self.processes.first_pid)
         self._sessions.start_command = partial(self._start_exec_process, working_directory, environment)
@@ -426,7 +398,7 @@ class ShimAttempt:
         """Start a process for `taskd exec`, as the command was started. Raises NotStarted."""
         directories.enter_directory(directory)
         try:
-            with self._copier.pauses.held_off() if self._copier is not None else contextlib.nullcontext():
+            with self._snapshots.pauses_held_off():
                 return self._spawn(
                     replace(self._config.command_line, argv=tuple(argv)),
                     environment | more,
@@ -487,13 +459,13 @@ class ShimAttempt:
 
         A cancel or a timeout does not interrupt this step. The supervisor ends it if it stalls: see delivery.py.
         """
-        if not self._config.transfer.fetch or (self._resumed is not None and self._resumed.is_replaced):
+        if not self._config.transfer.fetch or self._snapshots.is_directory_replaced:
             return
         ended = self._build_report(self.processes.status)
         self._supervisor.send(shim_msg.DeliveryBegan(ended))
         is_success = ended.outcome is Outcome.OK
-        copy_id = self._copier.result_id(is_success=is_success) if self._copier is not None else None
-        wait: Wait = self._wait_for_files if is_success or self._copier is None else self._wait_briefly
+        copy_id = self._snapshots.result_id(is_success=is_success)
+        wait: Wait = self._wait_for_files if is_success or not self._snapshots.has_begun else self._wait_briefly
         try:
             if found := self._staging.find_results(self._warnings.add, status=self.processes.status):
                 upload = ResultUpload(self._config.transfer, found, self._report_delivery, wait, copy_id)
@@ -544,7 +516,7 @@ class ShimAttempt:
                 )
                 return replace(ended, report=report, kept=found.usage)
         is_own = self._config.start.directory and self._config.start.owns_directory(
-            has_resumed=self._copy_status is not None
+            has_resumed=self._snapshots.has_begun
         )
         if is_own and not self._lacks_room:  # Otherwise the supervisor removes it, after it has seen the full disk.
             self._config.directory.give_up_top()
@@ -570,10 +542,7 @@ class ShimAttempt:
 
     def _close(self) -> None:
         os.chdir("/")
-        if self._copier is not None:
-            self._copier.join()
-        if self._resumed is not None:
-            self._resumed.former_paths.remove()
+        self._snapshots.close()
         self._sessions.close()
         self._memory.close()
         self._descriptors.close()
@@ -604,30 +573,6 @@ class ShimAttempt:
         )
         return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_utc or time.time(), report)
 
-    def _make_copier(self, resumed: ResumedDirectory) -> Copier:
-        """Create the copier.
-
-        It pauses the command with the cgroup freezer if there is one, and with signals otherwise.
-        """
-        freezer: Freezer = SignalFreezer()
-        if self._descriptors.freezer is not None:
-            freezer = GroupFreezer(self._descriptors.freezer, self._config.assignment.memory_group)
-        installed = resumed.installed(self._known_files.sent)
-        return Copier(
-            self._config.directory,
-            self._config.transfer,
-            resumed.index,
-            installed,
-            Pauses(freezer),
-            self._output.encode_for_snapshot,
-        )
-
-    def _announce_origin(self, resumed: ResumedDirectory) -> None:
-        """Tell the supervisor, and the user on stderr, from which earlier state this attempt starts."""
-        self._copy_status = CopyStatus(resumed.origin())
-        self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
-        self._output.write_notice(self._copy_status.origin.text)
-
     def _directory_checksum(self) -> int | None:
         with contextlib.suppress(OSError):
             return tree_checksum(os.fsencode(self._config.directory.top))
@@ -637,56 +582,13 @@ class ShimAttempt:
         """Whether this is a guest that has changed nothing in the directory of a task with `resume`."""
         return self._initial_checksum is not None and self._initial_checksum == self._directory_checksum()
 
-    def _monitor_copies(self) -> None:
-        """With `resume`: enforce the copier's limits, check the paths, and report a new copy or problem."""
-        if self._copier is None or self._copy_status is None:
+    def _upload_final_snapshot(self) -> None:
+        if not self._snapshots.has_begun:
             return
-        self._copier.check()
-        self._fail_if_paths_conflict()
-        status = replace(self._copy_status, newest=self._copier.newest, problem=self._copier.problem()).bounded()
-        if status != self._copy_status and self._supervisor.is_writable:
-            if status.problem and not self._copy_status.problem:
-                self._output.write_notice(status.problem)
-            self._copy_status = status
-            self._supervisor.send(shim_msg.CopiesChanged(status))
-
-    def _fail_if_paths_conflict(self) -> None:
-        """Fail an attempt with `resume` if its current path or a former one leads to another directory.
-
-        The program would write its files there, where they would be missed.
-        """
-        assert self._resumed is not None
-        if self._resumed.is_replaced:
-            self._terminator.fail(
-                error_info(MACHINE_ERROR, "a later attempt has taken the path of its directory"), Outcome.LOST
-            )
-        elif path := self._resumed.former_paths.find_stray():
-            text = f"its former directory {path} exists here, and files in it would be missed: remove it, and retry"
-            self._terminator.fail(error_info("StrayDirectory", text))
-
-    def _copy_last_state(self) -> None:
-        """With `resume`: stop the copier, and upload a final copy of the directory for the next attempt.
-
-        No copy is needed after a success. If the upload fails, the attempt only gets a warning.
-        """
-        if self._resumed is None or self._copier is None or self._copy_status is None:
-            return
-        self._fail_if_paths_conflict()
+        self._snapshots.fail_if_paths_conflict()
         ended = self._build_report(self.processes.status)
         self._supervisor.send(shim_msg.DeliveryBegan(ended))
-        self._copier.join()
-        if ended.outcome is Outcome.OK or self._resumed.is_replaced:
-            return
-        self._monitor_copies()  # The leader has to hear of the last copy of the running program too.
-        try:
-            self._copier.copy_last(self._report_delivery, self._wait_briefly)
-        except (OSError, TaskdError, Interrupted) as error:
-            self._warnings.add(
-                f"only its worker has the newest state, because no copy could be made: {describe(error)}"
-            )
-        else:
-            self._copy_status = CopyStatus(self._copy_status.origin, self._copier.newest)
-            self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
+        self._snapshots.upload_final(ended.outcome, self._report_delivery, self._wait_briefly)
 
     def report_step(self, step: shim_msg.SetupStep) -> None:
         """Report a new step of the setup, and suspend the task's time limit, which does not cover the setup."""
@@ -764,7 +666,7 @@ class ShimAttempt:
             self._memory.sample()
         if now >= self._next_check_at:
             self._report_alive(now)
-            self._monitor_copies()
+            self._snapshots.monitor()
             self._report_progress_and_apply_limits()
             self._next_check_at = time.monotonic() + CHECK_S
 

@@ -18,6 +18,10 @@ from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 LEFTOVERS_S = 2.0  # Time to wait for processes that a command leaves behind, such as `tee` after `exec > >(tee log)`.
 
 
+class Interrupted(Exception):
+    """The attempt has to end before its command has started, or its supervisor is gone."""
+
+
 class EndingStage(Enum):
     """How far the end of a command has come."""
 

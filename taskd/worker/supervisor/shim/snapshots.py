@@ -1,0 +1,180 @@
+"""For a task with `resume`: restores its directory, and controls the copier that uploads snapshots of it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.checkpoints import CopyId
+from taskd.core.tasks.spec import (
+    Outcome,
+    error_info,
+)
+from taskd.errors import TaskdError, describe
+from taskd.files.left_files import KnownFiles
+from taskd.files.staging import Staging
+from taskd.files.upload import DeliveryProgress, Wait
+from taskd.protocol.messages import CopyStatus
+from taskd.worker.supervisor import shim_messages as shim_msg
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
+from taskd.worker.supervisor.shim import command
+from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
+from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings
+from taskd.worker.supervisor.shim.copier import Copier
+from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
+from taskd.worker.supervisor.shim.ending import Interrupted
+from taskd.worker.supervisor.shim.pause import Freezer, GroupFreezer, Pauses, SignalFreezer
+from taskd.worker.supervisor.shim.process import SupervisorConnection
+from taskd.worker.supervisor.shim.resumed_directory import ResumedDirectory
+from taskd.worker.supervisor.shim.terminator import AttemptTerminator
+
+
+class AttemptSnapshots:
+    """The snapshots of one attempt. Unless `restore` is called, the task has no `resume` and nothing happens."""
+
+    def __init__(
+        self,
+        supervisor: SupervisorConnection,
+        config: AttemptConfig,
+        descriptors: AttemptDescriptors,
+        terminator: AttemptTerminator,
+        output: AttemptOutput,
+        warnings: AttemptWarnings,
+    ) -> None:
+        self._supervisor = supervisor
+        self._config = config
+        self._descriptors = descriptors
+        self._terminator = terminator
+        self._output = output
+        self._warnings = warnings
+        self._resumed: ResumedDirectory | None = None
+        self._copier: Copier | None = None
+        self._copy_status: CopyStatus | None = None  # as last reported
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the task has `resume` and its command has started."""
+        return self._copy_status is not None
+
+    @property
+    def is_directory_replaced(self) -> bool:
+        """Whether a later attempt has taken the path of the directory."""
+        return self._resumed is not None and self._resumed.is_replaced
+
+    def restore(self, staging: Staging, on_unpacked: Callable[[int], None]) -> None:
+        """Fill the directory with the state of the earlier attempt, if any, and with the sent files."""
+        self._resumed = ResumedDirectory(
+            self._config.directory,
+            self._config.transfer,
+            self._descriptors.stored,
+            self._config.start.name,
+            on_unpacked,
+        )
+        self._resumed.fill(staging)
+        self._descriptors.close_unpacked_archives(self._descriptors.stored.copy)
+
+    def data_times_ns(self) -> dict[str, int]:
+        return self._resumed.data_times_ns() if self._resumed is not None else {}
+
+    def start(self, known_files: KnownFiles) -> None:
+        """Link the former paths and start the copier, once the files are in place. Raises OSError, NotStarted."""
+        if self._resumed is None:
+            return
+        if path := self._resumed.former_paths.find_in_use():
+            text = f"an earlier attempt still runs on this machine, in {path}: start its worker again"
+            raise command.NotStarted(MACHINE_ERROR, text, command.SETUP_FAILED_STATUS)
+        self._resumed.former_paths.link()
+        self._copier = self._make_copier(self._resumed, known_files)
+        self._terminator.attach_copier(self._copier)
+        self._copier.start()
+
+    def on_command_started(self) -> None:
+        if self._resumed is not None and self._copier is not None:
+            self._announce_origin(self._resumed)
+            self._copier.on_command_started()
+
+    def pauses_held_off(self) -> contextlib.AbstractContextManager[object]:
+        return self._copier.pauses.held_off() if self._copier is not None else contextlib.nullcontext()
+
+    def monitor(self) -> None:
+        """Enforce the copier's limits, check the paths, and report a new copy or problem."""
+        if self._copier is None or self._copy_status is None:
+            return
+        self._copier.check()
+        self.fail_if_paths_conflict()
+        status = replace(self._copy_status, newest=self._copier.newest, problem=self._copier.problem()).bounded()
+        if status != self._copy_status and self._supervisor.is_writable:
+            if status.problem and not self._copy_status.problem:
+                self._output.write_notice(status.problem)
+            self._copy_status = status
+            self._supervisor.send(shim_msg.CopiesChanged(status))
+
+    def fail_if_paths_conflict(self) -> None:
+        """Fail an attempt with `resume` if its current path or a former one leads to another directory.
+
+        The program would write its files there, where they would be missed.
+        """
+        assert self._resumed is not None
+        if self._resumed.is_replaced:
+            self._terminator.fail(
+                error_info(MACHINE_ERROR, "a later attempt has taken the path of its directory"), Outcome.LOST
+            )
+        elif path := self._resumed.former_paths.find_stray():
+            text = f"its former directory {path} exists here, and files in it would be missed: remove it, and retry"
+            self._terminator.fail(error_info("StrayDirectory", text))
+
+    def upload_final(self, outcome: Outcome, on_progress: Callable[[DeliveryProgress], object], wait: Wait) -> None:
+        """Stop the copier, and upload a final snapshot for the next attempt. Requires `has_begun`.
+
+        No snapshot is needed after a success. If the upload fails, the attempt only gets a warning.
+        """
+        assert self._copier is not None
+        assert self._copy_status is not None
+        self._copier.join()
+        if outcome is Outcome.OK or self.is_directory_replaced:
+            return
+        self.monitor()  # The leader has to hear of the last copy of the running program too.
+        try:
+            self._copier.copy_last(on_progress, wait)
+        except (OSError, TaskdError, Interrupted) as error:
+            self._warnings.add(
+                f"only its worker has the newest state, because no copy could be made: {describe(error)}"
+            )
+        else:
+            self._copy_status = CopyStatus(self._copy_status.origin, self._copier.newest)
+            self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
+
+    def result_id(self, *, is_success: bool) -> CopyId | None:
+        return self._copier.result_id(is_success=is_success) if self._copier is not None else None
+
+    def close(self) -> None:
+        if self._copier is not None:
+            self._copier.join()
+        if self._resumed is not None:
+            self._resumed.former_paths.remove()
+
+    def _make_copier(self, resumed: ResumedDirectory, known_files: KnownFiles) -> Copier:
+        """Create the copier.
+
+        It pauses the command with the cgroup freezer if there is one, and with signals otherwise.
+        """
+        freezer: Freezer = SignalFreezer()
+        if self._descriptors.freezer is not None:
+            freezer = GroupFreezer(self._descriptors.freezer, self._config.assignment.memory_group)
+        installed = resumed.installed(known_files.sent)
+        return Copier(
+            self._config.directory,
+            self._config.transfer,
+            resumed.index,
+            installed,
+            Pauses(freezer),
+            self._output.encode_for_snapshot,
+        )
+
+    def _announce_origin(self, resumed: ResumedDirectory) -> None:
+        """Tell the supervisor, and the user on stderr, from which earlier state this attempt starts."""
+        self._copy_status = CopyStatus(resumed.origin())
+        self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
+        self._output.write_notice(self._copy_status.origin.text)
