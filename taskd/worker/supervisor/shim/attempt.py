@@ -52,6 +52,7 @@ from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
 from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage, Interrupted
 from taskd.worker.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
 from taskd.worker.supervisor.shim.memory_monitor import MemoryMonitor
+from taskd.worker.supervisor.shim.periodic_checks import PeriodicChecks
 from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnection
 from taskd.worker.supervisor.shim.reader import read_directory
 from taskd.worker.supervisor.shim.sessions import Sessions
@@ -62,8 +63,6 @@ from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 from taskd.worker.supervisor.shim_messages import ProcessEnvironment, memory_full, out_of_memory
 from taskd.worker.supervisor.workdirs import remove_contents
 
-CHECK_S = 1.0  # Interval between checks of progress and memory.
-ALIVE_S = 3.0  # Interval between two ShimAlive.
 RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
 SETUP_POLL_S = 0.1  # Interval between tries to get the lock of a directory of the cache.
 QUIET_POLL_S = 0.01  # Interval between checks whether the moment for TERM has come.
@@ -110,17 +109,12 @@ class ShimAttempt:
         self._staging = Staging(
             self._config.transfer, directory.work, self._descriptors.stored.names, self._on_unpacked
         )
-        self._needs_autogroup = common.settings.nice != 0
         self._sessions = Sessions(has_terminal=self._config.command_line.has_terminal)
         self.processes.on_child_ended = self._on_child_ended
         self._wait_briefly = briefly_for_room(self._wait_for_files)
         self._ending = AttemptEnding(
             time.monotonic(), self._config.start.timeout_s, self._config.start.grace_s, self._config.start.term_delay_s
         )
-
-        # Monotonic times at which something is due.
-        self._next_check_at = time.monotonic() + CHECK_S
-        self._next_heartbeat_at = time.monotonic() + ALIVE_S
 
         # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
         self._user_signals: deque[msg.SignalProcess] = deque(maxlen=USER_SIGNALS_MAX)
@@ -151,6 +145,9 @@ class ShimAttempt:
         )
         self._snapshots = AttemptSnapshots(
             self._supervisor, self._config, self._descriptors, self._terminator, self._output, self._warnings
+        )
+        self._checks = PeriodicChecks(
+            self._supervisor, self._config, self.processes, self._output, self._memory, self._snapshots
         )
 
     def run(self) -> shim_msg.AssignmentEnded:
@@ -250,7 +247,7 @@ class ShimAttempt:
     def _on_unpacked(self, size_bytes: int) -> None:
         """Count unpacked bytes. Once per CHECK_S, report the total and raise Interrupted if the attempt has to end."""
         self._unpacked_bytes += size_bytes
-        if time.monotonic() >= self._next_check_at:
+        if time.monotonic() >= self._checks.due_at:
             self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
             self._raise_if_ending()
 
@@ -638,7 +635,7 @@ class ShimAttempt:
             term_at = self._terminator.next_round_at
             sample_at = self._memory.sample_at
             quiet_at = now + QUIET_POLL_S if self._ending.stage is EndingStage.STOPPING else math.inf
-            due_at = min(until, self._ending.due_at, quiet_at, term_at, self._next_check_at, sample_at)
+            due_at = min(until, self._ending.due_at, quiet_at, term_at, self._checks.due_at, sample_at)
             self._handle_events(max(0.0, due_at - now))
 
     def _raise_if_ending(self, wait_s: float = 0.0) -> None:
@@ -664,11 +661,8 @@ class ShimAttempt:
         self._terminator.advance_rounds(now)
         if now >= self._memory.sample_at:
             self._memory.sample()
-        if now >= self._next_check_at:
-            self._report_alive(now)
-            self._snapshots.monitor()
-            self._report_progress_and_apply_limits()
-            self._next_check_at = time.monotonic() + CHECK_S
+        if now >= self._checks.due_at:
+            self._checks.run(now)
 
     def _handle_messages(self) -> None:
         """Act on the supervisor's messages, and send the signals that are due."""
@@ -720,39 +714,6 @@ class ShimAttempt:
         self._handle_events(RETRY_S)
         if self._supervisor.is_closed:
             raise Interrupted(f"the task was ended while its files had to wait: {reason}")
-
-    def _report_alive(self, now: float) -> None:
-        if now >= self._next_heartbeat_at and self._supervisor.is_writable:
-            self._next_heartbeat_at = now + ALIVE_S
-            self._supervisor.send(shim_msg.ShimAlive())
-
-    def _report_progress_and_apply_limits(self) -> None:
-        """Once a second: forward the progress, and enforce the memory limit."""
-        if not self.processes.are_alive:
-            return
-        # The command must not wait for a supervisor that does not read.
-        if self._config.start.is_command and self._supervisor.is_writable:
-            self._report_progress()
-        if self._config.assignment.memory_bytes is not None:
-            self._memory.enforce_limit(self._config.assignment.memory_bytes)
-        if self._needs_autogroup:
-            self._set_autogroup()
-
-    def _report_progress(self) -> None:
-        if found := self._config.directory.read_progress():
-            self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
-        if self._output.read_metrics(has_ended=False):
-            self._supervisor.send(shim_msg.MetricsRead(self._output.metrics))
-
-    def _set_autogroup(self) -> None:
-        """Apply the worker's `nice` setting to the command's whole session: see "autogroup" in sched(7).
-
-        Without control groups the kernel shares processors between sessions, and `nice` only counts within each.
-        """
-        with contextlib.suppress(OSError):  # The kernel allows ten such changes a second. The next check tries again.
-            with open(f"/proc/{self.processes.first_pid}/autogroup", "w") as file:
-                file.write(str(self._config.environment.settings.nice))
-            self._needs_autogroup = False
 
 
 def _setup_failure(error: OSError | TaskdError) -> command.NotStarted:
