@@ -20,8 +20,7 @@ import os
 import stat
 import time
 import traceback
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -39,7 +38,6 @@ from taskd.files.copies.tree import tree_checksum
 from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
 from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
-from taskd.util.system import job_processes
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
@@ -49,7 +47,8 @@ from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWa
 from taskd.worker.supervisor.shim.copier import briefly_for_room
 from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
-from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage, Interrupted
+from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, Interrupted
+from taskd.worker.supervisor.shim.event_loop import RETRY_S, ShimEventLoop
 from taskd.worker.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
 from taskd.worker.supervisor.shim.memory_monitor import MemoryMonitor
 from taskd.worker.supervisor.shim.periodic_checks import PeriodicChecks
@@ -63,13 +62,10 @@ from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 from taskd.worker.supervisor.shim_messages import ProcessEnvironment, memory_full, out_of_memory
 from taskd.worker.supervisor.workdirs import remove_contents
 
-RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
 SETUP_POLL_S = 0.1  # Interval between tries to get the lock of a directory of the cache.
-QUIET_POLL_S = 0.01  # Interval between checks whether the moment for TERM has come.
 ATTACH_S_MAX = 60.0
 RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.
 LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
-USER_SIGNALS_MAX = 100
 
 
 def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, common: ProcessEnvironment) -> None:
@@ -110,14 +106,11 @@ class ShimAttempt:
             self._config.transfer, directory.work, self._descriptors.stored.names, self._on_unpacked
         )
         self._sessions = Sessions(has_terminal=self._config.command_line.has_terminal)
-        self.processes.on_child_ended = self._on_child_ended
         self._wait_briefly = briefly_for_room(self._wait_for_files)
         self._ending = AttemptEnding(
             time.monotonic(), self._config.start.timeout_s, self._config.start.grace_s, self._config.start.term_delay_s
         )
 
-        # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
-        self._user_signals: deque[msg.SignalProcess] = deque(maxlen=USER_SIGNALS_MAX)
         self._written_notices: set[str] = set()  # notices that were already written to stderr
         self._returned_files: ReturnedFiles | None = None
         self._missed_submit_dir = False
@@ -148,6 +141,17 @@ class ShimAttempt:
         )
         self._checks = PeriodicChecks(
             self._supervisor, self._config, self.processes, self._output, self._memory, self._snapshots
+        )
+        self._loop = ShimEventLoop(
+            self._supervisor,
+            self._config,
+            self.processes,
+            self._ending,
+            self._terminator,
+            self._output,
+            self._memory,
+            self._sessions,
+            self._checks,
         )
 
     def run(self) -> shim_msg.AssignmentEnded:
@@ -188,7 +192,7 @@ class ShimAttempt:
                 directories.require_home(self._config.environment.variables["HOME"])
             if self._config.start.is_command:
                 self._require_space()
-            self._output.open_pipes(self._pause_before_retry)
+            self._output.open_pipes(self._loop.pause_before_retry)
 
             stored = self._descriptors.stored
             has_files_to_unpack = stored.send or stored.after_files or stored.input or self._config.start.chain
@@ -249,7 +253,7 @@ class ShimAttempt:
         self._unpacked_bytes += size_bytes
         if time.monotonic() >= self._checks.due_at:
             self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
-            self._raise_if_ending()
+            self._loop.raise_if_ending()
 
     def _set_up_from_cache(self) -> None:
         """Provide the task's data and environment from the worker's cache, and then close the archives of the data."""
@@ -332,7 +336,7 @@ class ShimAttempt:
             terminal, environment["TERM"] = self._wait_for_terminal()
             files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
 
-        self._raise_if_ending()
+        self._loop.raise_if_ending()
         self.processes.add_first(self._spawn(line, environment, files, self._descriptors.cgroup))
         self._snapshots.on_command_started()
         os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
@@ -373,7 +377,7 @@ class ShimAttempt:
 
         Returns the command's end of the terminal, and the client's value of the variable TERM.
         """
-        self._wait_while(
+        self._loop.wait_while(
             lambda: self._sessions.task_terminal is None and not self._ending.last_signal,
             time.monotonic() + ATTACH_S_MAX,
         )
@@ -410,15 +414,15 @@ class ShimAttempt:
         if self._sessions:
             self._sessions.on_task_ended()
             until = time.monotonic() + LAST_OUTPUT_S
-            self._wait_while(lambda: self._sessions.are_open and not self._ending.must_end_now, until)
+            self._loop.wait_while(lambda: self._sessions.are_open and not self._ending.must_end_now, until)
         self._sessions.start_command = None
 
     def _wait_for_command(self) -> None:
         """Wait until the command exits. Unless that happens at once, save the list of known files meanwhile."""
-        self._wait_while(lambda: self.processes.status is None, time.monotonic() + RECORD_AFTER_S)
+        self._loop.wait_while(lambda: self.processes.status is None, time.monotonic() + RECORD_AFTER_S)
         if self.processes.status is None:
             self._record_known_files()
-        self._wait_while(lambda: self.processes.status is None)
+        self._loop.wait_while(lambda: self.processes.status is None)
 
     def _record_known_files(self) -> None:
         """Save which files are not new, so that readers of the directory can tell even after a power cut."""
@@ -429,7 +433,7 @@ class ShimAttempt:
     def _wait_for_leftovers(self) -> None:
         """Give the leftovers a moment to exit, and warn about those that are about to be killed."""
         until = self._ending.leftovers_end_at(time.monotonic())
-        self._wait_while(lambda: self.processes.are_alive and not self._ending.must_end_now, until)
+        self._loop.wait_while(lambda: self.processes.are_alive and not self._ending.must_end_now, until)
         if self.processes.are_alive and not self._ending.last_signal and (names := self.processes.names()):
             self._warnings.add(
                 f"the command left processes behind, which were killed after {LEFTOVERS_S:g} s: {', '.join(names)}. "
@@ -599,7 +603,7 @@ class ShimAttempt:
 
     def pause(self) -> None:
         """Wait for a moment during the setup. Raises Interrupted if the attempt has to end."""
-        self._raise_if_ending(SETUP_POLL_S)
+        self._loop.raise_if_ending(SETUP_POLL_S)
 
     def close_at_end(self, descriptor: int) -> None:
         self._descriptors.close_at_end(descriptor)
@@ -624,85 +628,10 @@ class ShimAttempt:
                     self._terminator.fail(out_of_memory(memory_bytes_max), Outcome.OOM)
                 self.pause()
                 tool.reap()
-            self._raise_if_ending()  # The supervisor may have killed the tool together with the control group.
+            self._loop.raise_if_ending()  # The supervisor may have killed the tool together with the control group.
         finally:
             self._terminator.kill_all(tool)
         return ToolEnd(tool.status, tool.cpu_s)
-
-    def _wait_while(self, condition: Callable[[], bool], until: float = math.inf) -> None:
-        """Handle events and timers while `condition` holds, but not beyond the monotonic time `until`."""
-        while condition() and (now := time.monotonic()) < until:
-            term_at = self._terminator.next_round_at
-            sample_at = self._memory.sample_at
-            quiet_at = now + QUIET_POLL_S if self._ending.stage is EndingStage.STOPPING else math.inf
-            due_at = min(until, self._ending.due_at, quiet_at, term_at, self._checks.due_at, sample_at)
-            self._handle_events(max(0.0, due_at - now))
-
-    def _raise_if_ending(self, wait_s: float = 0.0) -> None:
-        """Before the command starts: handle events, and raise Interrupted if the attempt has to end."""
-        self._handle_events(wait_s)
-        if self._ending.last_signal:
-            raise Interrupted
-
-    def _handle_events(self, timeout_s: float) -> None:
-        """Wait for an event, and do everything that is due."""
-        readable = self._supervisor.wait(
-            timeout_s, self._output.streams, *self._sessions.descriptors(), self._memory.oom_events()
-        )
-        self._memory.handle_oom_events()
-        self.processes.reap()
-        self._handle_messages()
-        if self._sessions:
-            self._sessions.advance()
-
-        self._output.copy(readable)
-
-        now = time.monotonic()
-        self._terminator.advance_rounds(now)
-        if now >= self._memory.sample_at:
-            self._memory.sample()
-        if now >= self._checks.due_at:
-            self._checks.run(now)
-
-    def _handle_messages(self) -> None:
-        """Act on the supervisor's messages, and send the signals that are due."""
-        while self._supervisor.received:
-            message = self._supervisor.received.popleft()
-            if isinstance(message, msg.KillProcess):
-                self._ending.end_now()
-            elif isinstance(message, msg.CheckMemory):
-                self._memory.check_reserved_call(message.limit_bytes)
-            elif isinstance(message, msg.SignalProcess):
-                self._user_signals.append(message)
-            elif isinstance(message, msg.EnterProcess):
-                self._sessions.connect(message)
-            else:  # TerminateProcess
-                self._ending.stop(time.monotonic())
-        while self._user_signals and job_processes.has_started(self._config.directory.work):
-            self._pass_signal(self._user_signals.popleft())
-        if self._supervisor.is_closed:
-            self._ending.end_now()  # The worker reports this attempt as lost, so it will run elsewhere.
-        self._terminator.send_due_signal()
-
-    def _on_child_ended(self, pid: int, status: int) -> None:
-        self._sessions.on_child_ended(pid, status)
-        if pid == self.processes.first_pid:
-            self._terminator.on_command_exit()
-
-    def _pass_signal(self, message: msg.SignalProcess) -> None:
-        """Send a user's signal to all processes, or only to the script or the steps of a Slurm job."""
-        if message.target == "all":
-            self.processes.send_signal(message.number)
-        else:
-            job_processes.send_signal(self._config.directory.work, message.target, message.number)
-
-    def _pause_before_retry(self) -> bool:
-        """Pause before a retry. Returns False if the attempt has to end at once."""
-        if not self._ending.must_end_now:
-            self._supervisor.wait(RETRY_S)
-            self.processes.reap()
-            self._handle_messages()
-        return not self._ending.must_end_now
 
     def _wait_for_files(self, error: TaskdError) -> None:
         """Pause because the results cannot be stored at the moment. Raises Interrupted."""
@@ -711,7 +640,7 @@ class ShimAttempt:
             self._written_notices.add(reason)
             self._record_known_files()
             self._output.write_notice(f"files have to wait: {reason}")
-        self._handle_events(RETRY_S)
+        self._loop.handle_events(RETRY_S)
         if self._supervisor.is_closed:
             raise Interrupted(f"the task was ended while its files had to wait: {reason}")
 
