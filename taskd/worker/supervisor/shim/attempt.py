@@ -56,6 +56,7 @@ from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnecti
 from taskd.worker.supervisor.shim.reader import read_directory
 from taskd.worker.supervisor.shim.sessions import Sessions
 from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
+from taskd.worker.supervisor.shim.spawner import ProcessSpawner
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
 from taskd.worker.supervisor.shim.task_setup import TaskSetup
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
@@ -153,6 +154,7 @@ class ShimAttempt:
             self._sessions,
             self._checks,
         )
+        self._spawner = ProcessSpawner(self._config, self._oom)
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
@@ -337,18 +339,11 @@ class ShimAttempt:
             files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
 
         self._loop.raise_if_ending()
-        self.processes.add_first(self._spawn(line, environment, files, self._descriptors.cgroup))
+        self.processes.add_first(self._spawner.spawn(line, environment, files, self._descriptors.cgroup))
         self._snapshots.on_command_started()
         os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
         self._sessions.on_task_started(self.processes.first_pid)
         self._sessions.start_command = partial(self._start_exec_process, working_directory, environment)
-
-    def _spawn(self, line: msg.CommandLine, variables: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
-        """Start a process with the OOM score of this task, and return its id. Raises NotStarted."""
-        if cgroup is None and self._oom.group is not None:
-            cgroup = self._oom.group.fd_for_children
-        with self._oom.score.for_children(has_reservation=self._config.reserved_bytes is not None):
-            return command.start_process(line, variables, files, cgroup)
 
     def _enter_working_directory(self) -> str:
         """Change to the directory in which the command starts, and return its path. Raises NotStarted.
@@ -400,7 +395,7 @@ class ShimAttempt:
         directories.enter_directory(directory)
         try:
             with self._snapshots.pauses_held_off():
-                return self._spawn(
+                return self._spawner.spawn(
                     replace(self._config.command_line, argv=tuple(argv)),
                     environment | more,
                     files,
@@ -617,7 +612,7 @@ class ShimAttempt:
         """
         tool = Descendants()
         cgroup = self._descriptors.cgroup if has_limits else None
-        tool.add_first(self._spawn(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
+        tool.add_first(self._spawner.spawn(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
         memory_bytes_max = self._config.assignment.memory_bytes if has_limits else None
         self._tools_deadline = min(self._tools_deadline, time.monotonic() + TOOL_S_MAX)
         try:

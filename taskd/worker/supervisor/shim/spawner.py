@@ -1,0 +1,25 @@
+"""Starts processes in the control group and with the OOM score of their attempt."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor.shim import command
+from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
+from taskd.worker.supervisor.shim.process import OomControls
+
+
+class ProcessSpawner:
+    """Starts the command, the tools of the setup, and the processes of `taskd exec`."""
+
+    def __init__(self, config: AttemptConfig, oom: OomControls) -> None:
+        self._config = config
+        self._oom = oom
+
+    def spawn(self, line: msg.CommandLine, variables: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
+        """Start a process with the OOM score of this task, and return its id. Raises NotStarted."""
+        if cgroup is None and self._oom.group is not None:
+            cgroup = self._oom.group.fd_for_children
+        with self._oom.score.for_children(has_reservation=self._config.reserved_bytes is not None):
+            return command.start_process(line, variables, files, cgroup)
