@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import math
 import os
 import stat
 import time
@@ -49,21 +48,20 @@ from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
 from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, Interrupted
 from taskd.worker.supervisor.shim.event_loop import RETRY_S, ShimEventLoop
-from taskd.worker.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
 from taskd.worker.supervisor.shim.memory_monitor import MemoryMonitor
 from taskd.worker.supervisor.shim.periodic_checks import PeriodicChecks
 from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnection
 from taskd.worker.supervisor.shim.reader import read_directory
 from taskd.worker.supervisor.shim.sessions import Sessions
+from taskd.worker.supervisor.shim.setup_host import ShimSetupHost
 from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
 from taskd.worker.supervisor.shim.spawner import ProcessSpawner
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
 from taskd.worker.supervisor.shim.task_setup import TaskSetup
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
-from taskd.worker.supervisor.shim_messages import ProcessEnvironment, memory_full, out_of_memory
+from taskd.worker.supervisor.shim_messages import ProcessEnvironment, memory_full
 from taskd.worker.supervisor.workdirs import remove_contents
 
-SETUP_POLL_S = 0.1  # Interval between tries to get the lock of a directory of the cache.
 ATTACH_S_MAX = 60.0
 RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.
 LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
@@ -103,9 +101,6 @@ class ShimAttempt:
         self._config = AttemptConfig(assignment, directory, common)
         self._descriptors = AttemptDescriptors(self._config, files)
         self._oom = oom
-        self._staging = Staging(
-            self._config.transfer, directory.work, self._descriptors.stored.names, self._on_unpacked
-        )
         self._sessions = Sessions(has_terminal=self._config.command_line.has_terminal)
         self._wait_briefly = briefly_for_room(self._wait_for_files)
         self._ending = AttemptEnding(
@@ -120,9 +115,6 @@ class ShimAttempt:
         self._initial_checksum: int | None = None  # of a directory with `resume`, as `taskd exec` has found it
         self._results_bytes = 0
         self._lacks_room = False
-        self._is_in_setup = False  # True once a step of the setup has suspended the time limit
-        self._tools_deadline = math.inf
-        self._unpacked_bytes = 0  # by the current step of the setup
         self._activation_variables: dict[str, str] = {}  # the variables that activate the project's environment
         self._terminator = AttemptTerminator(self._supervisor, self._config, self.processes, self._ending)
         self._warnings = AttemptWarnings()
@@ -155,6 +147,20 @@ class ShimAttempt:
             self._checks,
         )
         self._spawner = ProcessSpawner(self._config, self._oom)
+        self._host = ShimSetupHost(
+            self._supervisor,
+            self._config,
+            self._descriptors,
+            self._ending,
+            self._terminator,
+            self._warnings,
+            self._checks,
+            self._loop,
+            self._spawner,
+        )
+        self._staging = Staging(
+            self._config.transfer, directory.work, self._descriptors.stored.names, self._host.on_unpacked
+        )
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
@@ -199,7 +205,7 @@ class ShimAttempt:
             stored = self._descriptors.stored
             has_files_to_unpack = stored.send or stored.after_files or stored.input or self._config.start.chain
             if has_files_to_unpack:
-                self.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
+                self._host.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
             stdin = self._open_stdin()
             if self._descriptors.inputs is not None:
                 self._write_inputs_file(self._descriptors.inputs)
@@ -208,7 +214,7 @@ class ShimAttempt:
                 self._config.command_line.umask
             )  # The files above stay private. Those below follow the user's umask.
             if self._config.transfer.resume is not None:
-                self._snapshots.restore(self._staging, self._on_unpacked)
+                self._snapshots.restore(self._staging, self._host.on_unpacked)
             elif self._config.command_line.files is not None:
                 self._staging.unpack_sent(self._descriptors.stored)
             if self._config.start.cached:
@@ -220,9 +226,7 @@ class ShimAttempt:
             self._snapshots.start(self._known_files)
         except (OSError, TaskdError) as error:
             raise _setup_failure(error) from None
-        if self._is_in_setup:
-            self._ending.restart_timeout(time.monotonic())
-            self._supervisor.send(shim_msg.SetupEnded())
+        self._host.finish()
         return stdin
 
     def _write_inputs_file(self, inputs_fd: int) -> None:
@@ -250,17 +254,10 @@ class ShimAttempt:
             message = f"its user cannot use the worker's directories: {describe(error)}"
             raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS) from None
 
-    def _on_unpacked(self, size_bytes: int) -> None:
-        """Count unpacked bytes. Once per CHECK_S, report the total and raise Interrupted if the attempt has to end."""
-        self._unpacked_bytes += size_bytes
-        if time.monotonic() >= self._checks.due_at:
-            self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
-            self._loop.raise_if_ending()
-
     def _set_up_from_cache(self) -> None:
         """Provide the task's data and environment from the worker's cache, and then close the archives of the data."""
         setup = TaskSetup(
-            self,
+            self._host,
             self._config.assignment,
             self._config.transfer,
             self._staging,
@@ -585,48 +582,6 @@ class ShimAttempt:
         ended = self._build_report(self.processes.status)
         self._supervisor.send(shim_msg.DeliveryBegan(ended))
         self._snapshots.upload_final(ended.outcome, self._report_delivery, self._wait_briefly)
-
-    def report_step(self, step: shim_msg.SetupStep) -> None:
-        """Report a new step of the setup, and suspend the task's time limit, which does not cover the setup."""
-        self._unpacked_bytes = 0
-        self._is_in_setup = True
-        self._ending.suspend_timeout()
-        self._supervisor.send(step)
-
-    def warn(self, text: str) -> None:
-        self._warnings.add(text)
-
-    def pause(self) -> None:
-        """Wait for a moment during the setup. Raises Interrupted if the attempt has to end."""
-        self._loop.raise_if_ending(SETUP_POLL_S)
-
-    def close_at_end(self, descriptor: int) -> None:
-        self._descriptors.close_at_end(descriptor)
-
-    def run_tool(
-        self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
-    ) -> ToolEnd:
-        """Run a program of the setup, such as uv, and wait for its end. Raises Interrupted, NotStarted.
-
-        With `has_limits`, the task's resource limits apply. All tools of an attempt together may take TOOL_S_MAX.
-        """
-        tool = Descendants()
-        cgroup = self._descriptors.cgroup if has_limits else None
-        tool.add_first(self._spawner.spawn(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
-        memory_bytes_max = self._config.assignment.memory_bytes if has_limits else None
-        self._tools_deadline = min(self._tools_deadline, time.monotonic() + TOOL_S_MAX)
-        try:
-            while tool.status is None:
-                if time.monotonic() > self._tools_deadline:
-                    raise not_built(f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours")
-                if memory_bytes_max is not None and tool.exceed(memory_bytes_max):
-                    self._terminator.fail(out_of_memory(memory_bytes_max), Outcome.OOM)
-                self.pause()
-                tool.reap()
-            self._loop.raise_if_ending()  # The supervisor may have killed the tool together with the control group.
-        finally:
-            self._terminator.kill_all(tool)
-        return ToolEnd(tool.status, tool.cpu_s)
 
     def _wait_for_files(self, error: TaskdError) -> None:
         """Pause because the results cannot be stored at the moment. Raises Interrupted."""
