@@ -26,15 +26,12 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (
     MEMORY_FULL,
-    LeftFiles,
     Outcome,
     Report,
     ReturnedFiles,
     error_info,
 )
 from taskd.errors import TaskdError, describe
-from taskd.files.copies.tree import tree_checksum
-from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
 from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
 from taskd.worker.supervisor import messages as msg
@@ -52,6 +49,7 @@ from taskd.worker.supervisor.shim.memory_monitor import MemoryMonitor
 from taskd.worker.supervisor.shim.periodic_checks import PeriodicChecks
 from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnection
 from taskd.worker.supervisor.shim.reader import read_directory
+from taskd.worker.supervisor.shim.retention import DirectoryRetention
 from taskd.worker.supervisor.shim.sessions import Sessions
 from taskd.worker.supervisor.shim.setup_host import ShimSetupHost
 from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
@@ -110,11 +108,6 @@ class ShimAttempt:
         self._written_notices: set[str] = set()  # notices that were already written to stderr
         self._returned_files: ReturnedFiles | None = None
         self._missed_submit_dir = False
-        self._may_keep_directory = False  # True: the command has started in a private directory that can be kept.
-        self._known_files = KnownFiles()
-        self._initial_checksum: int | None = None  # of a directory with `resume`, as `taskd exec` has found it
-        self._results_bytes = 0
-        self._lacks_room = False
         self._activation_variables: dict[str, str] = {}  # the variables that activate the project's environment
         self._terminator = AttemptTerminator(self._supervisor, self._config, self.processes, self._ending)
         self._warnings = AttemptWarnings()
@@ -161,9 +154,11 @@ class ShimAttempt:
         self._staging = Staging(
             self._config.transfer, directory.work, self._descriptors.stored.names, self._host.on_unpacked
         )
+        self._retention = DirectoryRetention(self._supervisor, self._config, self.processes, self._staging)
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
+        lacks_room = False
         try:
             stdin = self._prepare()
             self._start_command(stdin)
@@ -181,7 +176,7 @@ class ShimAttempt:
             status = -self._ending.last_signal  # As if the signal had reached the command at its first instruction.
         except command.NotStarted as problem:
             status = problem.status
-            self._lacks_room = problem.lacks_room
+            lacks_room = problem.lacks_room
             self._ending.abort(problem.error, Outcome.SPAWN_FAILED)
         except Exception as error:
             status = None
@@ -189,7 +184,8 @@ class ShimAttempt:
             self._ending.abort(bug, Outcome.EXCEPTION)
             self._kill_leftovers()
         self._close()
-        return self._keep_or_discard_directory(self._build_report(status))
+        ended = self._build_report(status)
+        return self._retention.keep_or_discard(ended, has_resumed=self._snapshots.has_begun, lacks_room=lacks_room)
 
     def _prepare(self) -> int:
         """Make the directories and pipes, and put the files in place. Returns the descriptor of the standard input."""
@@ -220,10 +216,8 @@ class ShimAttempt:
             if self._config.start.cached:
                 self._set_up_from_cache()
 
-            self._known_files = self._staging.known_files()
-            if self._config.start.is_guest:
-                self._adopt_earlier_directory()
-            self._snapshots.start(self._known_files)
+            self._retention.on_files_placed()
+            self._snapshots.start(self._retention.known_files)
         except (OSError, TaskdError) as error:
             raise _setup_failure(error) from None
         self._host.finish()
@@ -233,13 +227,6 @@ class ShimAttempt:
         """Write the read-only file that the task finds through INPUTS_VARIABLE."""
         with open(self._config.directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
             self._staging.copy_input(inputs_fd, file)
-
-    def _adopt_earlier_directory(self) -> None:
-        """For a guest: add the known files of the earlier attempt, and take the checksum that shows later changes."""
-        earlier = KnownFiles.load(self._config.directory.top)
-        self._known_files = replace(earlier, sent=earlier.sent | self._known_files.sent)
-        if self._config.assignment.is_resumable:
-            self._initial_checksum = self._directory_checksum()
 
     def _make_directories(self) -> None:
         """Create the attempt's directories, and check that its cached directories are accessible. Raises NotStarted.
@@ -329,8 +316,8 @@ class ShimAttempt:
         command.require_program(line, environment)
 
         is_private = not os.path.isabs(line.cwd) and (line.submit_dir is None or self._missed_submit_dir)
-        self._may_keep_directory = is_private and bool(self._config.start.directory)
-        self._supervisor.send(shim_msg.CommandStarting(self._may_keep_directory))
+        self._retention.on_command_starting(is_private=is_private)
+        self._supervisor.send(shim_msg.CommandStarting(self._retention.may_keep))
         if line.has_terminal:
             terminal, environment["TERM"] = self._wait_for_terminal()
             files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
@@ -413,14 +400,8 @@ class ShimAttempt:
         """Wait until the command exits. Unless that happens at once, save the list of known files meanwhile."""
         self._loop.wait_while(lambda: self.processes.status is None, time.monotonic() + RECORD_AFTER_S)
         if self.processes.status is None:
-            self._record_known_files()
+            self._retention.record_known_files()
         self._loop.wait_while(lambda: self.processes.status is None)
-
-    def _record_known_files(self) -> None:
-        """Save which files are not new, so that readers of the directory can tell even after a power cut."""
-        if self._may_keep_directory and (self._known_files.sent or self._known_files.returned):
-            with contextlib.suppress(OSError):  # All files count as new then.
-                self._known_files.save(self._config.directory.top)
 
     def _wait_for_leftovers(self) -> None:
         """Give the leftovers a moment to exit, and warn about those that are about to be killed."""
@@ -463,8 +444,7 @@ class ShimAttempt:
             if found := self._staging.find_results(self._warnings.add, status=self.processes.status):
                 upload = ResultUpload(self._config.transfer, found, self._report_delivery, wait, copy_id)
                 self._returned_files = upload.run(self._warnings.add)
-                self._known_files = self._staging.known_files(with_results=True)
-                self._results_bytes = sum(member.size for member in found)
+                self._retention.on_results_returned(sum(member.size for member in found))
         except (OSError, TaskdError, Interrupted) as error:
             message = f"its results cannot be returned: {describe(error)}"
             if self.processes.status == 0:
@@ -491,47 +471,6 @@ class ShimAttempt:
             self._warnings.add(
                 f"the command ran in a private directory, because its worker cannot enter your {wanted.path}"
             )
-
-    def _keep_or_discard_directory(self, ended: shim_msg.AssignmentEnded) -> shim_msg.AssignmentEnded:
-        """Keep or discard the private directory, and return `ended` with the details added.
-
-        The directory is kept if the command ran there and has left files, has not succeeded, or is a guest.
-        """
-        top = self._config.directory.top
-        if self._may_keep_directory and self.processes.first_pid:
-            # Scanning a million files is slow. DeliveryBegan keeps the supervisor from killing this shim as overdue.
-            announce = partial(self._supervisor.send, shim_msg.DeliveryBegan(ended))
-            found = survey(top, self._known_files, self._config.transfer.data, on_many=announce, has_ended=True)
-            if found.left or ended.outcome is not Outcome.OK or self._config.start.is_guest:
-                announce()
-                report = replace(
-                    ended.report, left=self._keep_directory(found), has_changed_no_file=self._is_directory_unchanged()
-                )
-                return replace(ended, report=report, kept=found.usage)
-        is_own = self._config.start.directory and self._config.start.owns_directory(
-            has_resumed=self._snapshots.has_begun
-        )
-        if is_own and not self._lacks_room:  # Otherwise the supervisor removes it, after it has seen the full disk.
-            self._config.directory.give_up_top()
-        report = replace(
-            ended.report, has_changed_no_file=self._config.start.is_guest and self._config.assignment.is_resumable
-        )
-        return replace(
-            ended, report=report, free_bytes_needed=self._staging.free_bytes_needed, lacks_room=self._lacks_room
-        )
-
-    def _keep_directory(self, found: DirectorySurvey) -> LeftFiles:
-        """Prepare the private directory for being kept, and return a summary of its left files.
-
-        They are notable if the user may miss them: a pattern of files to return has matched nothing, or more bytes stay
-        here than were returned.
-        """
-        remove_contents(self._config.directory.path)  # TMPDIR must not take the room that the private directory needs.
-        self._record_known_files()
-        may_be_missed = not self._staging.has_matched_all or found.left_bytes > self._results_bytes
-        is_notable = bool(found.left) and may_be_missed and not self._config.start.is_guest
-        largest_bytes = min(max(found.left.values(), default=0), found.left_bytes)
-        return LeftFiles(len(found.left), found.left_bytes, largest_bytes, is_notable)
 
     def _close(self) -> None:
         os.chdir("/")
@@ -566,15 +505,6 @@ class ShimAttempt:
         )
         return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_utc or time.time(), report)
 
-    def _directory_checksum(self) -> int | None:
-        with contextlib.suppress(OSError):
-            return tree_checksum(os.fsencode(self._config.directory.top))
-        return None
-
-    def _is_directory_unchanged(self) -> bool:
-        """Whether this is a guest that has changed nothing in the directory of a task with `resume`."""
-        return self._initial_checksum is not None and self._initial_checksum == self._directory_checksum()
-
     def _upload_final_snapshot(self) -> None:
         if not self._snapshots.has_begun:
             return
@@ -588,7 +518,7 @@ class ShimAttempt:
         reason = error.message
         if reason not in self._written_notices:
             self._written_notices.add(reason)
-            self._record_known_files()
+            self._retention.record_known_files()
             self._output.write_notice(f"files have to wait: {reason}")
         self._loop.handle_events(RETRY_S)
         if self._supervisor.is_closed:
