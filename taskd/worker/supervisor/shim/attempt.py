@@ -13,10 +13,7 @@ attempt can continue.
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import os
-import stat
 import time
 import traceback
 from collections.abc import Sequence
@@ -36,10 +33,11 @@ from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg
-from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
+from taskd.worker.supervisor.machine_check import error_type
 from taskd.worker.supervisor.shim import apptainer, command, directories
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings
+from taskd.worker.supervisor.shim.attempt_setup import AttemptSetup
 from taskd.worker.supervisor.shim.copier import briefly_for_room
 from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
@@ -55,7 +53,6 @@ from taskd.worker.supervisor.shim.setup_host import ShimSetupHost
 from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
 from taskd.worker.supervisor.shim.spawner import ProcessSpawner
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
-from taskd.worker.supervisor.shim.task_setup import TaskSetup
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 from taskd.worker.supervisor.shim_messages import ProcessEnvironment, memory_full
 from taskd.worker.supervisor.workdirs import remove_contents
@@ -108,7 +105,6 @@ class ShimAttempt:
         self._written_notices: set[str] = set()  # notices that were already written to stderr
         self._returned_files: ReturnedFiles | None = None
         self._missed_submit_dir = False
-        self._activation_variables: dict[str, str] = {}  # the variables that activate the project's environment
         self._terminator = AttemptTerminator(self._supervisor, self._config, self.processes, self._ending)
         self._warnings = AttemptWarnings()
         self._output = AttemptOutput(self._config, self._descriptors, self._terminator)
@@ -155,12 +151,22 @@ class ShimAttempt:
             self._config.transfer, directory.work, self._descriptors.stored.names, self._host.on_unpacked
         )
         self._retention = DirectoryRetention(self._supervisor, self._config, self.processes, self._staging)
+        self._setup = AttemptSetup(
+            self._config,
+            self._descriptors,
+            self._output,
+            self._snapshots,
+            self._loop,
+            self._host,
+            self._staging,
+            self._retention,
+        )
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
         lacks_room = False
         try:
-            stdin = self._prepare()
+            stdin = self._setup.prepare()
             self._start_command(stdin)
             self._wait_for_command()
             self._end_sessions()
@@ -187,109 +193,6 @@ class ShimAttempt:
         ended = self._build_report(status)
         return self._retention.keep_or_discard(ended, has_resumed=self._snapshots.has_begun, lacks_room=lacks_room)
 
-    def _prepare(self) -> int:
-        """Make the directories and pipes, and put the files in place. Returns the descriptor of the standard input."""
-        try:
-            os.umask(0o077)
-            self._make_directories()
-            if self._config.command_line.needs_home:
-                directories.require_home(self._config.environment.variables["HOME"])
-            if self._config.start.is_command:
-                self._require_space()
-            self._output.open_pipes(self._loop.pause_before_retry)
-
-            stored = self._descriptors.stored
-            has_files_to_unpack = stored.send or stored.after_files or stored.input or self._config.start.chain
-            if has_files_to_unpack:
-                self._host.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
-            stdin = self._open_stdin()
-            if self._descriptors.inputs is not None:
-                self._write_inputs_file(self._descriptors.inputs)
-
-            os.umask(
-                self._config.command_line.umask
-            )  # The files above stay private. Those below follow the user's umask.
-            if self._config.transfer.resume is not None:
-                self._snapshots.restore(self._staging, self._host.on_unpacked)
-            elif self._config.command_line.files is not None:
-                self._staging.unpack_sent(self._descriptors.stored)
-            if self._config.start.cached:
-                self._set_up_from_cache()
-
-            self._retention.on_files_placed()
-            self._snapshots.start(self._retention.known_files)
-        except (OSError, TaskdError) as error:
-            raise _setup_failure(error) from None
-        self._host.finish()
-        return stdin
-
-    def _write_inputs_file(self, inputs_fd: int) -> None:
-        """Write the read-only file that the task finds through INPUTS_VARIABLE."""
-        with open(self._config.directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
-            self._staging.copy_input(inputs_fd, file)
-
-    def _make_directories(self) -> None:
-        """Create the attempt's directories, and check that its cached directories are accessible. Raises NotStarted.
-
-        An error counts as a fault of the machine, because the supervisor has chosen all these paths.
-        """
-        try:
-            self._config.directory.make()
-            for path in self._config.assignment.cached.values():
-                os.stat(path)
-        except OSError as error:
-            message = f"its user cannot use the worker's directories: {describe(error)}"
-            raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS) from None
-
-    def _set_up_from_cache(self) -> None:
-        """Provide the task's data and environment from the worker's cache, and then close the archives of the data."""
-        setup = TaskSetup(
-            self._host,
-            self._config.assignment,
-            self._config.transfer,
-            self._staging,
-            directory=self._config.directory,
-            worker_variables=self._config.worker_variables(),
-            task_variables=self._config.command_line.environment,
-        )
-        self._activation_variables = setup.run(self._descriptors.stored, self._snapshots.data_times_ns())
-        self._descriptors.close_unpacked_archives(
-            {archive for parts in self._descriptors.stored.data.values() for archive in parts.values()}
-        )
-
-    def _require_space(self) -> None:
-        """Raises NotStarted on a full disk. Empty files can often still be made there, so the command would start and
-        then fail."""
-        if why := self._why_no_space():
-            raise command.NotStarted(MACHINE_ERROR, why, command.SETUP_FAILED_STATUS)
-
-    def _why_no_space(self) -> str:
-        """Which disk of this command is full. Empty if none is."""
-        for place, name in (
-            (self._config.directory.work, "its private directory"),
-            (self._descriptors.passed[0], "its output"),
-        ):
-            with contextlib.suppress(OSError):  # The command may have removed its directory.
-                if problem := check_space(place, name):
-                    return problem.text
-        return ""
-
-    def _open_stdin(self) -> int:
-        """Return the descriptor for the command's standard input: a new file with the task's input, or /dev/null."""
-        if not self._config.command_line.input and self._descriptors.stored.input is None:
-            if not stat.S_ISCHR(os.fstat(0).st_mode):  # Our own standard input is /dev/null.
-                message = "/dev/null is not a device on this machine, so its standard input would not be empty"
-                raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS)
-            return 0
-        with open(self._config.directory.input, "xb") as file:
-            if self._descriptors.stored.input is not None:
-                self._staging.copy_input(self._descriptors.stored.input, file)
-            else:
-                file.write(self._config.command_line.input)
-        stdin = os.open(self._config.directory.input, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
-        self._descriptors.close_at_end(stdin)
-        return stdin
-
     def _start_command(self, stdin: int) -> None:
         """Start the first process with its directory, variables and streams. Raises NotStarted, Interrupted."""
         line = self._config.command_line
@@ -300,7 +203,7 @@ class ShimAttempt:
             **self._config.worker_variables(),
             "PWD": working_directory,
             **line.environment,
-            **self._activation_variables,
+            **self._setup.activation_variables,
         }
         if line.has_inputs:
             environment[INPUTS_VARIABLE] = self._config.directory.inputs
@@ -425,7 +328,7 @@ class ShimAttempt:
     def _report_full_disk(self) -> None:
         """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
         has_failed_by_itself = self._config.start.is_command and self.processes.status and not self._ending.last_signal
-        if has_failed_by_itself and (why := self._why_no_space()):
+        if has_failed_by_itself and (why := self._setup.why_no_space()):
             self._terminator.fail(error_info("DiskFull", f"the command failed, and {why}"))
 
     def _send_results(self) -> None:
@@ -523,9 +426,3 @@ class ShimAttempt:
         self._loop.handle_events(RETRY_S)
         if self._supervisor.is_closed:
             raise Interrupted(f"the task was ended while its files had to wait: {reason}")
-
-
-def _setup_failure(error: OSError | TaskdError) -> command.NotStarted:
-    message = f"its files cannot be put in place: {describe(error)}"
-    lacks_room = isinstance(error, OSError) and error.errno == errno.ENOSPC
-    return command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS, lacks_room=lacks_room)
