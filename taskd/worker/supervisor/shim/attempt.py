@@ -16,10 +16,6 @@ from __future__ import annotations
 import os
 import time
 import traceback
-from collections.abc import Sequence
-from functools import partial
-
-from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (
     MEMORY_FULL,
@@ -31,10 +27,9 @@ from taskd.core.tasks.spec import (
 from taskd.errors import TaskdError, describe
 from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
-from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.machine_check import error_type
-from taskd.worker.supervisor.shim import apptainer, command, directories
+from taskd.worker.supervisor.shim import command
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings
 from taskd.worker.supervisor.shim.attempt_setup import AttemptSetup
@@ -43,6 +38,7 @@ from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
 from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, Interrupted
 from taskd.worker.supervisor.shim.event_loop import RETRY_S, ShimEventLoop
+from taskd.worker.supervisor.shim.launcher import CommandLauncher
 from taskd.worker.supervisor.shim.memory_monitor import MemoryMonitor
 from taskd.worker.supervisor.shim.periodic_checks import PeriodicChecks
 from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnection
@@ -52,14 +48,12 @@ from taskd.worker.supervisor.shim.sessions import Sessions
 from taskd.worker.supervisor.shim.setup_host import ShimSetupHost
 from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
 from taskd.worker.supervisor.shim.spawner import ProcessSpawner
-from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
+from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 from taskd.worker.supervisor.shim_messages import ProcessEnvironment, memory_full
 from taskd.worker.supervisor.workdirs import remove_contents
 
-ATTACH_S_MAX = 60.0
 RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.
-LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
 
 
 def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, common: ProcessEnvironment) -> None:
@@ -104,7 +98,6 @@ class ShimAttempt:
 
         self._written_notices: set[str] = set()  # notices that were already written to stderr
         self._returned_files: ReturnedFiles | None = None
-        self._missed_submit_dir = False
         self._terminator = AttemptTerminator(self._supervisor, self._config, self.processes, self._ending)
         self._warnings = AttemptWarnings()
         self._output = AttemptOutput(self._config, self._descriptors, self._terminator)
@@ -161,15 +154,28 @@ class ShimAttempt:
             self._staging,
             self._retention,
         )
+        self._launcher = CommandLauncher(
+            self._supervisor,
+            self._config,
+            self._descriptors,
+            self.processes,
+            self._ending,
+            self._output,
+            self._snapshots,
+            self._sessions,
+            self._loop,
+            self._spawner,
+            self._retention,
+        )
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
         lacks_room = False
         try:
             stdin = self._setup.prepare()
-            self._start_command(stdin)
+            self._launcher.start_command(stdin, self._setup.activation_variables)
             self._wait_for_command()
-            self._end_sessions()
+            self._launcher.end_sessions()
             self._wait_for_leftovers()
             self._kill_leftovers()
             self._memory.look_for_oom_kill()
@@ -192,112 +198,6 @@ class ShimAttempt:
         self._close()
         ended = self._build_report(status)
         return self._retention.keep_or_discard(ended, has_resumed=self._snapshots.has_begun, lacks_room=lacks_room)
-
-    def _start_command(self, stdin: int) -> None:
-        """Start the first process with its directory, variables and streams. Raises NotStarted, Interrupted."""
-        line = self._config.command_line
-        command.require_software(line)
-        working_directory = self._enter_working_directory()
-        environment = {
-            **apptainer.variables(self._config.directory.path, self._config.environment.variables.get("HOME", "")),
-            **self._config.worker_variables(),
-            "PWD": working_directory,
-            **line.environment,
-            **self._setup.activation_variables,
-        }
-        if line.has_inputs:
-            environment[INPUTS_VARIABLE] = self._config.directory.inputs
-        if self._config.start.is_command:
-            environment |= self._config.directory.variables()
-
-        files = [stdin, *self._output.files_for_command()]
-        if line.has_port:
-            line = self._with_port(line)
-            environment["TASKD_PORT"] = str(self._sessions.port)
-        if self._config.start.is_command:
-            directories.require_mounts(line.argv)
-        command.require_program(line, environment)
-
-        is_private = not os.path.isabs(line.cwd) and (line.submit_dir is None or self._missed_submit_dir)
-        self._retention.on_command_starting(is_private=is_private)
-        self._supervisor.send(shim_msg.CommandStarting(self._retention.may_keep))
-        if line.has_terminal:
-            terminal, environment["TERM"] = self._wait_for_terminal()
-            files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
-
-        self._loop.raise_if_ending()
-        self.processes.add_first(self._spawner.spawn(line, environment, files, self._descriptors.cgroup))
-        self._snapshots.on_command_started()
-        os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
-        self._sessions.on_task_started(self.processes.first_pid)
-        self._sessions.start_command = partial(self._start_exec_process, working_directory, environment)
-
-    def _enter_working_directory(self) -> str:
-        """Change to the directory in which the command starts, and return its path. Raises NotStarted.
-
-        The submitter's directory comes first, then an absolute `cwd`, then the private directory.
-        """
-        line = self._config.command_line
-        if line.submit_dir is not None:
-            # Another user might not be able to write in the submitter's directory.
-            if line.runs_as_submitter and directories.enter_submit_dir(line.submit_dir):
-                return line.submit_dir.path
-            self._missed_submit_dir = True
-        if os.path.isabs(line.cwd):
-            return directories.enter_cwd(line.cwd)
-        return directories.enter_directory(
-            os.path.join(self._config.directory.work, self._config.transfer.directory, line.cwd)
-        )
-
-    def _with_port(self, line: msg.CommandLine) -> msg.CommandLine:
-        """Choose a free port for the task, and return the command line with `{port}` filled in."""
-        self._sessions.choose_port()
-        return replace(line, argv=tuple(word.replace("{port}", str(self._sessions.port)) for word in line.argv))
-
-    def _wait_for_terminal(self) -> tuple[int, str]:
-        """Wait until a client attaches, so that no output is lost. Raises Interrupted, NotStarted.
-
-        Returns the command's end of the terminal, and the client's value of the variable TERM.
-        """
-        self._loop.wait_while(
-            lambda: self._sessions.task_terminal is None and not self._ending.last_signal,
-            time.monotonic() + ATTACH_S_MAX,
-        )
-        if self._ending.last_signal:
-            raise Interrupted
-        if self._sessions.task_terminal is None:
-            message = f"no client has attached to its terminal within {ATTACH_S_MAX:g} s: use `taskd run -t`"
-            raise command.NotStarted("NoTerminal", message, command.SETUP_FAILED_STATUS)
-        return self._sessions.task_terminal
-
-    def _start_exec_process(
-        self,
-        directory: str,
-        environment: dict[str, str],
-        argv: Sequence[str],
-        more: dict[str, str],
-        files: Sequence[int],
-    ) -> int:
-        """Start a process for `taskd exec`, as the command was started. Raises NotStarted."""
-        directories.enter_directory(directory)
-        try:
-            with self._snapshots.pauses_held_off():
-                return self._spawner.spawn(
-                    replace(self._config.command_line, argv=tuple(argv)),
-                    environment | more,
-                    files,
-                    self._descriptors.cgroup,
-                )
-        finally:
-            os.chdir("/")
-
-    def _end_sessions(self) -> None:
-        """Kill the processes that clients have started, and give the clients LAST_OUTPUT_S to read the last output."""
-        if self._sessions:
-            self._sessions.on_task_ended()
-            until = time.monotonic() + LAST_OUTPUT_S
-            self._loop.wait_while(lambda: self._sessions.are_open and not self._ending.must_end_now, until)
-        self._sessions.start_command = None
 
     def _wait_for_command(self) -> None:
         """Wait until the command exits. Unless that happens at once, save the list of known files meanwhile."""
@@ -367,7 +267,7 @@ class ShimAttempt:
         wanted = self._config.command_line.submit_dir
         if (
             wanted is not None
-            and self._missed_submit_dir
+            and self._launcher.missed_submit_dir
             and self._config.start.is_command
             and self._config.command_line.runs_as_submitter
         ):
@@ -403,7 +303,7 @@ class ShimAttempt:
             cpu_s=self.processes.cpu_s,
             files=self._returned_files,
             metrics=self._output.metrics,
-            missed_submit_dir=self._missed_submit_dir,
+            missed_submit_dir=self._launcher.missed_submit_dir,
             warnings=tuple(self._warnings.texts),
         )
         return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_utc or time.time(), report)

@@ -1,0 +1,166 @@
+"""Launches the command of an attempt, with its working directory, variables, port and terminal."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from taskd.worker.supervisor import messages as msg
+from taskd.worker.supervisor import shim_messages as shim_msg
+from taskd.worker.supervisor.shim import apptainer, command, directories
+from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
+from taskd.worker.supervisor.shim.attempt_output import AttemptOutput
+from taskd.worker.supervisor.shim.descendants import Descendants
+from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
+from taskd.worker.supervisor.shim.ending import AttemptEnding, Interrupted
+from taskd.worker.supervisor.shim.event_loop import ShimEventLoop
+from taskd.worker.supervisor.shim.process import SupervisorConnection
+from taskd.worker.supervisor.shim.retention import DirectoryRetention
+from taskd.worker.supervisor.shim.sessions import Sessions
+from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
+from taskd.worker.supervisor.shim.spawner import ProcessSpawner
+from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
+
+ATTACH_S_MAX = 60.0
+LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
+
+
+class CommandLauncher:
+    """Starts the command, and the processes of `taskd exec` with the same directory and variables."""
+
+    def __init__(
+        self,
+        supervisor: SupervisorConnection,
+        config: AttemptConfig,
+        descriptors: AttemptDescriptors,
+        processes: Descendants,
+        ending: AttemptEnding,
+        output: AttemptOutput,
+        snapshots: AttemptSnapshots,
+        sessions: Sessions,
+        loop: ShimEventLoop,
+        spawner: ProcessSpawner,
+        retention: DirectoryRetention,
+    ) -> None:
+        self._supervisor = supervisor
+        self._config = config
+        self._descriptors = descriptors
+        self._processes = processes
+        self._ending = ending
+        self._output = output
+        self._snapshots = snapshots
+        self._sessions = sessions
+        self._loop = loop
+        self._spawner = spawner
+        self._retention = retention
+        self.missed_submit_dir = False
+
+    def start_command(self, stdin: int, activation_variables: dict[str, str]) -> None:
+        """Start the first process with its directory, variables and streams. Raises NotStarted, Interrupted."""
+        line = self._config.command_line
+        command.require_software(line)
+        working_directory = self._enter_working_directory()
+        environment = {
+            **apptainer.variables(self._config.directory.path, self._config.environment.variables.get("HOME", "")),
+            **self._config.worker_variables(),
+            "PWD": working_directory,
+            **line.environment,
+            **activation_variables,
+        }
+        if line.has_inputs:
+            environment[INPUTS_VARIABLE] = self._config.directory.inputs
+        if self._config.start.is_command:
+            environment |= self._config.directory.variables()
+
+        files = [stdin, *self._output.files_for_command()]
+        if line.has_port:
+            line = self._with_port(line)
+            environment["TASKD_PORT"] = str(self._sessions.port)
+        if self._config.start.is_command:
+            directories.require_mounts(line.argv)
+        command.require_program(line, environment)
+
+        is_private = not os.path.isabs(line.cwd) and (line.submit_dir is None or self.missed_submit_dir)
+        self._retention.on_command_starting(is_private=is_private)
+        self._supervisor.send(shim_msg.CommandStarting(self._retention.may_keep))
+        if line.has_terminal:
+            terminal, environment["TERM"] = self._wait_for_terminal()
+            files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
+
+        self._loop.raise_if_ending()
+        self._processes.add_first(self._spawner.spawn(line, environment, files, self._descriptors.cgroup))
+        self._snapshots.on_command_started()
+        os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
+        self._sessions.on_task_started(self._processes.first_pid)
+        self._sessions.start_command = partial(self._start_exec_process, working_directory, environment)
+
+    def end_sessions(self) -> None:
+        """Kill the processes that clients have started, and give the clients LAST_OUTPUT_S to read the last output."""
+        if self._sessions:
+            self._sessions.on_task_ended()
+            until = time.monotonic() + LAST_OUTPUT_S
+            self._loop.wait_while(lambda: self._sessions.are_open and not self._ending.must_end_now, until)
+        self._sessions.start_command = None
+
+    def _enter_working_directory(self) -> str:
+        """Change to the directory in which the command starts, and return its path. Raises NotStarted.
+
+        The submitter's directory comes first, then an absolute `cwd`, then the private directory.
+        """
+        line = self._config.command_line
+        if line.submit_dir is not None:
+            # Another user might not be able to write in the submitter's directory.
+            if line.runs_as_submitter and directories.enter_submit_dir(line.submit_dir):
+                return line.submit_dir.path
+            self.missed_submit_dir = True
+        if os.path.isabs(line.cwd):
+            return directories.enter_cwd(line.cwd)
+        return directories.enter_directory(
+            os.path.join(self._config.directory.work, self._config.transfer.directory, line.cwd)
+        )
+
+    def _with_port(self, line: msg.CommandLine) -> msg.CommandLine:
+        """Choose a free port for the task, and return the command line with `{port}` filled in."""
+        self._sessions.choose_port()
+        return replace(line, argv=tuple(word.replace("{port}", str(self._sessions.port)) for word in line.argv))
+
+    def _wait_for_terminal(self) -> tuple[int, str]:
+        """Wait until a client attaches, so that no output is lost. Raises Interrupted, NotStarted.
+
+        Returns the command's end of the terminal, and the client's value of the variable TERM.
+        """
+        self._loop.wait_while(
+            lambda: self._sessions.task_terminal is None and not self._ending.last_signal,
+            time.monotonic() + ATTACH_S_MAX,
+        )
+        if self._ending.last_signal:
+            raise Interrupted
+        if self._sessions.task_terminal is None:
+            message = f"no client has attached to its terminal within {ATTACH_S_MAX:g} s: use `taskd run -t`"
+            raise command.NotStarted("NoTerminal", message, command.SETUP_FAILED_STATUS)
+        return self._sessions.task_terminal
+
+    def _start_exec_process(
+        self,
+        directory: str,
+        environment: dict[str, str],
+        argv: Sequence[str],
+        more: dict[str, str],
+        files: Sequence[int],
+    ) -> int:
+        """Start a process for `taskd exec`, as the command was started. Raises NotStarted."""
+        directories.enter_directory(directory)
+        try:
+            with self._snapshots.pauses_held_off():
+                return self._spawner.spawn(
+                    replace(self._config.command_line, argv=tuple(argv)),
+                    environment | more,
+                    files,
+                    self._descriptors.cgroup,
+                )
+        finally:
+            os.chdir("/")
