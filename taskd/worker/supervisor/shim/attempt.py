@@ -21,28 +21,24 @@ from taskd.core.tasks.spec import (
     MEMORY_FULL,
     Outcome,
     Report,
-    ReturnedFiles,
     error_info,
 )
-from taskd.errors import TaskdError, describe
 from taskd.files.staging import Staging
-from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
 from taskd.worker.supervisor import shim_messages as shim_msg
-from taskd.worker.supervisor.machine_check import error_type
 from taskd.worker.supervisor.shim import command
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings
 from taskd.worker.supervisor.shim.attempt_setup import AttemptSetup
-from taskd.worker.supervisor.shim.copier import briefly_for_room
 from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
 from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, Interrupted
-from taskd.worker.supervisor.shim.event_loop import RETRY_S, ShimEventLoop
+from taskd.worker.supervisor.shim.event_loop import ShimEventLoop
 from taskd.worker.supervisor.shim.launcher import CommandLauncher
 from taskd.worker.supervisor.shim.memory_monitor import MemoryMonitor
 from taskd.worker.supervisor.shim.periodic_checks import PeriodicChecks
 from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnection
 from taskd.worker.supervisor.shim.reader import read_directory
+from taskd.worker.supervisor.shim.result_delivery import ResultDelivery
 from taskd.worker.supervisor.shim.retention import DirectoryRetention
 from taskd.worker.supervisor.shim.sessions import Sessions
 from taskd.worker.supervisor.shim.setup_host import ShimSetupHost
@@ -86,39 +82,24 @@ class ShimAttempt:
         files: list[int],
     ) -> None:
         self.processes = Descendants()
-        self._supervisor = supervisor
         self._config = AttemptConfig(assignment, directory, common)
         self._descriptors = AttemptDescriptors(self._config, files)
-        self._oom = oom
         self._sessions = Sessions(has_terminal=self._config.command_line.has_terminal)
-        self._wait_briefly = briefly_for_room(self._wait_for_files)
         self._ending = AttemptEnding(
             time.monotonic(), self._config.start.timeout_s, self._config.start.grace_s, self._config.start.term_delay_s
         )
-
-        self._written_notices: set[str] = set()  # notices that were already written to stderr
-        self._returned_files: ReturnedFiles | None = None
-        self._terminator = AttemptTerminator(self._supervisor, self._config, self.processes, self._ending)
+        self._terminator = AttemptTerminator(supervisor, self._config, self.processes, self._ending)
         self._warnings = AttemptWarnings()
         self._output = AttemptOutput(self._config, self._descriptors, self._terminator)
         self._memory = MemoryMonitor(
-            self._supervisor,
-            self._config,
-            self._oom,
-            self.processes,
-            self._ending,
-            self._terminator,
-            self._output,
-            self._warnings,
+            supervisor, self._config, oom, self.processes, self._ending, self._terminator, self._output, self._warnings
         )
         self._snapshots = AttemptSnapshots(
-            self._supervisor, self._config, self._descriptors, self._terminator, self._output, self._warnings
+            supervisor, self._config, self._descriptors, self._terminator, self._output, self._warnings
         )
-        self._checks = PeriodicChecks(
-            self._supervisor, self._config, self.processes, self._output, self._memory, self._snapshots
-        )
+        checks = PeriodicChecks(supervisor, self._config, self.processes, self._output, self._memory, self._snapshots)
         self._loop = ShimEventLoop(
-            self._supervisor,
+            supervisor,
             self._config,
             self.processes,
             self._ending,
@@ -126,36 +107,27 @@ class ShimAttempt:
             self._output,
             self._memory,
             self._sessions,
-            self._checks,
+            checks,
         )
-        self._spawner = ProcessSpawner(self._config, self._oom)
-        self._host = ShimSetupHost(
-            self._supervisor,
+        spawner = ProcessSpawner(self._config, oom)
+        host = ShimSetupHost(
+            supervisor,
             self._config,
             self._descriptors,
             self._ending,
             self._terminator,
             self._warnings,
-            self._checks,
+            checks,
             self._loop,
-            self._spawner,
+            spawner,
         )
-        self._staging = Staging(
-            self._config.transfer, directory.work, self._descriptors.stored.names, self._host.on_unpacked
-        )
-        self._retention = DirectoryRetention(self._supervisor, self._config, self.processes, self._staging)
+        staging = Staging(self._config.transfer, directory.work, self._descriptors.stored.names, host.on_unpacked)
+        self._retention = DirectoryRetention(supervisor, self._config, self.processes, staging)
         self._setup = AttemptSetup(
-            self._config,
-            self._descriptors,
-            self._output,
-            self._snapshots,
-            self._loop,
-            self._host,
-            self._staging,
-            self._retention,
+            self._config, self._descriptors, self._output, self._snapshots, self._loop, host, staging, self._retention
         )
         self._launcher = CommandLauncher(
-            self._supervisor,
+            supervisor,
             self._config,
             self._descriptors,
             self.processes,
@@ -164,7 +136,19 @@ class ShimAttempt:
             self._snapshots,
             self._sessions,
             self._loop,
-            self._spawner,
+            spawner,
+            self._retention,
+        )
+        self._delivery = ResultDelivery(
+            supervisor,
+            self._config,
+            self.processes,
+            self._terminator,
+            self._output,
+            self._warnings,
+            self._snapshots,
+            self._loop,
+            staging,
             self._retention,
         )
 
@@ -232,32 +216,8 @@ class ShimAttempt:
             self._terminator.fail(error_info("DiskFull", f"the command failed, and {why}"))
 
     def _send_results(self) -> None:
-        """Upload the files that the task returns. If that fails, a command that has succeeded fails too.
-
-        A cancel or a timeout does not interrupt this step. The supervisor ends it if it stalls: see delivery.py.
-        """
-        if not self._config.transfer.fetch or self._snapshots.is_directory_replaced:
-            return
-        ended = self._build_report(self.processes.status)
-        self._supervisor.send(shim_msg.DeliveryBegan(ended))
-        is_success = ended.outcome is Outcome.OK
-        copy_id = self._snapshots.result_id(is_success=is_success)
-        wait: Wait = self._wait_for_files if is_success or not self._snapshots.has_begun else self._wait_briefly
-        try:
-            if found := self._staging.find_results(self._warnings.add, status=self.processes.status):
-                upload = ResultUpload(self._config.transfer, found, self._report_delivery, wait, copy_id)
-                self._returned_files = upload.run(self._warnings.add)
-                self._retention.on_results_returned(sum(member.size for member in found))
-        except (OSError, TaskdError, Interrupted) as error:
-            message = f"its results cannot be returned: {describe(error)}"
-            if self.processes.status == 0:
-                self._terminator.fail(error_info(error_type(error), message))
-            else:
-                self._warnings.add(message)  # The command's own failure is the error.
-
-    def _report_delivery(self, progress: DeliveryProgress) -> None:
-        if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
-            self._supervisor.send(shim_msg.DeliveryAdvanced(progress))
+        if self._config.transfer.fetch and not self._snapshots.is_directory_replaced:
+            self._delivery.send_results(self._build_report(self.processes.status))
 
     def _warn_of_private_directory(self) -> None:
         """Warn if the command should have run in its submitter's directory, but ran in a private one.
@@ -301,7 +261,7 @@ class ShimAttempt:
             error=error,
             memory_peak_bytes=peak_bytes,
             cpu_s=self.processes.cpu_s,
-            files=self._returned_files,
+            files=self._delivery.returned_files,
             metrics=self._output.metrics,
             missed_submit_dir=self._launcher.missed_submit_dir,
             warnings=tuple(self._warnings.texts),
@@ -312,17 +272,4 @@ class ShimAttempt:
         if not self._snapshots.has_begun:
             return
         self._snapshots.fail_if_paths_conflict()
-        ended = self._build_report(self.processes.status)
-        self._supervisor.send(shim_msg.DeliveryBegan(ended))
-        self._snapshots.upload_final(ended.outcome, self._report_delivery, self._wait_briefly)
-
-    def _wait_for_files(self, error: TaskdError) -> None:
-        """Pause because the results cannot be stored at the moment. Raises Interrupted."""
-        reason = error.message
-        if reason not in self._written_notices:
-            self._written_notices.add(reason)
-            self._retention.record_known_files()
-            self._output.write_notice(f"files have to wait: {reason}")
-        self._loop.handle_events(RETRY_S)
-        if self._supervisor.is_closed:
-            raise Interrupted(f"the task was ended while its files had to wait: {reason}")
+        self._delivery.send_final_snapshot(self._build_report(self.processes.status))

@@ -1,0 +1,95 @@
+"""The last phase of an attempt: uploads its final snapshot and the files that it returns."""
+
+from __future__ import annotations
+
+from taskd.core.tasks.spec import (
+    Outcome,
+    ReturnedFiles,
+    error_info,
+)
+from taskd.errors import TaskdError, describe
+from taskd.files.staging import Staging
+from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
+from taskd.worker.supervisor import shim_messages as shim_msg
+from taskd.worker.supervisor.machine_check import error_type
+from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
+from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings
+from taskd.worker.supervisor.shim.copier import briefly_for_room
+from taskd.worker.supervisor.shim.descendants import Descendants
+from taskd.worker.supervisor.shim.ending import Interrupted
+from taskd.worker.supervisor.shim.event_loop import RETRY_S, ShimEventLoop
+from taskd.worker.supervisor.shim.process import SupervisorConnection
+from taskd.worker.supervisor.shim.retention import DirectoryRetention
+from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
+from taskd.worker.supervisor.shim.terminator import AttemptTerminator
+
+
+class ResultDelivery:
+    """Each upload first sends `ended`, the report so far, which the supervisor uses if the upload stalls."""
+
+    def __init__(
+        self,
+        supervisor: SupervisorConnection,
+        config: AttemptConfig,
+        processes: Descendants,
+        terminator: AttemptTerminator,
+        output: AttemptOutput,
+        warnings: AttemptWarnings,
+        snapshots: AttemptSnapshots,
+        loop: ShimEventLoop,
+        staging: Staging,
+        retention: DirectoryRetention,
+    ) -> None:
+        self._supervisor = supervisor
+        self._config = config
+        self._processes = processes
+        self._terminator = terminator
+        self._output = output
+        self._warnings = warnings
+        self._snapshots = snapshots
+        self._loop = loop
+        self._staging = staging
+        self._retention = retention
+        self.returned_files: ReturnedFiles | None = None
+        self._wait_briefly = briefly_for_room(self._wait_for_files)
+        self._reported_reasons: set[str] = set()  # why files had to wait
+
+    def send_final_snapshot(self, ended: shim_msg.AssignmentEnded) -> None:
+        self._supervisor.send(shim_msg.DeliveryBegan(ended))
+        self._snapshots.upload_final(ended.outcome, self._report_delivery, self._wait_briefly)
+
+    def send_results(self, ended: shim_msg.AssignmentEnded) -> None:
+        """Upload the files that the task returns. If that fails, a command that has succeeded fails too.
+
+        A cancel or a timeout does not interrupt this step. The supervisor ends it if it stalls: see delivery.py.
+        """
+        self._supervisor.send(shim_msg.DeliveryBegan(ended))
+        is_success = ended.outcome is Outcome.OK
+        copy_id = self._snapshots.result_id(is_success=is_success)
+        wait: Wait = self._wait_for_files if is_success or not self._snapshots.has_begun else self._wait_briefly
+        try:
+            if found := self._staging.find_results(self._warnings.add, status=self._processes.status):
+                upload = ResultUpload(self._config.transfer, found, self._report_delivery, wait, copy_id)
+                self.returned_files = upload.run(self._warnings.add)
+                self._retention.on_results_returned(sum(member.size for member in found))
+        except (OSError, TaskdError, Interrupted) as error:
+            message = f"its results cannot be returned: {describe(error)}"
+            if self._processes.status == 0:
+                self._terminator.fail(error_info(error_type(error), message))
+            else:
+                self._warnings.add(message)  # The command's own failure is the error.
+
+    def _report_delivery(self, progress: DeliveryProgress) -> None:
+        if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
+            self._supervisor.send(shim_msg.DeliveryAdvanced(progress))
+
+    def _wait_for_files(self, error: TaskdError) -> None:
+        """Pause because the results cannot be stored at the moment. Raises Interrupted."""
+        reason = error.message
+        if reason not in self._reported_reasons:
+            self._reported_reasons.add(reason)
+            self._retention.record_known_files()
+            self._output.write_notice(f"files have to wait: {reason}")
+        self._loop.handle_events(RETRY_S)
+        if self._supervisor.is_closed:
+            raise Interrupted(f"the task was ended while its files had to wait: {reason}")
