@@ -17,12 +17,7 @@ import os
 import time
 import traceback
 
-from taskd.core.tasks.spec import (
-    MEMORY_FULL,
-    Outcome,
-    Report,
-    error_info,
-)
+from taskd.core.tasks.spec import MEMORY_FULL, Outcome, Report, error_info
 from taskd.files.staging import Staging
 from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.shim import command
@@ -81,76 +76,48 @@ class ShimAttempt:
         assignment: shim_msg.Assign,
         files: list[int],
     ) -> None:
-        self.processes = Descendants()
-        self._config = AttemptConfig(assignment, directory, common)
-        self._descriptors = AttemptDescriptors(self._config, files)
-        self._sessions = Sessions(has_terminal=self._config.command_line.has_terminal)
-        self._ending = AttemptEnding(
-            time.monotonic(), self._config.start.timeout_s, self._config.start.grace_s, self._config.start.term_delay_s
+        config = AttemptConfig(assignment, directory, common)
+        descriptors = AttemptDescriptors(config, files)
+        processes = Descendants()
+        sessions = Sessions(has_terminal=config.command_line.has_terminal)
+        warnings = AttemptWarnings()
+        spawner = ProcessSpawner(config, oom)
+
+        # The event loop, and the parts that it drives during all phases.
+        ending = AttemptEnding(
+            time.monotonic(), config.start.timeout_s, config.start.grace_s, config.start.term_delay_s
         )
-        self._terminator = AttemptTerminator(supervisor, self._config, self.processes, self._ending)
-        self._warnings = AttemptWarnings()
-        self._output = AttemptOutput(self._config, self._descriptors, self._terminator)
-        self._memory = MemoryMonitor(
-            supervisor, self._config, oom, self.processes, self._ending, self._terminator, self._output, self._warnings
-        )
-        self._snapshots = AttemptSnapshots(
-            supervisor, self._config, self._descriptors, self._terminator, self._output, self._warnings
-        )
-        checks = PeriodicChecks(supervisor, self._config, self.processes, self._output, self._memory, self._snapshots)
-        self._loop = ShimEventLoop(
-            supervisor,
-            self._config,
-            self.processes,
-            self._ending,
-            self._terminator,
-            self._output,
-            self._memory,
-            self._sessions,
-            checks,
-        )
-        spawner = ProcessSpawner(self._config, oom)
-        host = ShimSetupHost(
-            supervisor,
-            self._config,
-            self._descriptors,
-            self._ending,
-            self._terminator,
-            self._warnings,
-            checks,
-            self._loop,
-            spawner,
-        )
-        staging = Staging(self._config.transfer, directory.work, self._descriptors.stored.names, host.on_unpacked)
-        self._retention = DirectoryRetention(supervisor, self._config, self.processes, staging)
-        self._setup = AttemptSetup(
-            self._config, self._descriptors, self._output, self._snapshots, self._loop, host, staging, self._retention
-        )
+        terminator = AttemptTerminator(supervisor, config, processes, ending)
+        output = AttemptOutput(config, descriptors, terminator)
+        memory = MemoryMonitor(supervisor, config, oom, processes, ending, terminator, output, warnings)
+        snapshots = AttemptSnapshots(supervisor, config, descriptors, terminator, output, warnings)
+        checks = PeriodicChecks(supervisor, config, processes, output, memory, snapshots)
+        loop = ShimEventLoop(supervisor, config, processes, ending, terminator, output, memory, sessions, checks)
+
+        # The phases.
+        host = ShimSetupHost(supervisor, config, descriptors, ending, terminator, warnings, checks, loop, spawner)
+        staging = Staging(config.transfer, directory.work, descriptors.stored.names, host.on_unpacked)
+        retention = DirectoryRetention(supervisor, config, processes, staging)
+        self._setup = AttemptSetup(config, descriptors, output, snapshots, loop, host, staging, retention)
         self._launcher = CommandLauncher(
-            supervisor,
-            self._config,
-            self._descriptors,
-            self.processes,
-            self._ending,
-            self._output,
-            self._snapshots,
-            self._sessions,
-            self._loop,
-            spawner,
-            self._retention,
+            supervisor, config, descriptors, processes, ending, output, snapshots, sessions, loop, spawner, retention
         )
         self._delivery = ResultDelivery(
-            supervisor,
-            self._config,
-            self.processes,
-            self._terminator,
-            self._output,
-            self._warnings,
-            self._snapshots,
-            self._loop,
-            staging,
-            self._retention,
+            supervisor, config, processes, terminator, output, warnings, snapshots, loop, staging, retention
         )
+
+        self.processes = processes
+        self._config = config
+        self._descriptors = descriptors
+        self._sessions = sessions
+        self._warnings = warnings
+        self._ending = ending
+        self._terminator = terminator
+        self._output = output
+        self._memory = memory
+        self._snapshots = snapshots
+        self._loop = loop
+        self._retention = retention
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
@@ -215,6 +182,12 @@ class ShimAttempt:
         if has_failed_by_itself and (why := self._setup.why_no_space()):
             self._terminator.fail(error_info("DiskFull", f"the command failed, and {why}"))
 
+    def _upload_final_snapshot(self) -> None:
+        if not self._snapshots.has_begun:
+            return
+        self._snapshots.fail_if_paths_conflict()
+        self._delivery.send_final_snapshot(self._build_report(self.processes.status))
+
     def _send_results(self) -> None:
         if self._config.transfer.fetch and not self._snapshots.is_directory_replaced:
             self._delivery.send_results(self._build_report(self.processes.status))
@@ -267,9 +240,3 @@ class ShimAttempt:
             warnings=tuple(self._warnings.texts),
         )
         return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_utc or time.time(), report)
-
-    def _upload_final_snapshot(self) -> None:
-        if not self._snapshots.has_begun:
-            return
-        self._snapshots.fail_if_paths_conflict()
-        self._delivery.send_final_snapshot(self._build_report(self.processes.status))

@@ -7,11 +7,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from taskd.core.tasks.spec import (
-    OUTPUT_TAIL_BYTES,
-    encodable,
-    error_info,
-)
+from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, encodable, error_info
 from taskd.curves.newest import POINTS_COPIED, OutputTails
 from taskd.curves.queries import CopiedOutput, CopiedStream
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig

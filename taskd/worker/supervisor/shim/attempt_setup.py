@@ -66,9 +66,8 @@ class AttemptSetup:
             if self._descriptors.inputs is not None:
                 self._write_inputs_file(self._descriptors.inputs)
 
-            os.umask(
-                self._config.command_line.umask
-            )  # The files above stay private. Those below follow the user's umask.
+            # The files above stay private. Those below follow the user's umask.
+            os.umask(self._config.command_line.umask)
             if self._config.transfer.resume is not None:
                 self._snapshots.restore(self._staging, self._host.on_unpacked)
             elif self._config.command_line.files is not None:

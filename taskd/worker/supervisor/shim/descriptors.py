@@ -18,7 +18,7 @@ class AttemptDescriptors:
         self._open_files = files
         given = files[: config.start.descriptors]  # see StartProcess
         inherited = 2 if config.start.is_command else len(given) - config.start.stored
-        self.passed = given[:inherited]
+        self.passed = given[:inherited]  # what the first process writes to or inherits, from stdout on
         self.inputs = given.pop() if config.command_line.has_inputs else None
         self.stored = StoredFiles.of(config.transfer, given[inherited:])
 

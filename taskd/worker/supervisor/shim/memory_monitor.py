@@ -6,10 +6,7 @@ import math
 import signal
 import time
 
-from taskd.core.tasks.spec import (
-    NOTABLE_MEMORY_BYTES,
-    Outcome,
-)
+from taskd.core.tasks.spec import NOTABLE_MEMORY_BYTES, Outcome
 from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings

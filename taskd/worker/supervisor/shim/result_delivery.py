@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from taskd.core.tasks.spec import (
-    Outcome,
-    ReturnedFiles,
-    error_info,
-)
+from taskd.core.tasks.spec import Outcome, ReturnedFiles, error_info
 from taskd.errors import TaskdError, describe
 from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait

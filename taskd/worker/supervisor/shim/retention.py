@@ -8,10 +8,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import (
-    LeftFiles,
-    Outcome,
-)
+from taskd.core.tasks.spec import LeftFiles, Outcome
 from taskd.files.copies.tree import tree_checksum
 from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
 from taskd.files.staging import Staging

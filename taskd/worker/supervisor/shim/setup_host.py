@@ -6,9 +6,7 @@ import math
 import time
 from collections.abc import Sequence
 
-from taskd.core.tasks.spec import (
-    Outcome,
-)
+from taskd.core.tasks.spec import Outcome
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig

@@ -8,10 +8,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from taskd.core.tasks.checkpoints import CopyId
-from taskd.core.tasks.spec import (
-    Outcome,
-    error_info,
-)
+from taskd.core.tasks.spec import Outcome, error_info
 from taskd.errors import TaskdError, describe
 from taskd.files.left_files import KnownFiles
 from taskd.files.staging import Staging

@@ -6,10 +6,7 @@ import math
 import signal
 import time
 
-from taskd.core.tasks.spec import (
-    ErrorInfo,
-    Outcome,
-)
+from taskd.core.tasks.spec import ErrorInfo, Outcome
 from taskd.worker.supervisor.children import KILL_POLL_S, KILL_S_MAX
 from taskd.worker.supervisor.shim import apptainer
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
