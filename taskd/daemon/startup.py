@@ -246,6 +246,7 @@ async def start_worker(
         files=files,
         name=name,
         holds_scheduler_key=isinstance(keys.current, SchedulerKey),
+        scheduler_directory=state.of("scheduler"),  # The services of both roles share one state directory.
     )
     await work.runner.open()
     stack.push_async_callback(work.runner.close)

@@ -28,14 +28,13 @@ from taskd.protocol.messages import AttemptKey
 from taskd.util.formats.sizes import format_size
 from taskd.worker.runner.output.retention import OutputRetention
 from taskd.worker.runner.supervisor_client import SupervisorClient
-from taskd.worker.supervisor.disk_guard import PAUSE_S
 from taskd.worker.supervisor.disk_room import measure_disk
 from taskd.worker.supervisor.messages import LISTING_S_MAX, DiskContent, RoomMade, RoomWanted, TaskNeeds
 from taskd.worker.supervisor.shim.task_setup import needed_keys
 
 CHECK_S = 5.0  # for the disks of the daemon. The supervisor watches its own.
 DOWNLOAD_CHECK_S = 1.0  # while a download waits for files to leave
-STAYS_FULL_S = 2 * PAUSE_S  # By then the supervisor has ended a task that fills the disk.
+STAYS_FULL_S = 10.0  # By then a task that has filled the disk has usually failed, and its TMPDIR is gone.
 SCHEDULER_MARGIN = 1.25  # times the free space below which a scheduler on this node refuses tasks
 
 Assigned = Callable[[], Mapping[AttemptKey, TaskSpec]]

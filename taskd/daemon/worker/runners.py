@@ -77,6 +77,7 @@ class WorkerRunners:
         files: Files,
         name: str,
         holds_scheduler_key: bool,
+        scheduler_directory: Path,
     ) -> None:
         """Construct and connect the parts of a worker. `settings.task_user` comes from the function `task_user`."""
         self._name = name
@@ -89,7 +90,7 @@ class WorkerRunners:
         self._settings = settings
         is_for_submitters = settings.task_user == SUBMITTER
         context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
-        self.supervisor = _supervisor_client(context, settings, files.access.store.bytes_max)
+        self.supervisor = _supervisor_client(context, settings, files.access.store.bytes_max, scheduler_directory)
         socket_and_secret = (files.process.socket, files.process.secret)
         self.directories = DirectoryAnswers(context, self.supervisor, socket_and_secret)
         self._devices = Devices(settings)
@@ -356,7 +357,9 @@ def _type_conflict(type: str) -> Problem:
     return Problem("handlers", text, "remove one of them, then run on that machine: taskd reload", subject=type)
 
 
-def _supervisor_client(context: WorkerContext, settings: WorkerSection, files_max: int) -> SupervisorClient:
+def _supervisor_client(
+    context: WorkerContext, settings: WorkerSection, files_max: int, scheduler_directory: Path
+) -> SupervisorClient:
     """The connection to the supervisor, and how to start one if no service does. Raises ConfigError."""
     user = "" if settings.task_user == SELF else settings.task_user
     connect = Connect(VERSION, context.worker, base_environment(settings.environment), user)
@@ -366,6 +369,7 @@ def _supervisor_client(context: WorkerContext, settings: WorkerSection, files_ma
         nice=settings.nice,
         output_bytes_max=settings.output_stream_bytes_max,
         data_bytes_max=files_max,
+        scheduler_directory=str(scheduler_directory.absolute()),
     )
     own = SupervisorSettings(str(context.directory.absolute()), user, processes_max=settings.task_processes_max)
     supervisor = SupervisorClient(context.directory, connect, configure, own)

@@ -118,7 +118,7 @@ class Delivery:
         cause = f" ({progress.waits_because})" if progress is not None and progress.waits_because else ""
         return f"the task had to end, and its files made no progress for {limit_s:.0f} s{cause}"
 
-    def given_up(self, reason: str, *, is_kept: bool) -> AssignmentEnded:
+    def given_up(self, reason: str) -> AssignmentEnded:
         """The end of the attempt if the files do not arrive. `reason` follows the word "because".
 
         A success without its files does not count, so the task runs again unless it was cancelled.
@@ -133,8 +133,8 @@ class Delivery:
         else:
             subject = f"{_describe_files(progress)}, among them {progress.first_name[:NAME_CHARS_MAX]}, are"
         ended = self.ended
-        fate = "only on the worker" if is_kept else "lost"
-        report = replace(ended.report, warnings=(*ended.report.warnings, f"{subject} {fate}, because {reason}"))
+        warning = f"{subject} only on the worker, because {reason}"
+        report = replace(ended.report, warnings=(*ended.report.warnings, warning))
         if ended.outcome is not Outcome.OK:
             return replace(ended, report=report)
         error = error_info("FilesLost", "the command succeeded, but its files did not arrive")

@@ -1,7 +1,8 @@
-"""Finds the task that fills the disk, so that it can be ended before it harms other tasks or a local scheduler.
+"""Finds a runaway writer that is about to fill a scheduler's disk. On any other disk, programs just get ENOSPC.
 
 Only private directories are measured. Homes, the cache and other programs use the same disk, so the largest directory
-is not always the cause. A task is ended only if its own directory has taken most of the space that was recently free.
+is not always the cause. A task is stopped only if its own directory has taken most of the space that was recently free.
+It may still be the victim of an earlier writer, so it keeps its files.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from taskd.worker.supervisor.disk_room import measure_disk
 # A disk with less free space than this is nearly full. A task whose directory is smaller than this is never ended.
 NEARLY_FULL_BYTES = 16 << 20
 PART_OF_DISK = 64  # On a small disk, the threshold is the disk's size divided by this number.
-PAUSE_S = 5.0  # Time to remove the directory of an ended task, before another task is ended.
+PAUSE_S = 5.0  # Time for a stopped task to exit, before another task is stopped.
 FILES_MAX = 10_000  # How many files are examined in all directories together. That takes about 30 ms.
 DEPTH_MAX = 50
 
@@ -40,14 +41,15 @@ class DiskGuard:
         self._directory = directory
         self._check_at = 0.0
         self._baseline = _Baseline(0, {}, FILES_MAX)
-        self.find({})  # The first task may fill the disk before the next call.
+        self.find({}, "")  # The first task may fill the disk before the next call.
 
-    def find(self, directories: Mapping[str, Sequence[str]]) -> list[tuple[str, ErrorInfo]]:
+    def find(self, directories: Mapping[str, Sequence[str]], scheduler_directory: str) -> list[tuple[str, ErrorInfo]]:
         """Return a list with the name and the error of the attempt that has nearly filled the disk, if there is one.
 
         While the disk has room, this only updates the baseline against which the growth of each directory is measured.
 
-        Call this often. `directories` has the directories of each running attempt, by name.
+        Call this often. `directories` has the directories of each running attempt, by name. The list is always empty
+        unless `scheduler_directory` exists on the same file system.
         """
         now = time.monotonic()
         if now < self._check_at:
@@ -65,7 +67,7 @@ class DiskGuard:
             if not baseline.free_bytes / 2 < free_bytes < baseline.free_bytes * 2:
                 self._update_baseline(directories, free_bytes, files_max)
             return []
-        if not directories:
+        if not directories or not _is_on_device(scheduler_directory, disk.device):
             return []
         self._check_at = now + PAUSE_S
         # Files that the baseline has left out would look like growth.
@@ -73,8 +75,10 @@ class DiskGuard:
         grown_bytes, name = max((size - baseline.sizes.get(name, 0), name) for name, size in sizes.items())
         if sizes[name] < nearly_full_bytes or grown_bytes <= baseline.free_bytes / 2:
             return []
-        size = format_size(sizes[name])
-        why = f"the worker's disk is nearly full, and this task has taken most of the free space: it has written {size}"
+        why = (
+            "it was stopped to protect the scheduler on the same disk: "
+            f"{format_size(free_bytes)} free, and its directories had grown to {format_size(sizes[name])}"
+        )
         return [(name, error_info("DiskFull", why))]
 
     def _update_baseline(self, directories: Mapping[str, Sequence[str]], free_bytes: int, files_max: int) -> None:
@@ -86,6 +90,13 @@ class DiskGuard:
             has_raced = measure_disk(self._directory).free.size_bytes <= free_bytes / 2
             if not has_raced or free_bytes > self._baseline.free_bytes:
                 self._baseline = _Baseline(free_bytes, sizes, files_max)
+
+
+def _is_on_device(path: str, device: int) -> bool:
+    try:
+        return os.stat(path).st_dev == device
+    except OSError:
+        return False
 
 
 def _measure(directories: Mapping[str, Sequence[str]], files_max: int) -> dict[str, int]:

@@ -103,6 +103,7 @@ class Configure(SupervisorMessage, frozen=True):
     output_bytes_max: int = 1 << 30
     data_bytes_max: int = 10 << 30  # limit for the unpacked data of all owners
     gpus: tuple[str, ...] | None = None  # the GPUs that the settings name; None: all that are found
+    scheduler_directory: str = ""  # where a scheduler on this machine has its state, if there is one: see disk_guard.py
 
 
 class StartProcess(SupervisorMessage, frozen=True):

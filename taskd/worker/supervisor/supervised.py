@@ -174,8 +174,8 @@ class SupervisedProcess:
 
     @property
     def written_directories(self) -> list[str]:
-        """The paths of the directories that this process can fill."""
-        if self.shim is None or self.start.is_reader:
+        """The paths of the directories that this process can still write to."""
+        if self.shim is None or self.start.is_reader or self._delivery is not None:
             return []
         if self._directory_path:
             return [self.shim.directory, self._directory_path]
@@ -292,13 +292,6 @@ class SupervisedProcess:
     def _has_filled_disk(self) -> bool:
         return self._kill_reason is not None and self._kill_reason.type == "DiskFull"
 
-    @property
-    def _forfeits_directory(self) -> bool:
-        """Whether the directory is given up without being measured, because its task has filled the disk. Other tasks
-        would fail while a helper measures it."""
-        may_hold_earlier_work = self.start.is_guest or self._is_resumable
-        return self._has_filled_disk and self._directory_usage is None and not may_hold_earlier_work
-
     def _start_timeout(self) -> None:
         """Set the time at which the shim is overdue if it has not enforced the task's time limit itself."""
         if self.start.timeout_s:
@@ -401,7 +394,7 @@ class SupervisedProcess:
         if reason := self._drops_files_because or delivery.why_stalled(self._end_requested_at, now):
             ended = delivery.ended
             if (self.start.returns_files and ended.report.files is None) or delivery.is_copying:
-                ended = delivery.given_up(reason, is_kept=not self._forfeits_directory)
+                ended = delivery.given_up(reason)
             is_own_fault = self._has_filled_disk and ended.outcome is Outcome.PREEMPTED
             self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_utc)
         else:
@@ -596,7 +589,7 @@ class SupervisedProcess:
     def _keep_or_give_up_directory(self, outcome: Outcome, report: Report, ended_utc: float) -> bool:
         """Keep or remove the private directory. Returns whether it is kept."""
         self._directory_path = ""
-        is_kept = self._is_worth_keeping and not self._forfeits_directory
+        is_kept = self._is_worth_keeping
         if is_kept:
             ran_s = max(0.0, ended_utc - self.started_utc)
             self._directories.keep(

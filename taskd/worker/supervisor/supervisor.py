@@ -347,9 +347,8 @@ class Supervisor:
         if self._disk_room.has_open_request:
             return
         directories = {name: paths for name, it in self._processes.items() if (paths := it.written_directories)}
-        for name, error in self._disk_guard.find(directories):
-            # Its directory has to go now, or other tasks would fail while its files are delivered.
-            self._processes[name].kill(error, drops_files_because="the task has filled the disk of its worker")
+        for name, error in self._disk_guard.find(directories, self._process_environment.settings.scheduler_directory):
+            self._processes[name].kill(error)
 
     def _spooled_bytes(self) -> int:
         """The disk space of the spool files, in which shims buffer the copies of tasks with `resume`."""

@@ -20,6 +20,7 @@ class SmallDisk:
     def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch, free_mib: int) -> None:
         self.free_mib = free_mib
         self.directories: dict[str, str] = {}
+        self.scheduler_directory = str(path)
         self._path = path
         monkeypatch.setattr(disk_guard.os, "statvfs", self._status)
         monkeypatch.setattr(disk_guard, "PAUSE_S", 0.0)
@@ -37,7 +38,18 @@ class SmallDisk:
         self.free_mib -= size_mib
 
     def ended(self) -> list[str]:
-        return [name for name, _ in self._guard.find({name: [path] for name, path in self.directories.items()})]
+        directories = {name: [path] for name, path in self.directories.items()}
+        return [name for name, _ in self._guard.find(directories, self.scheduler_directory)]
+
+
+@pytest.mark.parametrize("scheduler_directory", ["/no/scheduler", "/proc"], ids=["none", "on another disk"])
+def test_no_task_is_ended_unless_a_scheduler_shares_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheduler_directory: str
+) -> None:
+    disk = SmallDisk(tmp_path, monkeypatch, free_mib=30)
+    disk.scheduler_directory = scheduler_directory
+    disk.write("much", 30)
+    assert disk.ended() == []
 
 
 def test_a_task_that_fills_the_disk_at_once_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
