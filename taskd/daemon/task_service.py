@@ -211,7 +211,9 @@ class DaemonTasks:
             if is_first and (new or rest is not None):
                 if shell.is_store_away:
                     raise Unavailable(f"{NO_DATABASE}. Submit again when it is back")
-                if self._views.disk_full:
+                # `taskd exec` is a way to free space, so it is accepted for as long as the database can be written.
+                is_exec = all(task.spec.exec_of is not None for task in tasks)
+                if self._views.disk_full and (shell.lacks_room or not is_exec):
                     raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough space")
             # The node is asked even if all tasks are known, because recent tasks may not be replicated yet.
             answered = await shell.ask(lambda call: ev.Submitted(call, new, rest, run, list_id, may_use_reserve))

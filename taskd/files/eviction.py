@@ -19,7 +19,10 @@ from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 FREE_BYTES_MAX = 10 << 30
 FREE_INODES_MAX = 500_000
-# A disk with less free room is full. This is more than a worker needs to open again (machine_check.py).
+PRESSURE_PERCENT = 5
+PRESSURE_BYTES_MAX = 1 << 30
+PRESSURE_MARGIN = 1.2  # Disk pressure ends at this multiple of its limit, so that a worker does not flap.
+# A disk with less free room is full. This is more than the checks in machine_check.py need.
 FULL_BYTES = 4 << 20
 FULL_INODES = 64
 PART_OF_DISK = 32  # On a small disk, its size divided by this number replaces FULL_BYTES.
@@ -61,6 +64,16 @@ class DiskState(Struct, array_like=True, frozen=True):
     def threshold(self) -> DiskUsage:
         """The space that should stay free: a tenth of the bytes and of the inodes, each up to a limit."""
         return DiskUsage(free_bytes_wanted(self.total.size_bytes), min(self.total.inodes // 10, FREE_INODES_MAX))
+
+    @property
+    def pressure_bytes(self) -> int:
+        """With less free space, a worker is under disk pressure, and takes no new tasks."""
+        return min(self.total.size_bytes * PRESSURE_PERCENT // 100, PRESSURE_BYTES_MAX)
+
+    @property
+    def recovery_bytes(self) -> int:
+        """The free space at which disk pressure ends."""
+        return int(self.pressure_bytes * PRESSURE_MARGIN)
 
     @property
     def minimum(self) -> DiskUsage:

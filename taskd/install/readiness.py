@@ -166,7 +166,7 @@ class Readiness:
             return Missing("the worker has not joined the leader", f"{self.taskd} status", may_pass=True)
         if worker.closed:
             command = "resume" if worker.closed_by == "pause" else "status"
-            may_pass = worker.closed_by in ("fault", "restart")
+            may_pass = worker.closed_by in ("fault", "disk", "restart")
             return Missing(f"the worker takes no tasks ({worker.closed})", f"{self.taskd} {command}", may_pass)
         return None
 

@@ -285,7 +285,8 @@ class HandlerInfo(Part, frozen=True):
     concurrency: Annotated[int, Meta(ge=1, le=CONCURRENCY_MAX)] = 1
 
 
-ClosedBy = Literal["", "pause", "fault", "hours", "restart"]  # the cause of `Offer.closed`, for programs
+# The cause of `Offer.closed`, for programs. A worker that is closed by "disk" still takes the tasks of `taskd exec`.
+ClosedBy = Literal["", "pause", "fault", "disk", "hours", "restart"]
 
 
 class Offer(Part, frozen=True):

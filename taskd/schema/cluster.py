@@ -110,7 +110,7 @@ class NodeView(Answer, frozen=True):
     fingerprint: str = ""  # identifies the newest cluster key that the node reports; empty if it is not connected
     files_port: int = 0  # the TCP port on which a scheduler serves the files of tasks
     closed: str = ""  # why the node takes no new tasks for now, such as "paused by alice until 17:30"
-    closed_by: str = ""  # the same for programs: pause, fault, hours or restart
+    closed_by: str = ""  # the same for programs: pause, fault, disk, hours or restart
     usage: UsageView | None = None
     tasks: list[NodeTask] = msgspec.field(default_factory=list)
 

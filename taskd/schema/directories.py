@@ -95,6 +95,8 @@ class ExecAccepted(Accepted, frozen=True):
     worker_name: str = ""
     # True: no directory was kept, because the old task had left no files. The new task gets the sent files again.
     has_new_directory: bool = False
+    # True: the worker is under disk pressure, so the new task gets no data, no packages and no files sent again.
+    omits_inputs: bool = False
 
 
 class Cleaned(Answer, frozen=True):

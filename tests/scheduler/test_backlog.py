@@ -9,7 +9,7 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks import backlog
-from taskd.core.tasks.spec import Condition, Outcome, Record, TaskSpec, TaskState, encode
+from taskd.core.tasks.spec import Condition, ExecTarget, Outcome, Record, TaskSpec, TaskState, encode
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.protocol import messages as msg
@@ -77,12 +77,13 @@ ELSEWHERE = {
     "not_before_utc", "after",  # The state says it.
     "runs_alone",  # The record says it.
     "array", "entry",  # The id says it.
-    "files", "software", "terminal", "port", "exec_of",  # A constraint says it.
+    "files", "software", "terminal", "port",  # A constraint says it.
     "input", "submit_dir", "umask", "job_number", "notify", "is_from_schedule",
 }  # fmt: skip
 NEEDS: dict[str, object] = {
     "constraints": ("gpu",), "resources": {"gpus": 1000}, "deadline_utc": 9.0, "origin": "worker", "on_lost": "fail",
     "limits": {"matlab": 5}, "parent": bytes(16), "exclusive": True, "env": {"A": "1"}, "cwd": "/", "many": True,
+    "exec_of": ExecTarget(bytes(16), ""),
 }  # fmt: skip
 
 

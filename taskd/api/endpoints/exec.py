@@ -47,6 +47,10 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
         raise WorkerUnreachable("the worker of the task is not connected")
     check_allows_exec(worker)
     original = place.spec.exec_of.task if place.spec.exec_of is not None else row.id
+    # Data and packages are the first to be evicted, and a full disk has no space to restore them.
+    omits_inputs = worker.closed_by == "disk" and _needs_stored_inputs(place.spec, fence)
+    if omits_inputs:
+        place = place._replace(spec=replace(place.spec, files=None))
     spec = _exec_spec(place, plain.spec, ExecTarget(original, fence), worker.labels.get("node", worker.name))
     spec = replace(spec, after=await _conditions_for_inputs(place.spec, service))
     task = NewTask(plain.id, spec, encode(spec))
@@ -54,7 +58,9 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
     receipt = await submit_with_inputs([task], service)
     existing = await count_known([task], service) if receipt.known else 0
     has_new_directory = not (fence or place.shared_directory)
-    accepted = ExecAccepted([id_text(task.id)], receipt.durability, existing, worker.name, has_new_directory)
+    accepted = ExecAccepted(
+        [id_text(task.id)], receipt.durability, existing, worker.name, has_new_directory, omits_inputs
+    )
     return bodies.answer(accepted, did=f"submitted {id_text(task.id)} in the directory of {id_text(row.id)}")
 
 
@@ -79,6 +85,15 @@ async def _fence_of_kept_directory(place: AttemptPlace, service: Service) -> str
     if is_borrowed or (place.left_files is not None and place.left_files.count):
         raise gone_error(place, service)
     return ""
+
+
+def _needs_stored_inputs(old: TaskSpec, fence: str) -> bool:
+    """Whether the worker would have to provide data, packages or, in a new directory, the files that were sent."""
+    files = old.files
+    if files is None:
+        return False
+    needs_sent_files = not fence and (files.send or files.own or files.after_files)
+    return bool(files.data_parts or files.project is not None or needs_sent_files)
 
 
 def _exec_spec(place: AttemptPlace, plain: TaskSpec, target: ExecTarget, node: str) -> TaskSpec:

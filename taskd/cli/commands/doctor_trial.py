@@ -206,7 +206,7 @@ def _verdict_of_waiting(explanation: Explanation, node: NodeView) -> TaskVerdict
     """The verdict on a worker whose task has not ended. None if waiting can still help."""
     reason = explanation.reason
     if closed := node.closed:
-        return TaskVerdict(FAIL if node.closed_by == "fault" else NOTE, f"the worker is {closed}")
+        return TaskVerdict(FAIL if node.closed_by in ("fault", "disk") else NOTE, f"the worker is {closed}")
     if reason == "Resources" and not node.running:  # Its GPUs are withheld.
         return TaskVerdict(NOTE, explanation.text)
     if reason in ("Resources", "Share", "Priority") or (reason == "Assigned" and node.running >= node.slots):

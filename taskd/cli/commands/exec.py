@@ -116,7 +116,9 @@ def _exec_in_ended_task(session: Session, ended: Json, command: tuple[str, ...],
     def on_accepted(answer: Json) -> None:
         if port is not None:
             forward_port(session, answer["ids"][0], port, has_terminal=_uses_terminal(command))
-        if answer["has_new_directory"]:
+        if answer["omits_inputs"]:
+            warn("the worker's disk is nearly full, so the task's data, packages and sent files are not restored")
+        elif answer["has_new_directory"]:
             warn("the directory of the task was not kept, so this is a new one with the files that were sent")
         if not command:
             note(clean(f"the task ran on {answer['worker_name']}: {ended['shell'] or shlex.join(ended['argv'])}"))

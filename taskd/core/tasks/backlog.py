@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd.core.tasks.arrays import is_array, is_entry
-from taskd.core.tasks.spec import Condition, TaskState, decode_record
+from taskd.core.tasks.spec import Condition, ExecTarget, TaskState, decode_record
 from taskd.core.tasks.worker_refusals import kinds_of
 from taskd.protocol.messages import TaskRow
 
@@ -110,6 +110,7 @@ class _ClassOfSpec(Struct):
     terminal: bool = False
     port: bool = False
     job_number: int = 0
+    exec_of: ExecTarget | None = None
 
     @property
     def returns_files(self) -> bool:
@@ -184,6 +185,7 @@ class BacklogLoader:
             amounts,
             scheduling_class.parent,
             scheduling_class.exclusive,
+            scheduling_class.exec_of is not None,
             scheduling_class.may_give_way,
             scheduling_class.returns_files,
             bool(scheduling_class.deadline_utc),

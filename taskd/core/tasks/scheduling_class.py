@@ -29,14 +29,15 @@ def class_key(spec: TaskSpec) -> SchedulingClassKey:
     is_alone = spec.type != "command" and needs_own_process(spec)  # Commands never share a process.
     has_rules = spec.resources or spec.constraints or spec.limits or spec.parent or spec.deadline_utc
     has_files = spec.files is not None and (spec.resumes or spec.returns_files)
-    is_special = has_rules or runs_once or is_alone or has_files
+    is_exec = spec.exec_of is not None
+    is_special = has_rules or runs_once or is_alone or has_files or is_exec
     if not is_special and spec.origin == "scheduler":
         return (spec.owner, (), spec.type, spec.queue, (), (), ())  # Most tasks ask for nothing special.
     limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
     needs = tuple(spec.resources.items())
     by_files = (spec.resumes and spec.may_start_again, spec.returns_files)
     others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive, is_alone, bool(spec.deadline_utc), by_files)
-    return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, others)
+    return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, (*others, is_exec))
 
 
 def weight_of(key: SchedulingClassKey) -> int:
@@ -62,6 +63,7 @@ class SchedulingClass:
         "has_parent",
         "has_slow_results",
         "is_exclusive",
+        "is_exec",
         "is_notify",
         "kinds",
         "last_placements",
@@ -91,6 +93,7 @@ class SchedulingClass:
         self.needs_gpus = spec.resources.get("gpus", 0) > 0
         self.needs_own_process = needs_own_process(spec)
         self.is_exclusive = spec.exclusive  # Such a task takes all cpus of its worker, and every other task needs some.
+        self.is_exec = spec.exec_of is not None  # Such a task also starts on a worker under disk pressure.
         self.is_notify = spec.type == NOTIFY  # Such a task takes no slot and no cpus.
         # A task that asks for no cpus takes one slot's share of them.
         self.takes_share = not self.is_notify and all(name != "cpus" for name, _ in self.needs)

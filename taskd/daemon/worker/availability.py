@@ -41,9 +41,11 @@ class Availability:
 
     def __init__(self, path: Path) -> None:
         self.out_of_order = ""  # the reason, while the worker cannot run tasks (health.py)
+        self.lacks_only_disk_space = False
         self._path = path
         self._saving = asyncio.Lock()
         self._hours: tuple[str, ...] = ()
+        self._offered_cause: ClosedBy = ""
         self._offered_reason = ""  # the reason in the last offer
         self._offered_excuse_utc = 0.0
         self._pause: _Pause | None = None
@@ -58,12 +60,16 @@ class Availability:
         Remembers the hours and the reason, so that `watch` notices when a new offer is due.
         """
         self._hours = hours
-        closed_by, self._offered_reason = self._why_closed()
+        self._offered_cause, self._offered_reason = self._why_closed()
         self._offered_excuse_utc = self._excused_until_utc()
         if not self._offered_reason:
             return offer
         return replace(
-            offer, slots=0, closed=self._offered_reason, closed_by=closed_by, excused_until_utc=self._offered_excuse_utc
+            offer,
+            slots=0,
+            closed=self._offered_reason,
+            closed_by=self._offered_cause,
+            excused_until_utc=self._offered_excuse_utc,
         )
 
     def _excused_until_utc(self) -> float:
@@ -83,9 +89,10 @@ class Availability:
         if self._pause is not None and time.time() < self._pause.until_utc:
             until = datetime.fromtimestamp(self._pause.until_utc)
             return "pause", f"paused by {self._pause.user} until {_format_time(until, now)}"
-        if self.out_of_order:
-            return "fault", self.out_of_order
         minutes = minutes_closed(self._hours, now) if self._hours else 0
+        if self.out_of_order:
+            allows_exec = self.lacks_only_disk_space and not minutes
+            return "disk" if allows_exec else "fault", self.out_of_order
         if minutes:
             return "hours", f"closed until {_format_time(now + timedelta(minutes=minutes), now)} by its hours"
         return "", ""
@@ -94,8 +101,8 @@ class Availability:
         """Send the node a new offer when this worker opens or closes. Runs until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            _, reason = self._why_closed()
-            if (reason, self._excused_until_utc()) != (self._offered_reason, self._offered_excuse_utc):
+            offered = (self._offered_cause, self._offered_reason, self._offered_excuse_utc)
+            if (*self._why_closed(), self._excused_until_utc()) != offered:
                 shell.post_event(ev.OfferChanged(offer()))
 
     async def set_pause(

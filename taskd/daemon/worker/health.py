@@ -28,6 +28,7 @@ from taskd.daemon.logs import log
 from taskd.protocol.messages import AttemptEnded
 from taskd.util.formats.problem import Problem
 from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor.disk_pressure import DISK_PRESSURE
 from taskd.worker.supervisor.machine_check import (
     MACHINE_ERROR,
     check_descriptors,
@@ -48,6 +49,7 @@ RECOVERY_S = 5.0
 RETRY_S = 2.0
 
 _SUMMARIES = {
+    DISK_PRESSURE: "its disk is nearly full",
     "disk": "a disk is full or does not work",
     "file_descriptors": "it has too few file descriptors",
     "processes": "it cannot start processes",
@@ -75,6 +77,7 @@ class WorkerHealth:
         self._seen_at: dict[tuple[str, str], float] = {}  # monotonic
         self._held_ends: list[AttemptEnded] = []
         self._check_wanted = asyncio.Event()
+        self._is_pressure_suspected = False
         self._is_stopping = False
 
     def problems(self) -> list[Problem]:
@@ -87,8 +90,21 @@ class WorkerHealth:
 
         The problem's own text contains changing numbers, and each change would cause a new offer.
         """
-        kind = next((kind for kind, _ in self._problems), None)
+        if self.lacks_only_disk_space:
+            return f"out of order: {_SUMMARIES[DISK_PRESSURE]}"
+        kind = next((kind for kind, _ in self._problems if kind != DISK_PRESSURE), None)
         return "" if kind is None else f"out of order: {_SUMMARIES[kind]}"
+
+    @property
+    def lacks_only_disk_space(self) -> bool:
+        """Whether disk pressure is all that closes this worker. At zero free space, the check of the disk fails too."""
+        return {kind for kind, _ in self._problems} - {"disk"} == {DISK_PRESSURE}
+
+    def suspect_disk_pressure(self) -> None:
+        """Ask the supervisor now. Until its next regular check, this worker could take and fail many tasks."""
+        if not any(kind == DISK_PRESSURE for kind, _ in self._problems):
+            self._is_pressure_suspected = True
+            self._check_wanted.set()
 
     def hold_back(self, ended: list[AttemptEnded]) -> list[AttemptEnded]:
         """Filter ended attempts: return those that can be reported now, and hold the rest until the next check.
@@ -123,7 +139,9 @@ class WorkerHealth:
                 self._check_wanted.clear()
                 margin = RECOVERY_MARGIN if self._problems else 1
                 checks = [own.run(margin)]
-                if self._held_ends or self._problems or supervisors.age_s > SUPERVISOR_CHECK_S:
+                has_cause = self._held_ends or self._problems or self._is_pressure_suspected
+                self._is_pressure_suspected = False
+                if has_cause or supervisors.age_s > SUPERVISOR_CHECK_S:
                     checks.append(supervisors.run(margin))
                 await asyncio.wait(checks, timeout=ANSWER_WAIT_S)
                 before = self.why_closed

@@ -58,7 +58,7 @@ from taskd.worker.runner.secrets import Secrets
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor.cgroups import delegated
 from taskd.worker.supervisor.main import SUBMITTER, SupervisorSettings
-from taskd.worker.supervisor.messages import Configure, Connect
+from taskd.worker.supervisor.messages import Configure, Connect, RoomWanted
 
 SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.
 
@@ -137,7 +137,7 @@ class WorkerRunners:
             files, self.inputs.task_archives, self.output.archive, self.supervisor, settings.output_bytes_max
         )
         files.access.wait_for_room = self.evictor.make_room_for_download
-        self.supervisor.on_room_wanted = self.evictor.on_room_wanted
+        self.supervisor.on_room_wanted = self._on_room_wanted
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.services = Services(settings.services, calls, self.report_offer)
         self.runner = Runner(
@@ -197,6 +197,11 @@ class WorkerRunners:
                 self._report_offer_if_gpus_changed()  # before the node starts other attempts in the freed slots
         self._post_event(ev.Progressed(started, ended))
 
+    def _on_room_wanted(self, request: RoomWanted) -> None:
+        self.evictor.on_room_wanted(request)
+        if request.has_pressure:
+            self.health.suspect_disk_pressure()
+
     def _on_gpus_checked(self) -> None:
         self._report_gpu_names()
         self._report_offer_if_gpus_changed()
@@ -250,7 +255,12 @@ class WorkerRunners:
         def on_change() -> None:
             """Send the new offer. Give back unstarted attempts if the worker has closed, or else retry its handlers."""
             reason = self.availability.out_of_order = self.health.why_closed
+            self.availability.lacks_only_disk_space = self.health.lacks_only_disk_space
             self.report_offer()
+            if self.health.lacks_only_disk_space:
+                # The inputs of a task may have caused the pressure. Giving it back would evict them, and so end the
+                # pressure, again and again.
+                return
             if reason:
                 self.inputs.give_back()
                 self.pool.give_back()

@@ -44,6 +44,7 @@ from taskd.core.tasks.class_queue import ClassQueue, Rank
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.scheduling_class import NO_WORKER, Cap, SchedulingClass
 from taskd.core.tasks.task import Task
+from taskd.scheduler.leader.exec_placement import place_exec_tasks
 from taskd.scheduler.leader.notify_placement import place_notifications
 from taskd.scheduler.leader.placement_rules import PlacementRules
 from taskd.scheduler.leader.prefetch import may_prefetch
@@ -62,6 +63,8 @@ def place(
     _unpark_for_new_offers(queue, registry)
     rules.reservations.begin_round()
     yield from place_notifications(queue, registry, rules.now_utc)
+    if registry.under_disk_pressure:
+        yield from place_exec_tasks(queue, registry, rules)
     grown = [worker for worker in registry.take_with_new_capacity() if worker.may_take]
     if grown:
         queue.prefetch_load_max = inf  # All class queues are asked again.

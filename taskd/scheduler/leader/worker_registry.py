@@ -137,6 +137,10 @@ class KnownWorker:
         self.has_new_offer = True
         self._policy.totals = {}
         self._with_new_capacity[self.node_id] = self
+        if offer.closed_by == "disk":
+            self._registry.under_disk_pressure[self.node_id] = self
+        else:
+            self._registry.under_disk_pressure.pop(self.node_id, None)
         self.refused_kinds = refused_by(offer.labels, trusts_workers=self._registry.trusts_workers)
         self.types = frozenset(offer.types) | {handler.type for handler in offer.handlers}
         if not offer.closed:  # The tasks of a closed worker keep their share.
@@ -537,6 +541,7 @@ class WorkerRegistry:
         self.policy = policy or SchedulingPolicy()
         self.trusts_workers = trusts_workers  # whether workers are believed about who submitted a task
         self._workers: dict[int, KnownWorker] = {}
+        self.under_disk_pressure: dict[int, KnownWorker] = {}  # by node id, as of their last offers
         # Workers that may have gained capacity since the last round.
         self.with_new_capacity: dict[int, KnownWorker] = {}
         self._slot_shares: dict[str, int] = {}  # by resource: the smallest share of one slot on any worker
@@ -608,6 +613,7 @@ class WorkerRegistry:
         """Forget a worker that is away and has no tasks."""
         self._workers.pop(node_id, None)
         self.with_new_capacity.pop(node_id, None)
+        self.under_disk_pressure.pop(node_id, None)
 
     def load_row(self, row: NodeRow) -> None:
         """Remember a worker from before the restart."""

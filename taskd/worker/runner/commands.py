@@ -20,6 +20,7 @@ from msgspec import Struct, structs
 
 from taskd.core.effects import Begin, ConnectStream, EndDelivery, SendSignal
 from taskd.core.events import RunningAttempt
+from taskd.core.tasks.arrays import short_id
 from taskd.core.tasks.spec import (
     REPORTS_KEPT,
     WORKER_VARIABLES,
@@ -195,6 +196,8 @@ class CommandRunner:
             directory=_directory_of(key, spec),
             chain=plan.chain if (plan := _resume_plan_of(spec)) is not None else "",
             term_delay_s=spec.term_delay_s,
+            task=short_id(key.task_id),
+            is_exec=spec.exec_of is not None,
         )
         self._failure_hints[key.fence] = {
             _NO_MODULE: _advice_for_missing_module(spec),

@@ -187,7 +187,8 @@ class RunQueue:
                 continue
             is_concurrent = spec.type in self._parts_by_type and not needs_own_process(spec)
             slot_parts = self._parts_by_type[spec.type] if is_concurrent else self._parts_of_short_call(spec.type)
-            if not self._may_start(spec) or not self._has_slot(slot_parts, is_concurrent, running + len(fitting)):
+            has_slot = self._has_slot(slot_parts, is_concurrent, running + len(fitting)) or self._needs_no_slot(spec)
+            if not self._may_start(spec) or not has_slot:
                 break
             waiting.popleft()
             amounts = self._amounts(spec, is_short=slot_parts > 0)
@@ -250,11 +251,15 @@ class RunQueue:
         concurrent_slots = slots_for(self._concurrent_parts + (parts if is_concurrent else 0))
         return whole_slots + short_slots + concurrent_slots <= self.offer.slots
 
+    def _needs_no_slot(self, spec: TaskSpec) -> bool:
+        """Under disk pressure the worker has no slots, but runs `taskd exec`. The leader limits the number."""
+        return spec.exec_of is not None and self.offer.closed_by == "disk"
+
     def could_run(self, spec: TaskSpec) -> bool:
         """Whether the task could run if this worker were idle. The offer may have changed since the task was sent."""
         offer = self.offer
         is_known = spec.type in offer.types or spec.type in self._handler_types
-        if not is_known or offer.slots <= 0:
+        if not is_known or (offer.slots <= 0 and not self._needs_no_slot(spec)):
             return False
         return all(offer.capacity.get(name, 0) >= amount for name, amount in spec.resources.items())
 

@@ -60,7 +60,7 @@ class DiskGuard:
             return []
         free_bytes = disk.free.size_bytes
         nearly_full_bytes = min(NEARLY_FULL_BYTES, disk.total.size_bytes // PART_OF_DISK)
-        files_max = FILES_MAX // max(len(directories), 1) + 1
+        files_max = files_per_attempt(len(directories))
         baseline = self._baseline
         if free_bytes >= nearly_full_bytes:
             # Measuring is slow, so it is repeated only when the free space has halved or doubled.
@@ -71,7 +71,7 @@ class DiskGuard:
             return []
         self._check_at = now + PAUSE_S
         # Files that the baseline has left out would look like growth.
-        sizes = _measure(directories, min(files_max, baseline.files_max))
+        sizes = measure_directories(directories, min(files_max, baseline.files_max))
         grown_bytes, name = max((size - baseline.sizes.get(name, 0), name) for name, size in sizes.items())
         if sizes[name] < nearly_full_bytes or grown_bytes <= baseline.free_bytes / 2:
             return []
@@ -82,7 +82,7 @@ class DiskGuard:
         return [(name, error_info("DiskFull", why))]
 
     def _update_baseline(self, directories: Mapping[str, Sequence[str]], free_bytes: int, files_max: int) -> None:
-        sizes = _measure(directories, files_max)
+        sizes = measure_directories(directories, files_max)
         with contextlib.suppress(OSError):
             # The walk races with writers, whose bytes then count as free space but not as growth. If that is half of
             # the free space, no task could reach the limit any more, so the previous baseline stays. A lower one
@@ -99,7 +99,12 @@ def _is_on_device(path: str, device: int) -> bool:
         return False
 
 
-def _measure(directories: Mapping[str, Sequence[str]], files_max: int) -> dict[str, int]:
+def files_per_attempt(attempts: int) -> int:
+    """How many files of each directory can be examined without blocking the supervisor."""
+    return FILES_MAX // max(attempts, 1) + 1
+
+
+def measure_directories(directories: Mapping[str, Sequence[str]], files_max: int) -> dict[str, int]:
     """The bytes of each attempt, in the first `files_max` files of each of its directories."""
     sizes = dict.fromkeys(directories, 0)
     for name, paths in directories.items():

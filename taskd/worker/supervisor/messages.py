@@ -137,6 +137,8 @@ class StartProcess(SupervisorMessage, frozen=True):
     directory: str = ""
     chain: str = ""  # for a command with `resume`: `ResumePlan.chain`, after which its directory is named
     term_delay_s: float = 0.0  # see TaskSpec
+    task: str = ""  # for a command: the id of its task, as users type it
+    is_exec: bool = False  # a command of `taskd exec`, which also starts on a full disk
 
     @property
     def reuses_directory(self) -> bool:
@@ -446,6 +448,7 @@ class RoomWanted(SupervisorMessage, frozen=True):
     call: int
     device: int  # of the private directories
     need: DiskUsage  # the free room that a task needs there
+    has_pressure: bool = False  # If eviction does not end it, the next MachineChecked has the problem.
 
 
 FromWorker = (

@@ -45,6 +45,7 @@ class KeptDirectory(Struct, array_like=True, gc=False):
     ran_s: float  # how long its command ran
     kept_utc: float  # when its command ended, or a retry protected it
     is_unsaved: bool = False  # see `Rank.UNSAVED`
+    task: str = ""  # the id with which `taskd clean` removes it; empty if a crash has lost the record
 
 
 class _Index(Struct, forbid_unknown_fields=True):
@@ -187,12 +188,16 @@ class PrivateDirectories:
         """Start tracking a directory, because from now on it may hold files that are worth keeping."""
         self._kept.setdefault(name, KeptDirectory(_owner_in(name), _UNMEASURED, ran_s=0.0, kept_utc=time.time()))
 
+    def set_task(self, name: str, task: str) -> None:
+        """Record which task owns a directory. With `resume`, each retry takes it over."""
+        self._kept[name].task = task
+
     def keep(self, name: str, usage: DiskUsage | None, ran_s: float, *, is_unsaved: bool = False) -> None:
         """Record the end of a command in this directory. Without `usage`, a helper measures the directory."""
         self.on_command_started(name)
         before = self._kept[name]
-        self._kept[name] = KeptDirectory(
-            before.owner, usage or before.usage, before.ran_s + ran_s, time.time(), is_unsaved
+        self._kept[name] = msgspec.structs.replace(
+            before, usage=usage or before.usage, ran_s=before.ran_s + ran_s, kept_utc=time.time(), is_unsaved=is_unsaved
         )
         self._is_index_saved = False
         if usage is None:
@@ -258,6 +263,14 @@ class PrivateDirectories:
                 )
             )
         return found
+
+    def sizes_by_task(self) -> Counter[str]:
+        """The bytes that each task has in kept directories."""
+        sizes = Counter[str]()
+        for directory in self._kept.values():
+            if directory.task:
+                sizes[directory.task] += directory.usage.size_bytes
+        return sizes
 
     def evict(self, items: Iterable[StoredItem]) -> None:
         """Remove these directories, unless they were used after `items` has listed them."""

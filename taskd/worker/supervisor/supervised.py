@@ -160,7 +160,7 @@ class SupervisedProcess:
 
         The report shows activity only while those uploads advance, so the worker gives the attempt back if they stall.
         """
-        if self._is_ending or not self.start.is_command:
+        if self._is_ending or not self.start.is_command or self.start.is_exec:
             return False
         awaited = self._disk_room.awaited_deliveries(self.start)
         if awaited:
@@ -174,12 +174,16 @@ class SupervisedProcess:
 
     @property
     def written_directories(self) -> list[str]:
-        """The paths of the directories that this process can still write to."""
-        if self.shim is None or self.start.is_reader or self._delivery is not None:
+        """The paths of the directories that this process can fill."""
+        if self.shim is None or self.start.is_reader:
             return []
         if self._directory_path:
             return [self.shim.directory, self._directory_path]
         return [self.shim.directory]
+
+    @property
+    def is_delivering(self) -> bool:
+        return self._delivery is not None
 
     def held(self) -> msg.HeldProcess:
         """What a new worker has to know about this attempt."""
@@ -469,6 +473,8 @@ class SupervisedProcess:
             if message.is_in_private_directory:
                 self._is_worth_keeping = True
                 self._directories.on_command_started(self._directory_name)
+                if not self.start.is_guest:
+                    self._directories.set_task(self._directory_name, self.start.task)
             if self._progress is not None:
                 self._report_progress(NO_PROGRESS)
 

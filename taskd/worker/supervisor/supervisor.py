@@ -26,7 +26,8 @@ from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.cache import WorkerCache
 from taskd.worker.supervisor.cgroups import Cgroups
 from taskd.worker.supervisor.children import ChildProcesses
-from taskd.worker.supervisor.disk_guard import DiskGuard
+from taskd.worker.supervisor.disk_guard import DiskGuard, files_per_attempt, measure_directories
+from taskd.worker.supervisor.disk_pressure import DirectorySize, DiskReserve, pressure_problem
 from taskd.worker.supervisor.disk_room import DiskRoom, measure_disk
 from taskd.worker.supervisor.gpus.check import GpuChecks
 from taskd.worker.supervisor.largest_home import LargestHome
@@ -99,6 +100,9 @@ class Supervisor:
         self._machine_check = SupervisorCheck(children, workdirs, directory, task_user)
         self._largest_home = LargestHome(children, owner_users.leases) if owner_users is not None else None
         self._gpus = GpuChecks(children, task_user, processes_max, send)
+        self._directory = directory
+        self._reserve = DiskReserve(directory)
+        self._reserve.fill()
         self._disk_guard = DiskGuard(directory)
         self._process_environment = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
         self._processes: dict[str, SupervisedProcess] = {}
@@ -209,6 +213,8 @@ class Supervisor:
             if process.waits_for_directory() or process.waits_for_room():
                 self._loop.call_later(MONITOR_S, lambda: begin(user))
                 return
+            if message.is_exec or message.is_reader:
+                self._reserve.release_if_full()
             key = ShimKey(self._gpus.with_groups(user), message.owner, message.origin, self._process_environment)
             process.begin(key, self._cgroups, self._cache)
             self._loop.call_later(ANNOUNCE_S, process.announce)
@@ -245,16 +251,28 @@ class Supervisor:
         self._gpus.query(self._process_environment.variables, message.time_max_s)
 
     def check_machine(self, margin: int, on_done: Callable[[list[Problem]], None]) -> None:
-        """Find out what keeps processes from starting, and whose home fills the disk."""
+        """Find out what keeps processes from starting, and what fills the disk."""
         of_homes = self._largest_home.problems() if self._largest_home is not None else []
 
+        def on_checked(problems: list[Problem]) -> None:
+            on_done(self._pressure_problems() + problems + of_homes)
+
         def check() -> None:
-            self._machine_check.run(
-                margin, self._process_environment.settings.processes_max, lambda problems: on_done(problems + of_homes)
-            )
+            self._machine_check.run(margin, self._process_environment.settings.processes_max, on_checked)
 
         self._disk_room.check()
         self._disk_room.when_answered(check)
+
+    def _pressure_problems(self) -> list[Problem]:
+        disk = self._disk_room.measure()
+        if not self._disk_room.has_pressure:
+            return []
+        commands = (it for it in self._processes.values() if it.start.is_command and not it.start.is_guest)
+        running = {process.start.task: process.written_directories for process in commands}
+        sizes = dict(self._private_directories.sizes_by_task())
+        sizes |= measure_directories(running, files_per_attempt(len(running)))
+        directories = (DirectorySize(size_bytes, task, task in running) for task, size_bytes in sizes.items())
+        return [pressure_problem(self._directory, disk, directories)]
 
     def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
         """The names of those archives of a data set that are already unpacked in the cache. Empty after an error."""
@@ -346,7 +364,8 @@ class Supervisor:
         self._disk_room.check(has_too_many=self._private_directories.are_too_many)
         if self._disk_room.has_open_request:
             return
-        directories = {name: paths for name, it in self._processes.items() if (paths := it.written_directories)}
+        writers = (process for process in self._processes.values() if not process.is_delivering)
+        directories = {process.start.name: paths for process in writers if (paths := process.written_directories)}
         for name, error in self._disk_guard.find(directories, self._process_environment.settings.scheduler_directory):
             self._processes[name].kill(error)
 
@@ -368,5 +387,6 @@ class Supervisor:
             self._cgroups.remove_unused()
         self._workdirs.retry_removals()
         self._private_directories.save()
+        self._reserve.fill()
         with contextlib.suppress(OSError):  # The next round tries again.
             self._cache.trim(self._process_environment.settings.data_bytes_max)

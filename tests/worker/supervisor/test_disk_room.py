@@ -1,4 +1,4 @@
-"""How much room the supervisor asks for after a task has failed on a full disk."""
+"""When a disk is under pressure, and how much room the supervisor asks for after a task has failed on a full disk."""
 
 from __future__ import annotations
 
@@ -26,3 +26,21 @@ def test_a_guessed_need_spares_a_quarter_of_the_other_files(
     room.on_answer(RoomMade(call=0, removable=FULL.total))
     assert room.make_room_for_retry("ann", DiskUsage(had_mib * MIB), FULL, since=0.0, own=DiskUsage(40 * MIB))
     assert [request.need.size_bytes // MIB for request in requests] == wanted_mib
+
+
+@pytest.mark.parametrize(
+    ("total_mib", "free_mib", "has_pressure"),
+    [
+        (1000, [51, 49, 51, 59, 60, 51], [False, True, True, True, False, False]),
+        (1 << 20, [1024, 1023, 1200, 1300], [False, True, True, False]),
+    ],
+)
+def test_disk_pressure_ends_well_above_its_limit(
+    total_mib: int, free_mib: list[int], has_pressure: list[bool], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disks = (DiskState(1, DiskUsage(total_mib * MIB), DiskUsage(mib * MIB)) for mib in [total_mib, *free_mib])
+    monkeypatch.setattr(disk_room, "measure_disk", lambda path: next(disks))
+    room = disk_room.DiskRoom(Mock(), "tasks", "cache", Mock())
+    for expected in has_pressure:
+        room.measure()
+        assert room.has_pressure == expected

@@ -1,0 +1,79 @@
+"""What users get from a worker under disk pressure: a problem that names the largest task directories, and enough space
+to run `taskd fetch` and `taskd exec`. `DiskRoom` decides whether there is pressure."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from taskd.files.eviction import DiskState
+from taskd.util.formats.problem import Problem
+from taskd.util.formats.sizes import format_size
+from taskd.worker.supervisor.disk_room import measure_disk
+
+DISK_PRESSURE = "disk_pressure"  # the kind of the problem
+NAMED_MAX = 3
+NOTABLE_BYTES = 1 << 20  # A smaller directory is not worth deleting.
+
+RESERVE_BYTES = 4 << 20
+PART_OF_DISK = 64  # On a small disk, the reserve is the disk's size divided by this number.
+RELEASE_BYTES = 256 << 10  # Enough for the directories of a shim, and for a few screens of output.
+
+
+class DirectorySize(NamedTuple):
+    size_bytes: int
+    task: str  # an id that commands accept
+    is_running: bool
+
+
+def pressure_problem(path: str, disk: DiskState, directories: Iterable[DirectorySize]) -> Problem:
+    """The problem of the disk of `path`. Every user sees it, so tasks appear by id and never by name."""
+    free = format_size(disk.free.size_bytes)
+    text = f"the disk of {path} is nearly full: {free} free, {format_size(disk.recovery_bytes)} needed for new tasks"
+    advice = f"free some space: df -h {shlex.quote(path)}"
+    largest = sorted((it for it in directories if it.size_bytes >= NOTABLE_BYTES), reverse=True)[:NAMED_MAX]
+    if largest:
+        text += f". Largest task directories: {', '.join(map(_describe, largest))}"
+    if finished := next((it.task for it in largest if not it.is_running), ""):
+        advice = f"fetch what you need from a finished task, then delete its files: taskd clean {finished}; or {advice}"
+    return Problem(DISK_PRESSURE, text, advice, path).bounded()
+
+
+def _describe(directory: DirectorySize) -> str:
+    state = ", running" if directory.is_running else ""
+    return f"{directory.task} ({format_size(directory.size_bytes)}{state})"
+
+
+class DiskReserve:
+    """A file that holds back space on the disk of `directory`, because even `mkdir` fails on a full ext4.
+
+    It is released in small steps, since a running task may take whatever becomes free.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        is_own_disk = os.path.ismount(os.path.realpath(directory))
+        self._path = f"{directory}/.reserve" if is_own_disk else f"{directory}.reserve"
+
+    def fill(self) -> None:
+        """Grow the file to its full size, if the disk has space to spare."""
+        with contextlib.suppress(OSError):
+            disk = measure_disk(self._directory)
+            size_bytes = min(RESERVE_BYTES, disk.total.size_bytes // PART_OF_DISK)
+            if disk.free.size_bytes < disk.recovery_bytes + size_bytes:
+                return
+            file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+            try:
+                if os.fstat(file).st_size < size_bytes:
+                    os.posix_fallocate(file, 0, size_bytes)
+            finally:
+                os.close(file)
+
+    def release_if_full(self) -> None:
+        """Free RELEASE_BYTES, unless that much is free already."""
+        with contextlib.suppress(OSError):
+            if measure_disk(self._directory).free.size_bytes < RELEASE_BYTES:
+                os.truncate(self._path, max(0, os.stat(self._path).st_size - RELEASE_BYTES))
