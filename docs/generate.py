@@ -40,7 +40,7 @@ from taskd.core.tasks import arrays, bounds, scheduling_class, spec
 from taskd.core.tasks.history import HISTORY_ROWS_MAX
 from taskd.daemon import file_transfers
 from taskd.errors import NO_DAEMON_EXIT_CODE
-from taskd.files import archive
+from taskd.files import archive, eviction
 from taskd.integrations.slurm.commands import sacct, sbatch, scancel, scontrol, sinfo, squeue, srun
 from taskd.integrations.slurm.options import STEP_VARIABLES
 from taskd.protocol import messages
@@ -232,6 +232,10 @@ def limits_page() -> Iterator[str]:
             ("entries of Slurm arrays in one day", admission.JOB_ENTRIES_MAX),
             ("schedules and settings of queues together", format_size(metadata.TOTAL_BYTES_MAX)),
             ("free disk space below which new tasks are refused", setting("scheduler.free_disk_min_bytes")),
+            (
+                "free disk space below which a worker takes no new tasks",
+                f"{eviction.PRESSURE_PERCENT} %, at most {format_size(eviction.PRESSURE_BYTES_MAX)}",
+            ),
             ("nodes that are connected to one node", mesh.PEERS_MAX),
             ("tasks on one worker at the same time", messages.ATTEMPTS_MAX),
             ("tokens for HTTPS", tokens.TOKENS_MAX),
