@@ -54,7 +54,7 @@ class AttemptSetup:
             self._make_directories()
             if self._config.command_line.needs_home:
                 directories.require_home(self._config.environment.variables["HOME"])
-            if self._config.start.is_command:
+            if self._config.start.is_command and not self._config.start.is_exec:
                 self._require_space()
             self._output.open_pipes(self._loop.pause_before_retry)
 

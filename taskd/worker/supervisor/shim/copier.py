@@ -39,7 +39,7 @@ COPY_S = 60.0  # The shortest time between two copies, and before the first.
 RETRY_S = 10.0
 QUIET_WAIT_S = 300.0  # The longest that a copy waits for a quiet moment.
 OVERDUE_S = 900.0  # A copy that has been due for this long is a problem.
-ROOM_WAIT_S = 45.0  # An attempt that has not succeeded waits this long for the store to give up old copies.
+ROOM_WAIT_S = 45.0  # An attempt that has not succeeded waits this long for space in the store.
 LOOK_S = 0.25
 # The shares of the program's time that samples and copies may cost. Pauses and our own CPU time both count.
 # The rest of a twentieth is for the file process of the worker, which passes the copies on.

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
+
 from taskd.core.tasks.spec import Outcome, ReturnedFiles, error_info
-from taskd.errors import TaskdError, describe
+from taskd.errors import DiskFull, TaskdError, describe
 from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
 from taskd.worker.supervisor import shim_messages as shim_msg
@@ -62,7 +64,8 @@ class ResultDelivery:
         self._supervisor.send(shim_msg.DeliveryBegan(ended))
         is_success = ended.outcome is Outcome.OK
         copy_id = self._snapshots.result_id(is_success=is_success)
-        wait: Wait = self._wait_for_files if is_success or not self._snapshots.has_begun else self._wait_briefly
+        # The files of a failed command may be what fills the store's disk, and then no wait is long enough.
+        wait: Wait = self._wait_for_files if is_success else self._wait_briefly
         try:
             if found := self._staging.find_results(self._warnings.add, status=self._processes.status):
                 upload = ResultUpload(self._config.transfer, found, self._report_delivery, wait, copy_id)
@@ -70,10 +73,16 @@ class ResultDelivery:
                 self._retention.on_results_returned(sum(member.size for member in found))
         except (OSError, TaskdError, Interrupted) as error:
             message = f"its results cannot be returned: {describe(error)}"
-            if self._processes.status == 0:
+            if isinstance(error, DiskFull) and self._retention.may_keep:
+                message += f". They stay on the worker. To download them: {self._fetch_command()}"
+            if is_success:
                 self._terminator.fail(error_info(error_type(error), message))
             else:
                 self._warnings.add(message)  # The command's own failure is the error.
+
+    def _fetch_command(self) -> str:
+        attempt = self._config.command_line.environment["TASKD_ATTEMPT"]
+        return f"taskd fetch {self._config.start.task} {shlex.join(self._config.transfer.fetch)} --attempt {attempt}"
 
     def _report_delivery(self, progress: DeliveryProgress) -> None:
         if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
