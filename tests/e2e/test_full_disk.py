@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
@@ -15,7 +13,9 @@ import pytest
 from taskd.client import Client
 from taskd.client.arrays import short_id
 from tests.support.cluster import Cluster, Daemon, UnixConnection, eventually
+from tests.support.small_disk import fill, small_ext4
 from tests.support.stage import USER, open_directory
+from tests.support.typed_command import taskd
 
 DISK_BYTES = 160 << 20
 ENV = {"TASKD_WORKER_SLOTS": "8", "TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "24MiB"}
@@ -23,28 +23,10 @@ ENV = {"TASKD_WORKER_SLOTS": "8", "TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULE
 TRUE = {"type": "command", "argv": ["true"]}
 
 
-def run(*command: str | Path) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        pytest.skip(f"no file system of its own can be mounted here: {done.stderr.strip()}")
-
-
 @pytest.fixture
 def disk() -> Iterator[Path]:
-    """A small ext4. Its blocks are smaller than pages of memory: a file that is mapped may lack some of a page's."""
-    if os.geteuid() != 0 or shutil.which("mkfs.ext4") is None:
-        pytest.skip("mounting a file system needs root and mkfs.ext4")
-    with open_directory() as directory:
-        image, disk = directory / "image", directory / "disk"
-        with image.open("wb") as file:
-            file.truncate(DISK_BYTES)
-        disk.mkdir()
-        run("mkfs.ext4", "-q", "-b", "1024", "-m", "0", image)
-        run("mount", "-o", "loop", image, disk)
-        try:
-            yield disk
-        finally:
-            subprocess.run(["umount", "--lazy", disk], check=True)
+    with open_directory() as directory, small_ext4(directory / "disk", DISK_BYTES) as disk:
+        yield disk
 
 
 @pytest.fixture
@@ -58,17 +40,6 @@ def daemon(disk: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Iterat
         yield daemon.start()
     finally:
         cluster.close()
-
-
-def fill(disk: Path) -> None:
-    """Leave no byte free."""
-    with (disk / "big").open("ab", buffering=0) as file:
-        for size in (1 << 20, 1 << 10):
-            try:
-                while True:
-                    file.write(bytes(size))
-            except OSError:
-                pass
 
 
 def says(daemon: Daemon, text: str) -> bool:
@@ -109,17 +80,42 @@ def test_a_restart_on_a_full_disk_waits_for_space(disk: Path, daemon: Daemon):
 
 
 @pytest.mark.parametrize("daemon", ["", USER], indirect=True)
-def test_the_task_that_fills_the_disk_is_ended_and_others_go_on(disk: Path, daemon: Daemon):
-    greedy = {"type": "command", "shell": "cat /dev/zero > large; exec sleep 600", "fetch": ["large"]}
+def test_a_runaway_writer_is_stopped_for_the_scheduler_and_returns_its_files(
+    disk: Path, daemon: Daemon, tmp_path: Path
+):
+    runaway = "echo saved >model; cat /dev/zero >large 2>&-; exec sleep 600"
+    greedy = {"type": "command", "shell": runaway, "fetch": ["model"]}
     modest = {"type": "command", "shell": f"echo small > file; while [ ! -e {disk}/may_end ]; do sleep 0.05; done"}
     modest_id, greedy_id = daemon.submit(modest, greedy)
     end = daemon.wait([greedy_id])[greedy_id]
     error = end["error"]
     assert error["type"] == "DiskFull"
-    assert end["warnings"][-1].endswith("lost, because the task has filled the disk of its worker")
-    assert "has taken most of the free space" in error["message"]
+    assert "stopped to protect the scheduler" in error["message"]
+    taskd(f"fetch {greedy_id} --to {tmp_path} --socket {daemon.socket}")
+    assert [path.read_text() for path in tmp_path.rglob("model")] == ["saved\n"]
     (disk / "may_end").touch()
     assert daemon.wait([modest_id])[modest_id]["state"] == "succeeded"
+    eventually(lambda: daemon.ask("POST", "/v1/tasks", TRUE)[0] == 200, 10)
+
+
+def test_outputs_that_do_not_fit_into_the_store_stay_on_the_worker(disk: Path, daemon: Daemon, tmp_path: Path):
+    at_daemon = f"--socket {daemon.socket}"
+    runaway = "mkdir out; head -c 1M /dev/urandom >out/model; cat /dev/zero >out/large 2>&-; exec sleep 600"
+    (task,) = daemon.submit({"type": "command", "shell": runaway, "fetch": ["out"]})
+    end = daemon.wait([task], 120)[task]
+    assert end["state"] == "failed"
+    assert len(daemon.ok("GET", f"/v1/tasks/{task}")["attempts"]) == 1
+    (advice,) = [text.partition("To download them: taskd ")[2] for text in end["warnings"] if "To download" in text]
+    fill(disk)
+    taskd(f"{advice} --to {tmp_path} {at_daemon}")
+    assert [path.stat().st_size for path in tmp_path.rglob("model")] == [1 << 20]
+
+    eventually(lambda: f"taskd clean {short_id(task)}" in str(daemon.ok("GET", "/v1/cluster")["problems"]), 30)
+    assert daemon.ask("POST", "/v1/tasks", TRUE)[0] == 507
+    fill(disk)
+    taskd(f"exec {task} {at_daemon} -- rm out/model")
+    fill(disk)
+    taskd(f"clean {task} {at_daemon}")
     eventually(lambda: daemon.ask("POST", "/v1/tasks", TRUE)[0] == 200, 10)
 
 

@@ -201,8 +201,8 @@ def test_a_download_waits_rather_than_delete_unsaved_work(tmp_path: Path) -> Non
         assert state_at_end(lab.cluster.head, training.id) == "failed"
         with lab.paused("long"):
             retry = training.retry()
-            Path("sent").write_bytes(os.urandom(12 * MIB))
-            lab.leave_free(15 * MIB)
+            Path("sent").write_bytes(os.urandom(14 * MIB))
+            lab.leave_free(25 * MIB)  # With less, the worker would take no task.
             downloading = lab.bob.submit_command("true", send=["sent"], retries=0)
             eventually(lambda: "is nearly full" in lab.view(downloading.id), 30)
             assert list(training.left_files()) == ["state"]
@@ -274,15 +274,11 @@ def test_an_error_about_another_disk_deletes_nothing(tmp_path: Path, monkeypatch
         assert list(kept.left_files()) == ["model"]
 
 
-def test_a_task_that_is_ended_for_a_full_disk_keeps_its_only_state(tmp_path: Path) -> None:
-    with two_users(tmp_path, SMALL) as lab:
-        lab.leave_free(100 * MIB)
-        lab.bob.submit_command("head -c 1M /dev/urandom >out").result()  # This starts the file process.
-        os.kill(store := file_process(lab.cluster.head), signal.SIGSTOP)  # No last copy can be made.
-        line = "head -c 1M /dev/urandom >state; cat /dev/zero >$TMPDIR/f; exec sleep 600"
-        task = lab.ana.submit_command(line, resume=True, retries=0)
+def test_a_task_that_fills_the_disk_keeps_its_only_state(tmp_path: Path) -> None:
+    with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
+        line = "head -c 50M /dev/urandom >state; cat /dev/zero >$TMPDIR/f 2>&-"  # The store is too small for a copy.
+        task = lab.ana.submit_command(line, resume=True, retries=0, fetch=[])
         assert state_at_end(lab.cluster.head, task.id) == "failed"
-        os.kill(store, signal.SIGCONT)
         assert list(task.left_files()) == ["state"]
 
 

@@ -1,0 +1,46 @@
+"""A real file system that is small enough to fill."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+
+@contextmanager
+def small_ext4(disk: Path, size_bytes: int) -> Iterator[Path]:
+    """Its blocks are smaller than pages of memory: a file that is mapped may lack some of a page's."""
+    if os.geteuid() != 0 or shutil.which("mkfs.ext4") is None:
+        pytest.skip("mounting a file system needs root and mkfs.ext4")
+    image = disk.with_name("image")
+    with image.open("wb") as file:
+        file.truncate(size_bytes)
+    disk.mkdir()
+    _run_or_skip("mkfs.ext4", "-q", "-b", "1024", "-m", "0", image)
+    _run_or_skip("mount", "-o", "loop", image, disk)
+    try:
+        yield disk
+    finally:
+        subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+def fill(disk: Path) -> None:
+    """Leave no byte free."""
+    with (disk / "big").open("ab", buffering=0) as file:
+        for size in (1 << 20, 1 << 10):
+            try:
+                while True:
+                    file.write(bytes(size))
+            except OSError:
+                pass
+
+
+def _run_or_skip(*command: str | Path) -> None:
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        pytest.skip(f"no file system of its own can be mounted here: {done.stderr.strip()}")
