@@ -199,7 +199,7 @@ class WorkerRunners:
 
     def _on_room_wanted(self, request: RoomWanted) -> None:
         self.evictor.on_room_wanted(request)
-        if request.has_pressure:
+        if request.is_low:
             self.health.suspect_disk_pressure()
 
     def _on_gpus_checked(self) -> None:

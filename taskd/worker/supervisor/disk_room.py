@@ -27,7 +27,7 @@ from taskd.worker.supervisor.delivery import Delivery
 
 ROOM_WAIT_S = 5.0  # The longest that a start, an end or a check waits for the worker to make room.
 ASK_AGAIN_S = 10.0  # while a disk stays as short as it was
-PRESSURE_EVICTS_S = 5.0  # No result is evicted to end a shorter disk pressure, which is often only scratch space.
+LOW_S_MIN = 5.0  # No result is evicted for a disk that has been low for less time: scratch space is soon free again.
 FULL_DISK_S = 2.0  # A command that fails within this time after the disk was full may have failed for that reason.
 NOTABLE_PART = 0.1  # Files that take a smaller part of the room that a task had are not the cause of its failure.
 # Nobody knows how much room a crowded task needs. For its next attempt, the worker frees GROWTH times the room that it
@@ -67,14 +67,15 @@ class DiskRoom:
         self._removable = NO_USAGE  # from the last answer
         self._short_at = -math.inf
         self._full_at = -math.inf
-        self._pressure_since: float | None = None
-        self._has_reported_pressure = False  # in the last request
+        self._low_since: float | None = None  # since when the disk is below `pressure_bytes`, until it has recovered
+        self._was_low_at_request = False
+        self.has_pressure = False  # The disk is low, and eviction cannot change that.
         self._recently_freed = deque[
             tuple[float, DiskUsage]
         ]()  # when evictions and deliveries have recently freed how much
 
     def measure(self) -> DiskState:
-        """Measure the disk, and note if it is short, full or under pressure. An error keeps the last measurement."""
+        """Measure the disk, and note if it is short, low or full. After an error, the last measurement is used."""
         with contextlib.suppress(OSError):
             self._disk = measure_disk(self._directory)
         if self._disk.is_short:
@@ -82,15 +83,15 @@ class DiskRoom:
         if self._disk.is_full:
             self._full_at = time.monotonic()
         if self._disk.free.size_bytes >= self._disk.recovery_bytes:
-            self._pressure_since = None
-        elif self._disk.free.size_bytes < self._disk.pressure_bytes and self._pressure_since is None:
-            self._pressure_since = time.monotonic()
+            self._low_since = None
+            self.has_pressure = False
+        elif self._disk.free.size_bytes < self._disk.pressure_bytes and self._low_since is None:
+            self._low_since = time.monotonic()
         return self._disk
 
     @property
-    def has_pressure(self) -> bool:
-        """Whether the disk was under pressure at the last measurement: see `DiskState.pressure_bytes`."""
-        return self._pressure_since is not None
+    def _is_low(self) -> bool:
+        return self._low_since is not None
 
     # -- Asking the worker ---------------------------------------------------------------------------------------------
 
@@ -112,17 +113,17 @@ class DiskRoom:
         is_due = time.monotonic() >= self._ask_again_at
         if disk.is_short:
             was_short = replace(disk, free=self._free_at_last_answer).is_short
-            is_news = not was_short or self.has_pressure != self._has_reported_pressure
+            is_news = not was_short or self._is_low != self._was_low_at_request
             if is_due or is_news or self.is_worth_asking(self._free_at_last_answer.minus(disk.free)):
-                self.ask(self._need_to_end_pressure())
+                self.ask(self._need_to_recover())
             return
         self._free_at_last_answer = disk.free
         with contextlib.suppress(OSError):  # The cache may not exist yet.
             if is_due and (has_too_many or measure_disk(self._cache_directory).is_short):
                 self.ask()
 
-    def _need_to_end_pressure(self) -> DiskUsage:
-        if self._pressure_since is None or time.monotonic() < self._pressure_since + PRESSURE_EVICTS_S:
+    def _need_to_recover(self) -> DiskUsage:
+        if self._low_since is None or time.monotonic() < self._low_since + LOW_S_MIN:
             return NO_USAGE
         return DiskUsage(self._disk.recovery_bytes)
 
@@ -139,8 +140,8 @@ class DiskRoom:
         """
         call = next(self._call_numbers)
         self._open_requests[call] = []
-        self._has_reported_pressure = self.has_pressure
-        self._send(msg.RoomWanted(call, self._disk.device, need, self.has_pressure))
+        self._was_low_at_request = self._is_low
+        self._send(msg.RoomWanted(call, self._disk.device, need, self._is_low))
         self._loop.call_later(ROOM_WAIT_S, lambda: self._close_request(call))
 
     def when_answered(self, action: Callable[[], None]) -> None:
@@ -157,6 +158,9 @@ class DiskRoom:
 
     def on_answer(self, answer: msg.RoomMade) -> None:
         self._removable = answer.removable
+        disk = self.measure()
+        if self._is_low and disk.free.plus(answer.removable).size_bytes < disk.recovery_bytes:
+            self.has_pressure = True
         self._close_request(answer.call)
 
     def on_new_worker(self) -> None:

@@ -448,7 +448,7 @@ class RoomWanted(SupervisorMessage, frozen=True):
     call: int
     device: int  # of the private directories
     need: DiskUsage  # the free room that a task needs there
-    has_pressure: bool = False  # If eviction does not end it, the next MachineChecked has the problem.
+    is_low: bool = False  # below `DiskState.pressure_bytes`. Unless eviction helps, MachineChecked reports that.
 
 
 FromWorker = (

@@ -42,5 +42,15 @@ def test_disk_pressure_ends_well_above_its_limit(
     monkeypatch.setattr(disk_room, "measure_disk", lambda path: next(disks))
     room = disk_room.DiskRoom(Mock(), "tasks", "cache", Mock())
     for expected in has_pressure:
-        room.measure()
+        room.on_answer(RoomMade(call=0, removable=NO_USAGE))
         assert room.has_pressure == expected
+
+
+@pytest.mark.parametrize(("removable_mib", "has_pressure"), [(11, True), (12, False)])
+def test_there_is_no_disk_pressure_while_eviction_can_help(
+    removable_mib: int, has_pressure: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_room, "measure_disk", lambda path: FULL)
+    room = disk_room.DiskRoom(Mock(), "tasks", "cache", Mock())
+    room.on_answer(RoomMade(call=0, removable=DiskUsage(removable_mib * MIB)))
+    assert room.has_pressure == has_pressure
