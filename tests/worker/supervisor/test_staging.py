@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import re
 import shutil
 import socketserver
 import subprocess
@@ -249,7 +250,7 @@ async def test_a_delivery_that_is_ended_names_its_files(stage, files):
 async def test_the_store_is_asked_before_a_huge_file_is_read(stage, files):
     files.refusals = [413]
     end = await stage.run(shell="truncate -s 1T result", files=FilesSpec(fetch=("result",)))
-    assert end.error.message == "its results cannot be returned: because of 413"
+    assert end.error.message.startswith("its results cannot be returned: because of 413. They stay on the worker")
 
 
 async def test_files_that_cannot_be_put_in_place_are_an_error_with_the_cause(stage, files, sim):
@@ -264,11 +265,14 @@ async def test_files_that_cannot_be_put_in_place_are_an_error_with_the_cause(sta
 
 async def test_results_that_are_refused_fail_a_command_that_succeeded(stage, files):
     files.refusals = [413, 413]
-    message = "its results cannot be returned: because of 413"
+    message = r"its results cannot be returned: because of 413\. .*: taskd fetch \S+ result --attempt 1"
     end = await stage.run(shell=LARGE, files=FilesSpec(fetch=("result",)))
-    assert (end.outcome, end.error.message, end.report.files) == (Outcome.EXCEPTION, message, None)
+    assert (end.outcome, end.report.files) == (Outcome.EXCEPTION, None)
+    assert re.fullmatch(message, end.error.message)
     end = await stage.run(shell=f"{LARGE}; exit 3", files=FilesSpec(fetch=("result",)))
-    assert (end.report.exit_code, end.report.error, end.report.warnings) == (3, None, (message,))
+    assert (end.report.exit_code, end.report.error) == (3, None)
+    (warning,) = end.report.warnings
+    assert re.fullmatch(message, warning)
 
 
 async def test_a_very_deep_directory_is_named_and_other_results_are_sent(stage, files):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 
 from taskd.core.tasks.spec import Outcome, ReturnedFiles, error_info
-from taskd.errors import DiskFull, TaskdError, describe
+from taskd.errors import TaskdError, describe
 from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
 from taskd.worker.supervisor import shim_messages as shim_msg
@@ -73,7 +73,7 @@ class ResultDelivery:
                 self._retention.on_results_returned(sum(member.size for member in found))
         except (OSError, TaskdError, Interrupted) as error:
             message = f"its results cannot be returned: {describe(error)}"
-            if isinstance(error, DiskFull) and self._retention.may_keep:
+            if self._retention.may_keep:
                 message += f". They stay on the worker. To download them: {self._fetch_command()}"
             if is_success:
                 self._terminator.fail(error_info(error_type(error), message))
