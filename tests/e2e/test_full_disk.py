@@ -18,7 +18,12 @@ from tests.support.stage import USER, open_directory
 from tests.support.typed_command import taskd
 
 DISK_BYTES = 160 << 20
-ENV = {"TASKD_WORKER_SLOTS": "8", "TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "24MiB"}
+ENV = {
+    "TASKD_WORKER_SLOTS": "8",
+    "TASKD_NODE_FILES_MAX": "1GiB",
+    "TASKD_NETWORK_MDNS": "false",
+    "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "24MiB",
+}
 
 TRUE = {"type": "command", "argv": ["true"]}
 

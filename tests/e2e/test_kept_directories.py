@@ -418,7 +418,7 @@ def test_files_without_room_are_reported_as_lost() -> None:
 @pytest.mark.usefixtures("small")
 def test_a_state_without_a_copy_stays_on_a_disk_that_is_nearly_full() -> None:
     Path("images").write_text("")
-    line = "test -e f && exec echo continued; head -c 190M /dev/zero >f; truncate -s 2T sparse; exit 1"
+    line = "test -e f && exec echo continued; head -c 182M /dev/zero >f; truncate -s 2T sparse; exit 1"
     assert "no copy could be made" in taskd("run --resume --data images --shell", line, code=1).stderr
     taskd("retry last --wait")
     assert taskd("logs last").stdout == "continued\n"

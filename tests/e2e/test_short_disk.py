@@ -20,6 +20,7 @@ from taskd.files.eviction import free_bytes_wanted
 from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.file_processes import file_process
 from tests.support.https_cluster import access_of, https_cluster
+from tests.support.small_disk import fill
 from tests.support.typed_command import taskd
 
 MIB = 1 << 20
@@ -217,7 +218,7 @@ def test_unsaved_work_stays_on_a_disk_that_another_program_has_filled(tmp_path: 
         undelivered = lab.ana.submit_command("head -c 50M /dev/urandom >out", retries=0)
         assert state_at_end(head, undelivered.id) == "failed"
         lab.bob.submit_command("seq 150 | xargs touch").result()
-        lab.leave_free(0)
+        fill(lab.disk)
         # The worker frees bytes before inodes. So when Bob's empty files go, it has decided about Ana's result.
         with suppress(OSError):
             for number in itertools.count():
