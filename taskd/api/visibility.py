@@ -2,6 +2,9 @@
 
 Every answer is made from what `visible` returns: lists, results, output, events, and the file with the results that a
 task waited for. So a new route hides the right fields without any code of its own.
+
+Other users' records are rebuilt from an allowlist of fields, never copied with `replace`, so a new field is hidden by
+default.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from msgspec.structs import replace
 
 from taskd.api.service import Caller, Service, TaskService, Watch
 from taskd.core.effects import Change
-from taskd.core.tasks.spec import ArraySpec, TaskSpec, decode_record, decode_spec, encode
+from taskd.core.tasks.spec import ArraySpec, Attempt, Entry, Record, TaskSpec, decode_record, decode_spec, encode
 from taskd.errors import Forbidden
 from taskd.protocol.messages import TaskRow
 from taskd.schema.cluster import EventFilter, EventView, NodeTask
@@ -31,10 +34,33 @@ def visible(row: TaskRow, user: str) -> TaskRow:
     """
     if row.owner == user:
         return row
-    spec = decode_spec(row.spec)
-    record = decode_record(row.record)
-    shown = TaskSpec(
-        "",
+    return TaskRow(
+        id=row.id,
+        state=row.state,
+        priority=0,
+        queue=row.queue,
+        type="",
+        name="",
+        owner=row.owner,
+        submitted_s=row.submitted_s,
+        changed_s=row.changed_s,
+        finished_s=row.finished_s,
+        # The commit id determines whether the state is provisional.
+        epoch=row.epoch,
+        node_id=row.node_id,
+        boot=row.boot,
+        lsn=row.lsn,
+        spec=encode(_public_spec(decode_spec(row.spec))),
+        record=encode(_public_record(decode_record(row.record))),
+        retried_as=row.retried_as,
+        job_number=row.job_number,
+        notability=row.notability,  # Without it, a sweep that is retained for longer could look purged.
+    )
+
+
+def _public_spec(spec: TaskSpec) -> TaskSpec:
+    return TaskSpec(
+        type="",
         queue=spec.queue,
         owner=spec.owner,
         submitted_s=spec.submitted_s,
@@ -43,13 +69,61 @@ def visible(row: TaskRow, user: str) -> TaskRow:
         deadline_utc=spec.deadline_utc,
         retry_of=spec.retry_of,
         array=ArraySpec(spec.array.numbers) if spec.array is not None else None,
-        entry=replace(spec.entry, item="", parameters={}) if spec.entry is not None else None,
+        entry=_public_entry(spec.entry) if spec.entry is not None else None,
         job_number=spec.job_number,
         exclusive=spec.exclusive,
     )
-    attempts = [replace(attempt, report=b"", reason="", copies=()) for attempt in record.attempts[-1:]]
-    record = replace(record, attempts=attempts, reason="", reason_code="", cancelled_by="")
-    return replace(row, type="", name="", priority=0, spec=encode(shown), record=encode(record))
+
+
+def _public_entry(entry: Entry) -> Entry:
+    return Entry(array=entry.array, number=entry.number, array_job_number=entry.array_job_number)
+
+
+def _public_record(record: Record) -> Record:
+    return Record(
+        attempts=[_public_attempt(attempt) for attempt in record.attempts[-1:]],
+        cancel_wanted=record.cancel_wanted,
+        due_utc=record.due_utc,
+    )
+
+
+def _public_attempt(attempt: Attempt) -> Attempt:
+    return Attempt(
+        number=attempt.number,
+        term=attempt.term,
+        lsn=attempt.lsn,
+        worker=attempt.worker,
+        dispatched_utc=attempt.dispatched_utc,
+        started_utc=attempt.started_utc,
+        ended_utc=attempt.ended_utc,
+        outcome=attempt.outcome,
+    )
+
+
+def _visible_change(change: Change, user: str) -> Change:
+    if change.owner == user:
+        return change
+    return Change(
+        id=change.id,
+        state=change.state,
+        at_utc=change.at_utc,
+        attempt=change.attempt,
+        worker=change.worker,
+        commit_id=change.commit_id,
+        owner=change.owner,
+    )
+
+
+def _visible_event(event: EventView, user: str) -> EventView:
+    if event.owner in ("", user):  # Events of nodes have no owner.
+        return event
+    return EventView(kind=event.kind, at=event.at, id=event.id, node_id=event.node_id, owner=event.owner)
+
+
+def _visible_node_task(task: NodeTask, user: str) -> NodeTask:
+    if task.owner == user:
+        return task
+    return NodeTask(id=task.id, owner=task.owner, name="", command="")
 
 
 def check_visible(row: TaskRow) -> None:
@@ -103,10 +177,7 @@ class _OwnTasks:
         self.explain_spec = service.explain_spec
 
     def running_on(self, node_id: int) -> list[NodeTask]:
-        return [
-            task if task.owner == self._user else NodeTask(task.id, task.owner, "", "")
-            for task in self._service.running_on(node_id)
-        ]
+        return [_visible_node_task(task, self._user) for task in self._service.running_on(node_id)]
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         return [visible(row, self._user) for row in await self._service.rows(ids)]
@@ -144,7 +215,7 @@ class _OwnTasks:
     async def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
         async with aclosing(cast(Any, self._service.events(wanted))) as found:
             async for events in found:
-                yield [event if event.owner in ("", self._user) else replace(event, detail="") for event in events]
+                yield [_visible_event(event, self._user) for event in events]
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
         return await self._service.usage(replace(query, owner=self._user), after)
@@ -179,12 +250,7 @@ class _OwnWatch:
         self.close = watch.close
 
     async def next(self, timeout_s: float) -> list[Change]:
-        return [
-            change
-            if change.owner == self._user
-            else replace(change, report=b"", reason="", reason_code="", name="", omitted_bytes=0)
-            for change in await self._watch.next(timeout_s)
-        ]
+        return [_visible_change(change, self._user) for change in await self._watch.next(timeout_s)]
 
     @property
     def open(self) -> int:

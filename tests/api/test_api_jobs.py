@@ -81,6 +81,14 @@ async def test_one_request_lists_jobs_with_their_reasons_and_without_variables_o
     assert await list_jobs(service, numbers=[NUMBER], owners=["me"]) == []
 
 
+async def test_a_hidden_job_keeps_its_state_and_worker(service: FakeService) -> None:
+    service.reads_own = True
+    service.start(await add_job(service, name="train", labels={"slurm": "job"}))
+    assert await list_jobs(service) == []
+    (job,) = await list_jobs(service, numbers=[NUMBER])
+    assert (job["state"], job["worker_name"], job["name"], job["command"]) == ("running", "worker-a", "", "")
+
+
 @pytest.mark.parametrize(("path", "fields"), [("signal", {"signal": 10}), ("requeue", {})])
 async def test_only_its_owner_may_signal_or_requeue_a_job(service: FakeService, path: str, fields: Any) -> None:
     job = await add_job(service)

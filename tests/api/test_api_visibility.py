@@ -12,6 +12,7 @@ from taskd.api.routes import ROUTES
 from taskd.api.service import Caller, OwnReads
 from taskd.api.visibility import visible
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Record, Report, ReturnedFiles, TaskState, decode_record, encode
+from taskd.protocol.messages import AttemptOrigin
 from taskd.schema.cluster import EventView
 from taskd.schema.tasks import ProgressView
 from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService, raw_id, written
@@ -142,6 +143,20 @@ async def test_why_the_task_of_another_user_has_ended_is_hidden() -> None:
     row = msgspec.structs.replace(row, record=encode(Record([], reason=WORD, reason_code="dependency")))
     record = decode_record(visible(row, BOB.user).record)
     assert (record.reason, record.reason_code) == ("", "")
+
+
+async def test_what_an_attempt_resumed_from_is_hidden() -> None:
+    service = FakeService()
+    service.reads_own = True
+    task = await service.add()
+    service.start(task)
+    row = service.stored[raw_id(task)]
+    record = decode_record(row.record)
+    record.attempts[-1].origin = AttemptOrigin("copy", ARCHIVE, f"restored {WORD}.ckpt")
+    service.stored[row.id] = msgspec.structs.replace(row, record=encode(record))
+    for caller, origin in ((ALICE, f"restored {WORD}.ckpt"), (BOB, "")):
+        _, detail = await service.ask("GET", f"/v1/tasks/{task}", caller=caller)
+        assert [attempt["origin"] for attempt in detail["attempts"]] == [origin]
 
 
 async def test_output_of_others_is_refused_before_there_is_any() -> None:
