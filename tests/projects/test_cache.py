@@ -128,3 +128,12 @@ def test_the_number_of_directories_is_limited(machine: Machine, monkeypatch: pyt
     for ago_s in (3, 2, 1):
         machine.used(str(ago_s), "data", 1, ago_s)
     assert machine.kept() == ["2", "1"]
+
+
+def test_a_forged_size_in_a_view_does_not_evict_data(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    machine.used("images", "data", 10, ago_s=60)
+    machine.start("texts", "data", 10, owner="mallory")
+    view = machine.cache.make_view("texts", "chain", shim_of("mallory"))
+    Path(view, MARKER).write_text(str(1 << 60))
+    assert machine.kept() == ["images", "texts"]

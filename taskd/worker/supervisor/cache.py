@@ -267,7 +267,8 @@ def _read_directory(dir_entry: os.DirEntry[str]) -> _CachedDirectory:
     is_data = dir_entry.name.startswith("data-")
     sizes = _read_parts(dir_entry.path) if is_data else {}
     if not sizes:  # The whole directory counts as one part.
-        sizes = {dir_entry.name: recorded.size_bytes if recorded else 0}
+        # Tasks can write the marker. Its size must not count towards the limit for data, which all owners share.
+        sizes = {dir_entry.name: recorded.size_bytes if recorded and not is_data else 0}
     return _CachedDirectory(
         # A task can set the mtime to the future, but not the ctime.
         used_utc=min(status.st_mtime, status.st_ctime),
