@@ -41,6 +41,7 @@ from taskd.core.tasks.history import HISTORY_ROWS_MAX
 from taskd.daemon import file_transfers
 from taskd.errors import NO_DAEMON_EXIT_CODE
 from taskd.files import archive, eviction
+from taskd.files.copies import capture
 from taskd.integrations.slurm.commands import sacct, sbatch, scancel, scontrol, sinfo, squeue, srun
 from taskd.integrations.slurm.options import STEP_VARIABLES
 from taskd.protocol import messages
@@ -209,6 +210,7 @@ def limits_page() -> Iterator[str]:
                 "files and directories in `--send` and `--project` together, in one `--data`, and in a result",
                 archive.NAMES_MAX,
             ),
+            ("holes in all sparse files of a `--resume` snapshot", format_size(capture.HOLE_BYTES_MAX)),
             ("levels of directories", archive.DEPTH_MAX),
             ("patterns of `--fetch`", fields["fetch"]["maxItems"]),
             ("paths of `--data`", fields["data"]["maxProperties"]),

@@ -119,6 +119,19 @@ def test_what_has_not_changed_is_neither_read_nor_sent_again(tmp_path: Path, fir
     assert (first.store.sent_bytes // CHUNK_BYTES, (second.work / "sparse").stat().st_blocks) == (3, 0)
 
 
+def test_the_holes_of_all_sparse_files_are_bounded_together(first: CopiedTop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(capture, "HOLE_BYTES_MAX", 5 * CHUNK_BYTES // 2)
+    first.begin()
+    (first.work / "dense").write_bytes(os.urandom(3 * CHUNK_BYTES))
+    write(first.work, {"a": "", "b": "", "c": ""})
+    os.truncate(first.work / "a", CHUNK_BYTES)
+    os.truncate(first.work / "b", CHUNK_BYTES)
+    first.copy()
+    os.truncate(first.work / "c", CHUNK_BYTES)
+    with pytest.raises(TaskdError, match="its sparse files"):
+        first.copy()
+
+
 def test_a_pack_that_the_store_has_lost_is_sent_again(tmp_path: Path, first: CopiedTop) -> None:
     first.begin()
     write(first.work, {"model": "1"})

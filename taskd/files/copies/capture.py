@@ -34,6 +34,9 @@ from taskd.util.system import mounts
 
 NODES_MAX = 1_000_000
 FILE_BYTES_MAX = 1 << 40  # A sparse file can have petabytes, and its holes take room in the index too.
+# For all files together, because the index is in the shim's memory, outside the task's limit. This allows for a few
+# LMDB databases, which are commonly sparse files of 1 TiB.
+HOLE_BYTES_MAX = 4 << 40
 TICK_NS = 20_000_000  # Two changes within this time can give a file the same times.
 COARSE_TICK_NS = 2 * NS_PER_S  # The same, on a file system without fractions of seconds.
 # Here, a program can map a file, change it and unmap it without a trace in its times.
@@ -150,9 +153,14 @@ class DirectoryCapture:
 
     def _walk(self) -> Iterator[tuple[bytes, os.stat_result]]:
         """Yield the name and status of everything that belongs in a copy, which excludes unchanged installed files."""
+        hole_bytes = 0
         for count, (name, status) in enumerate(walk(self._top)):
             if count >= NODES_MAX:
                 raise TaskdError(f"it has more than {NODES_MAX:,} files")
+            hole_bytes += max(0, status.st_size - status.st_blocks * 512)
+            if hole_bytes > HOLE_BYTES_MAX:
+                name_text = os.fsdecode(os.path.basename(name))
+                raise TaskdError(f"its sparse files, such as {name_text!r}, have more than 4 TiB of holes in total")
             self._on_bytes(0)
             if name not in self._installed or self._installed[name] != state_of(status):
                 yield name, status
