@@ -3,7 +3,8 @@
 The server is Python's own, of `multiprocessing`. It starts with the first daemon. The supervisor of a worker's tasks is
 forked off as well. ALTERED_COPY_S is the length of a minute for its copies of checkpoints. ALTERED_CGROUP is
 a control group that counts as delegated to it. ALTERED_HISTORY_S is the length of the year of notable tasks.
-With ALTERED_LATE_FILE_PROCESS, a worker starts its file process only on demand.
+With ALTERED_LATE_FILE_PROCESS, a worker starts its file process only on demand. ALTERED_BOOT_ID names a file
+that replaces the kernel's boot id.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from taskd.daemon import archive_deletion, archive_retention, old_copies, startu
 from taskd.daemon.file_process import FileProcessMonitor
 from taskd.util.system import failpoints
 from taskd.worker.runner.supervisor_client import SupervisorClient
+from taskd.worker.supervisor import holders
 from taskd.worker.supervisor import main as supervisor
 from taskd.worker.supervisor import main as supervisor_main
 from taskd.worker.supervisor.cgroups import Cgroups
@@ -103,6 +105,8 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         supervisor_main.delegated = lambda *_: Cgroups(Path(group), frozenset())  # type: ignore[attr-defined]
     if env.get("ALTERED_LATE_FILE_PROCESS"):
         FileProcessMonitor._starts_at_once = lambda self: False  # type: ignore[method-assign]
+    if boot_id := env.get("ALTERED_BOOT_ID"):
+        holders.BOOT_ID = Path(boot_id)
     _fork_supervisor()
     sys.argv = ["taskd", *arguments]
     importlib.import_module("taskd.cli.main").main()
