@@ -41,8 +41,7 @@ def with_files(
     files = TaskFiles(session.transport, show_bytes)
     common_input = files.packer.name_input(stdin, is_array=any(task.array is not None for task in tasks))
     start = directory or "."
-    now_ns = time.time_ns()
-    base_destination = Destination((), to or start, start, waits_since_ns=now_ns, submitted_ns=now_ns)
+    base_destination = Destination((), to or start, start, submitted_ns=time.time_ns())
 
     packed = []
     destinations = []
@@ -66,7 +65,7 @@ def with_files(
         _report(inputs, task)
         notes.append(inputs.notes)
         if task.fetch:
-            destinations.append(base_destination._replace(patterns=task.fetch_patterns, checkpoint=inputs.checkpoint))
+            destinations.append(base_destination._replace(patterns=task.fetch_patterns))
     destination = Destination.joined(destinations) if destinations else None
     return PreparedWork(packed, files, destination, missing, notes)
 

@@ -48,13 +48,13 @@ class Records:
                     return json.loads(rest.partition(b"\n")[0])
         return None
 
-    def recall_many(self, keys: Collection[str]) -> dict[str, Any]:
-        """The newest values of those keys that are known here. Reads each file once."""
+    def recall_many(self, keys: Collection[str] | None = None) -> dict[str, Any]:
+        """The newest values of those keys that are known here, by default of all. Reads each file once."""
         found = {}
         for path in reversed(self._paths()):
             with contextlib.suppress(OSError), open(path, encoding="ascii", errors="replace") as file:
                 for key, _, value in (line.partition(" ") for line in file):
-                    if key in keys:
+                    if keys is None or key in keys:
                         with contextlib.suppress(ValueError):  # A full disk has cut the line short.
                             found[key] = json.loads(value)
         return found

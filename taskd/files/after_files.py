@@ -1,20 +1,30 @@
 """The file in which a worker gives a shim the archives that earlier tasks have returned (`after_files`).
 
 It is one file, because a shim gets at most 64 descriptors. Each archive follows a line of JSON with its directory and
-its size. The worker only copies the archives: the shim reads them, with the rights of the task.
+its size. A result is followed by the sent archives that its manifest names. The worker only copies the archives: the
+shim unpacks them, with the rights of the task.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator
-from typing import BinaryIO
+from collections.abc import Callable
+from typing import BinaryIO, NamedTuple
 
 DIRECTORY = "inputs"  # in the directory in which the task starts
 PART_BYTES = 1 << 20
 NAME_BYTES_MAX = 255  # Linux rejects longer names of directories.
 SHORT_ID_CHARS = 8
+
+
+class EarlierTask(NamedTuple):
+    """The positions of one task's archives in the joined file."""
+
+    directory: str
+    result_start: int
+    result_end: int
+    sent_starts: dict[str, int]  # by the name of the archive
 
 
 def directory_of(task_id: str, name: str, number: int | None) -> str:
@@ -30,20 +40,32 @@ def directory_of(task_id: str, name: str, number: int | None) -> str:
 
 
 def append(
-    file: BinaryIO, directory: str, archive: BinaryIO, on_bytes: Callable[[int], object] = lambda _: None
+    file: BinaryIO,
+    directory: str,
+    archive: BinaryIO,
+    on_bytes: Callable[[int], object] = lambda _: None,
+    sent_name: str = "",
 ) -> None:
-    """Add an archive, which can seek. `on_bytes` is called with the size of each part. Raises OSError."""
+    """Add a seekable archive: a result, or with `sent_name` a sent archive of the last result. Raises OSError.
+
+    `on_bytes` is called with the size of each part.
+    """
     size = archive.seek(0, os.SEEK_END)
     archive.seek(0)
-    file.write(json.dumps([directory, size]).encode() + b"\n")
+    file.write(json.dumps([directory, size, sent_name]).encode() + b"\n")
     while part := archive.read(PART_BYTES):
         on_bytes(file.write(part))
 
 
-def directories(file: BinaryIO) -> Iterator[str]:
-    """The directory of each archive. With each item, the file is at the start of that archive. Raises OSError."""
+def earlier_tasks(file: BinaryIO) -> list[EarlierTask]:
+    """Index the joined file. Raises OSError."""
+    tasks: list[EarlierTask] = []
     while line := file.readline():
-        directory, size = json.loads(line)
-        end = file.tell() + size
-        yield directory
-        file.seek(end)
+        directory, size, sent_name = json.loads(line)
+        start = file.tell()
+        if sent_name:
+            tasks[-1].sent_starts[sent_name] = start
+        else:
+            tasks.append(EarlierTask(directory, start, start + size, {}))
+        file.seek(start + size)
+    return tasks

@@ -33,7 +33,8 @@ INLINE_BYTES_MAX = 64 << 10  # An archive up to this size may travel inside the 
 GZIP = 16 + 15  # The `wbits` with which zlib reads and writes the format of gzip.
 READ_BYTES = 256 << 10
 OURS = ".taskd-"  # The prefix of names that are not the user's, such as that of a file which is not complete yet.
-# A retry sends this JSON object with the names that were fetched from its task. False: the user has changed the file.
+BACKUP_NAME = f"{OURS}backup"  # The directory for the local files that a fetch has displaced.
+# A retry sends this JSON object with the names of its files that a fetch wrote. False: they came from another task.
 FETCHED_LIST = f"{OURS}fetched"
 PROGRAM_STARTS = (b"#!", b"\x7fELF")  # The first bytes of the files that Linux can run.
 

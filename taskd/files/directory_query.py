@@ -56,6 +56,7 @@ class FileQuery(Struct, array_like=True, frozen=True, tag=True):
     data_links: tuple[str, ...]
     patterns: tuple[str, ...] = ()  # of the files to pack. Without patterns, the left files are only listed.
     stream: str = ""  # the name of the stream for an archive that is too large for the answer
+    fetch: tuple[str, ...] = ()  # the task's own patterns. Only deletions within them are reported.
 
 
 DirectoryQuery = StateQuery | FileQuery
@@ -72,4 +73,3 @@ class FoundFiles(Struct, frozen=True):
     warnings: Annotated[list[str], Meta(max_length=WARNINGS_MAX)] = []
     data: bytes | None = None  # the gzip data of a small archive
     is_streamed: bool = False
-    sent: Annotated[list[str], Meta(max_length=LISTED_MAX)] = []  # names in the archive that were also sent

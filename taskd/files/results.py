@@ -18,7 +18,8 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from taskd.errors import InvalidRequest
-from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, ArchiveWriter, Member, Sink
+from taskd.files.archive import BACKUP_NAME, DEPTH_MAX, NAMES_MAX, OURS, ArchiveWriter, Member, Sink
+from taskd.files.manifest import NO_ARCHIVE, NO_MANIFEST, Manifest, ManifestFile
 from taskd.files.patterns import from_root, matches, may_contain_match, split_parents, with_plain_parents
 from taskd.files.tar import READ_BY_OTHERS, Header
 
@@ -66,6 +67,7 @@ class SentTree(NamedTuple):
     states: Mapping[str, State]  # of files and directories, and of the targets of links
     links: Mapping[str, Header]
     data: Collection[str] = ()  # the links to data sets, which are never returned
+    built: Collection[str] = ()  # those of `states` that the installation of the project has written
 
 
 class FoundLink(NamedTuple):
@@ -128,6 +130,7 @@ class ResultSearch:
         tree: SearchedTree | None = None,
     ) -> None:
         self.changed: dict[str, Member] = {}  # the files and empty directories to return
+        self._unchanged: list[str] = []  # the matching files that are still as they were sent
         self.links: list[FoundLink] = []  # only those that are not behind another link
         self.directories: list[Member] = []  # those that match or contain a match, and are not behind a link
         self._private_directories: list[Member] = []  # those that fewer users may read than a result in them
@@ -159,6 +162,32 @@ class ResultSearch:
         named = (replace(member, name=self._stored_name(member.name)) for member in found)
         members = [member for member in named if member.name]
         return sorted(members, key=lambda member: member.name.count(f"{PARENT}/"))
+
+    def manifest(self, archives: Mapping[str, str]) -> Manifest:
+        """The sent files that match, and that the command has deleted or left unchanged. Call this after `run`.
+
+        `archives` has the name of the sent archive of each file that can be taken from one.
+        """
+        unchanged: dict[str, list[ManifestFile]] = {}
+        for name in self._unchanged:
+            unchanged.setdefault(archives.get(name, NO_ARCHIVE), []).append(self._as_sent(name))
+        present = set(self._unchanged)
+        candidates = (name for name in self._sent.states if name not in present and name not in self._sent.links)
+        deleted = [self._as_sent(name) for name in candidates if matches(name, self._patterns) and self._is_gone(name)]
+        return Manifest([file for file in deleted if file.result_name], unchanged, len(self._unchanged))
+
+    def _as_sent(self, name: str) -> ManifestFile:
+        mode, _, size, modified_ns, _ = self._sent.states[name]
+        return ManifestFile.of(result_name(self._stored_name(name)), name, mode, size, modified_ns)
+
+    def _is_gone(self, name: str) -> bool:
+        """Whether nothing has this name any more, or a sent directory has become a file."""
+        try:
+            status = self._tree.status(f"{self._root}/{name}")
+        except OSError as error:
+            return error.errno in (errno.ENOENT, errno.ENOTDIR)
+        sent_mode = self._sent.states[name][0]
+        return stat.S_ISDIR(sent_mode) and stat.S_ISREG(status.st_mode)
 
     def _directories_replacing_links(self) -> Iterator[Member]:
         """Yield a directory member wherever a link on the user's machine must give way to a real directory.
@@ -221,7 +250,7 @@ class ResultSearch:
 
         Raises _NotReturned or OSError if the path cannot be returned.
         """
-        if name.rpartition("/")[2] == PARENT:
+        if name.rpartition("/")[2] in (PARENT, BACKUP_NAME):
             raise _NotReturned(f"{name!r} is a name that taskd uses itself")
         status = self._tree.status(path)
         if stat.S_ISLNK(status.st_mode):
@@ -279,6 +308,8 @@ class ResultSearch:
             self.changed[name] = self._tree.member(name, path, status)
         elif stat.S_ISDIR(status.st_mode):
             return  # A sent directory that has stayed empty is not a match, so that the user is warned.
+        elif name not in self._sent.built:
+            self._unchanged.append(name)
         self._unmatched = [pattern for pattern in self._unmatched if not matches(name, [pattern])]
         check_count(len(self.changed))
 
@@ -293,7 +324,7 @@ def check_count(count: int) -> None:
         raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one")
 
 
-def pack_results(members: Sequence[Member], file: Sink, warn: Warn) -> int:
+def pack_results(members: Sequence[Member], file: Sink, warn: Warn, manifest: Manifest = NO_MANIFEST) -> int:
     """Write an archive of results, and return how many members it has.
 
     `warn` gets a sentence for each file that cannot be read. Raises InvalidRequest, OSError.
@@ -309,4 +340,6 @@ def pack_results(members: Sequence[Member], file: Sink, warn: Warn) -> int:
         else:
             count += 1
     writer.end()
+    if manifest:
+        file.write(manifest.encode())
     return count

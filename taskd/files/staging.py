@@ -11,7 +11,8 @@ import os
 import shlex
 import shutil
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import BinaryIO
 
@@ -19,18 +20,20 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import ProjectSpec, ResumePlan
-from taskd.errors import InvalidRequest
+from taskd.errors import InvalidRequest, short_list
 from taskd.files import after_files
 from taskd.files.archive import Member, read_members
 from taskd.files.left_files import KnownFiles
+from taskd.files.manifest import NO_ARCHIVE, NO_MANIFEST, Manifest, ManifestFile, read_manifest
 from taskd.files.new_tree import NewTree
 from taskd.files.patterns import split_parents
 from taskd.files.results import ResultSearch, SentTree, State, result_name, state_behind_link, state_of
-from taskd.files.tar import Header
+from taskd.files.tar import Header, name_text
 from taskd.files.verify import verified
 
 # Disk space that large files must leave free. With less, the disk guard may end the largest task.
 SPARE_BYTES = 32 << 20
+NAMED_MAX = 3
 
 
 class FileTransfer(Struct, array_like=True, frozen=True):
@@ -45,6 +48,7 @@ class FileTransfer(Struct, array_like=True, frozen=True):
     resume: ResumePlan | None = None
     after_files: bool = False
     names: tuple[str, ...] = ()  # `FilesSpec.needed`
+    is_entry: bool = False  # The task belongs to a sweep.
 
     @property
     def directory(self) -> str:
@@ -110,6 +114,8 @@ class Staging:
         self, transfer: FileTransfer, directory: str, names: dict[int, str], on_bytes: Callable[[int], None]
     ) -> None:
         self.has_matched_all = False  # True: `find_results` has found something for each pattern.
+        self.manifest = NO_MANIFEST  # set by `find_results`
+        self.warnings: list[str] = []  # about the files of earlier tasks
         self.free_bytes_needed = 0  # set when `require_space` raises
         self._archive_names = names
         self._transfer = transfer
@@ -117,6 +123,8 @@ class Staging:
         self._on_bytes = on_bytes
         self._sent: dict[str, State] = {}  # What has not changed since it was unpacked is not returned.
         self._sent_links: dict[str, Header] = {}
+        self._sent_archives: dict[str, str] = {}  # the name of the archive, by the name of each file in it
+        self._built: set[str] = set()  # see `changes_as_sent`
         self._result_paths: list[str] = []
 
     def unpack_sent(self, stored: StoredFiles) -> None:
@@ -131,14 +139,15 @@ class Staging:
         with self.new_tree(self._directory) as tree:
             for descriptor in archives:
                 with self.open_stored(descriptor) as archive:
-                    tree.unpack(archive, self._note_sent)
+                    tree.unpack(archive, partial(self._note_sent, self._archive_names.get(descriptor, NO_ARCHIVE)))
         os.makedirs(os.path.join(self._directory, self._transfer.directory), exist_ok=True)
         self._sent_links = tree.links
         for name in (*tree.links, *tree.directories):
             self._sent[name] = state_behind_link(f"{self._directory}/{name}")
 
-    def _note_sent(self, name: str, status: os.stat_result) -> None:
+    def _note_sent(self, archive: str, name: str, status: os.stat_result) -> None:
         self._sent[name] = state_of(status)
+        self._sent_archives[name] = archive
 
     def unpack_after_files(self, descriptor: int) -> None:
         """Put the files of earlier tasks in place. Call this after `unpack`. Like sent files, they are returned only if
@@ -146,29 +155,57 @@ class Staging:
         self.require_space([descriptor])
         inputs = os.path.join(self._transfer.directory, after_files.DIRECTORY)
         os.makedirs(f"{self._directory}/{inputs}", exist_ok=True)
-        with self.open_stored(descriptor) as archives:
-            for name in after_files.directories(archives):
-                self._unpack_results(archives, f"{inputs}/{name}")
+        missing: list[str] = []
+        missing_count = 0
+        with self.open_stored(descriptor) as joined:
+            for task in after_files.earlier_tasks(joined):
+                joined.seek(task.result_start)
+                manifest = read_manifest(joined, task.result_end)
+                added = self._unpack_results(joined, task, manifest, f"{inputs}/{task.directory}")
+                missing_count += manifest.unchanged_count - len(added)
+                names = (file.name for file in manifest.unchanged_files() if file not in added)
+                missing += islice((f"{after_files.DIRECTORY}/{task.directory}/{name}" for name in names), NAMED_MAX + 1)
+        if missing_count > 0:
+            self.warnings.append(
+                f"{after_files.DIRECTORY}/ lacks {missing_count:,} of the matching files, which an earlier task was "
+                f"sent and did not change: {short_list(missing, NAMED_MAX)}. If this task needs them, add --send"
+            )
 
-    def _unpack_results(self, archive: BinaryIO, target: str) -> None:
+    def _unpack_results(
+        self, joined: BinaryIO, task: after_files.EarlierTask, manifest: Manifest, target: str
+    ) -> set[ManifestFile]:
         """Unpack the results of one earlier task into the new directory `target`, and record them as sent.
 
-        A result `../a` is unpacked as `a`. If that name is already taken, it keeps the name that it has in the archive.
+        Returns those of its unchanged matches that were found in its sent archives. A result `../a` is unpacked as `a`.
+        If that name is already taken, it keeps the name that it has in the archive.
         """
         if os.path.lexists(f"{self._directory}/{target}"):
             raise InvalidRequest(f"{target} was sent, but an earlier task's files need that name: rename one")
         os.mkdir(f"{self._directory}/{target}")
+        added = set()
 
         def note_sent(name: str, status: os.stat_result) -> None:
-            self._note_sent(f"{target}/{name}", status)
+            self._note_sent(NO_ARCHIVE, f"{target}/{name}", status)
+
+        def is_taken(name: str) -> bool:
+            return os.path.lexists(f"{self._directory}/{target}/{name}")
 
         with self.new_tree(f"{self._directory}/{target}") as tree:
-            for header, content in read_members(archive):
+            for header, content in read_members(joined):
                 parents, name = split_parents(result_name(header.name))
                 if not name or header.is_link:  # Results have no links, unless a hostile worker has made the archive.
                     continue
-                is_name_taken = parents and header.is_file and os.path.lexists(f"{self._directory}/{target}/{name}")
+                is_name_taken = parents and header.is_file and is_taken(name)
                 tree.add(header if is_name_taken else replace(header, name=name), content, note_sent)
+            for archive, start in task.sent_starts.items():
+                wanted = {name_text(file.sent_name): file for file in manifest.unchanged.get(archive, ())}
+                joined.seek(start)
+                for header, content in read_members(joined):
+                    file = wanted.get(header.name)
+                    if file is not None and header.is_file and not is_taken(name := split_parents(file.name)[1]):
+                        tree.add(replace(header, name=name), content, note_sent)
+                        added.add(file)
+        return added
 
     @contextlib.contextmanager
     def redirected_to(self, directory: str) -> Iterator[None]:
@@ -180,15 +217,17 @@ class Staging:
         finally:
             self._directory = own
 
-    def set_sent(self, names: Sequence[str]) -> None:
+    def set_sent(self, names: Sequence[str], applied: Collection[str]) -> None:
         """Replace the record of sent files: in a resumed directory, only `names` are still as the user sent them.
 
+        `applied` are all sent files that the directory has received, including those that the task has since deleted.
         A link to a regular file counts as unchanged only if that file is among the names too.
         """
         self._sent_links = {name: self._sent_links[name] for name in names if name in self._sent_links}
         states = {name: state_behind_link(f"{self._directory}/{name}") for name in names}
         unchanged = {state for name, state in states.items() if name not in self._sent_links}
-        self._sent = {}
+        gone = [name for name in applied if not os.path.lexists(f"{self._directory}/{name}")]
+        self._sent = {name: self._sent[name] for name in gone if name in self._sent}
         for name, state in states.items():
             mode = state[0]
             if state in unchanged or not stat.S_ISREG(mode):
@@ -210,7 +249,9 @@ class Staging:
         """Treat what is written meanwhile as if it had been sent. What a build makes is no result of the command."""
         before = dict(self._file_states())
         yield
-        self._sent.update((name, state) for name, state in self._file_states() if before.get(name) != state)
+        built = {name: state for name, state in self._file_states() if before.get(name) != state}
+        self._sent.update(built)
+        self._built.update(built)
 
     def _file_states(self) -> Iterator[tuple[str, State]]:
         """Yield the relative name and the state of everything in the directory."""
@@ -265,10 +306,13 @@ class Staging:
         for name in self._transfer.data:  # Data is never returned.
             if os.path.islink(link := f"{self._directory}/{name}"):
                 os.unlink(link)
-        sent = SentTree(self._sent, self._sent_links, self._transfer.data)
+        sent = SentTree(self._sent, self._sent_links, self._transfer.data, self._built)
         search = ResultSearch(self._directory, self._transfer.directory, self._transfer.fetch, sent, warn)
         search.run()
         self.has_matched_all = not search.unmatched
+        self.manifest = search.manifest(self._sent_archives)
+        if self._transfer.is_entry:  # All tasks of a sweep share their sent files, so none of them speaks for these.
+            self.manifest = self.manifest.summary()
         followed = (link.member for link in search.links if link.behind)
         self._result_paths = [member.path for member in (*search.changed.values(), *followed)]
         if search.unmatched and status == 0:  # After a failure, this would only repeat that failure.

@@ -18,6 +18,7 @@ from taskd.core.tasks.checkpoints import CopyId
 from taskd.core.tasks.spec import ReturnedFiles, encodable
 from taskd.errors import Conflict, DiskFull, NotFound, TaskdError, Unavailable, message_in
 from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, WriteArchive
+from taskd.files.manifest import NO_MANIFEST, Manifest
 from taskd.files.results import pack_results, result_name
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import COMPRESSED_BYTES_MAX
@@ -108,7 +109,7 @@ class ResultUpload:
     """The results of one attempt on their way to the store.
 
     Args:
-        found: The members of the archive; at least one.
+        found: The members of the archive. It may have none if there is a `manifest`.
         on_progress: Called while bytes move, and before each wait.
         wait: Called with the error while a daemon, a scheduler or disk space is missing. It pauses before the next
             try, or raises to give up.
@@ -122,14 +123,16 @@ class ResultUpload:
         on_progress: Callable[[DeliveryProgress], object],
         wait: Wait,
         copy: CopyId | None = None,
+        manifest: Manifest = NO_MANIFEST,
     ) -> None:
         self._connection = StoreConnection(transfer, copy)
         self._members = found
+        self._manifest = manifest
         self._on_progress = on_progress
         self._wait = wait
-        first_name = encodable(result_name(found[0].name))
+        first_name = encodable(result_name(found[0].name)) if found else "the list of its files"
         self._progress = DeliveryProgress(
-            files=len(found),
+            files=len(found) or 1,
             size_bytes=sum(member.size for member in found),
             first_name=first_name,
             step="packs",
@@ -148,11 +151,11 @@ class ResultUpload:
         size_bytes = self._progress.size_bytes
         if size_bytes > UNCHECKED_BYTES_MAX:
             self._store(SIZE_CHECK_NAME, size_bytes, lambda _: None)
-        pack = partial(pack_results, self._members, warn=cache(warn))
+        pack = partial(pack_results, self._members, warn=cache(warn), manifest=self._manifest)
         start = _FirstBytes()
         archive = HashingWriter(_ProgressSink(start, size_bytes, partial(self._report, "packs")))
         count = pack(archive)
-        if not count:
+        if self._members and not count:
             return None
         if archive.bytes <= INLINE_BYTES_MAX:
             compressed = zlib.compress(start.content, wbits=GZIP)

@@ -9,7 +9,7 @@ import stat
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 
-from taskd.files.archive import OURS
+from taskd.files.archive import BACKUP_NAME, OURS
 from taskd.files.tar import PERMISSIONS, READ_BY_OTHERS, Header
 
 SYNCED_SINGLY_MAX = 100  # For more files, it is quicker to write all changes of their file system.
@@ -31,11 +31,14 @@ def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) 
         on_bytes(0)  # A million empty files take time too.
 
 
-def replace_file(path: str, header: Header, content: Iterable[bytes]) -> None:
+def replace_file(
+    path: str, header: Header, content: Iterable[bytes], before_replace: Callable[[], object] = lambda: None
+) -> None:
     """Write a regular file completely or not at all, in place of any older one.
 
     The permissions are limited by those of the older file. The umask applies too, unless that was a regular file with
     the same owner and group. Missing directories are created, and links to directories are followed.
+    `before_replace` is called when the new file is complete, and can move the older one away.
 
     Raises ProtocolError, and OSError with this path.
     """
@@ -55,6 +58,23 @@ def replace_file(path: str, header: Header, content: Iterable[bytes]) -> None:
         finally:
             os.close(descriptor)
         _set_time_if_allowed(temporary, header.modified_ns)
+        before_replace()
+
+
+def update_metadata(path: str, header: Header) -> None:
+    """Give a file with the content of `header` its time and permissions, as `replace_file` would. Raises OSError.
+
+    A link and its target stay as they are.
+    """
+    status = os.lstat(path)
+    if not stat.S_ISREG(status.st_mode):
+        return
+    permissions = header.mode & PERMISSIONS & _allowed_by(path)
+    if sys.platform != "win32" and permissions != stat.S_IMODE(status.st_mode):
+        with contextlib.suppress(OSError):  # Another user owns the file, or the file system has no permissions.
+            os.chmod(path, permissions)
+    if status.st_mtime_ns != header.modified_ns:
+        _set_time_if_allowed(path, header.modified_ns)
 
 
 def _set_time_if_allowed(path: str, modified_ns: int) -> None:
@@ -131,7 +151,7 @@ def _renamed_to(path: str) -> Iterator[str]:
     except BaseException as error:
         with contextlib.suppress(OSError):
             os.unlink(temporary)
-        if isinstance(error, OSError):
+        if isinstance(error, OSError) and BACKUP_NAME not in str(error.filename):
             error.filename = path
             error.filename2 = None
         raise

@@ -71,7 +71,7 @@ class PackedFiles(Answer, frozen=True):
     warnings: list[str]  # about files that match, but cannot be packed
     data: builtins.bytes | None = None
     stream: str | None = None
-    sent: list[str] = []  # up to 1,000 of these names that were also sent with the task
+    sent: list[str] = []  # Deprecated, and always empty.
 
 
 class DirectoryView(Answer, frozen=True):

@@ -6,18 +6,25 @@ import hashlib
 import io
 import itertools
 import os
+import stat
 import tarfile
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
 import pytest
 
 from taskd.client.answers import Result
+from taskd.client.files import backups
 from taskd.client.files.destination import Destination
 from taskd.client.files.fetched_files import FetchedFiles
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.transport import Transport
 from taskd.errors import Forbidden, InvalidRequest, ProtocolError
+from taskd.files import tar
+from taskd.files.archive import BACKUP_NAME
+from taskd.files.manifest import Manifest, ManifestFile
 from taskd.schema.tasks import FilesView
 
 
@@ -61,7 +68,13 @@ def fetch(*results: Result, pattern: str = "*", to: str = ".") -> FetchedFiles:
 
 
 def tree() -> dict[str, str]:
-    return {str(path): path.read_text() for path in Path().rglob("*") if path.is_file()}
+    files = (path for path in Path().rglob("*") if path.is_file() and BACKUP_NAME not in path.parts)
+    return {str(path): path.read_text() for path in files}
+
+
+def backed_up() -> dict[str, str]:
+    files = (path for path in Path(BACKUP_NAME).glob("*/**/*") if path.is_file())
+    return {"/".join(path.parts[2:]): path.read_text() for path in files}
 
 
 def test_only_names_that_the_user_asked_for_are_written() -> None:
@@ -106,7 +119,8 @@ def test_new_names_are_written_at_once_and_files_are_replaced_at_the_end() -> No
         fetched.take(entry(2, "b"))
         fetched.take(entry(3, "c"))
         assert tree() == {"a": "a", "b": "b", "c": "mine"}
-    assert (tree()["c"], fetched.sentences()) == ("c", ["replaced 1 file: c"])
+    (backup,) = Path(BACKUP_NAME).glob("*/")
+    assert (tree()["c"], fetched.sentences()) == ("c", [f"replaced 1 file: c; backup in {backup}"])
 
 
 @pytest.mark.parametrize("state", ["running", "failed"])
@@ -126,12 +140,75 @@ def test_other_entries_are_downloaded_only_until_the_place_is_decided() -> None:
     assert (list(tree()), archives.downloads) == (["task-sweep/1/m"], 2)
 
 
-def test_an_open_archive_of_a_running_task_replaces_nothing() -> None:
+def test_an_open_archive_of_a_running_task_replaces_with_a_backup() -> None:
     Path("m").write_text("mine")
     with FetchedFiles(Archives(), Destination(["*"])) as fetched, io.BytesIO() as file:
         Archives().get("m log", 1, file)
         fetched.write(Result("one", "running"), file)
-    assert tree() == {"m": "mine", "log": "m log", "task-one/m": "m log"}
+    assert (tree(), backed_up()) == ({"m": "m log", "log": "m log"}, {"m": "mine"})
+
+
+def test_identical_content_is_neither_rewritten_nor_backed_up() -> None:
+    Path("a").write_text("a")
+    inode = Path("a").stat().st_ino
+    with FetchedFiles(Archives(), Destination(["*"], submitted_ns=1)) as fetched:
+        fetched.take(task("a"))
+    assert (fetched.written, fetched.sentences(), os.listdir()) == (["./a"], [], ["a"])
+    assert (Path("a").stat().st_ino, Path("a").stat().st_mtime) == (inode, 0)  # `make` needs the result's time.
+
+
+def test_an_older_file_that_was_moved_here_after_the_submission_is_a_conflict() -> None:
+    Path("a").write_text("mine")
+    os.utime("a", (1, 1))
+    with FetchedFiles(Archives(), Destination(["*"], submitted_ns=2 * 10**9)) as fetched:
+        fetched.take(task("a"))
+    assert (tree(), bool(fetched.problem)) == ({"a": "mine", "task-one/a": "a"}, True)
+
+
+def test_a_file_in_the_way_of_a_directory_is_backed_up() -> None:
+    Path("a").write_text("mine")
+    fetch(task("a/x"))
+    assert (tree(), backed_up()) == ({"a/x": "a/x"}, {"a": "mine"})
+
+
+@pytest.mark.parametrize("name", [".taskd-backup/.gitignore", "out/.TASKD-Backup/x"])
+def test_a_result_cannot_write_a_backup(name: str) -> None:
+    assert "reserved for backups" in fetch(task(name), pattern=".").problem
+    assert not os.listdir()
+
+
+def test_nothing_is_replaced_without_its_backup(tmp_path_factory: pytest.TempPathFactory) -> None:
+    Path(BACKUP_NAME).symlink_to(tmp_path_factory.mktemp("elsewhere"))
+    Path("a").write_text("mine")
+    with pytest.raises(OSError, match=BACKUP_NAME):
+        fetch(task("a"))
+    assert tree() == {"a": "mine"}
+
+
+def test_a_fetch_trims_earlier_backups_by_age_and_then_largest_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backups, "BYTES_MAX", 30_000)
+    recent = time.strftime("%Y%m%d-%H%M%S-abcdef", time.gmtime(time.time() - 29 * 86_400))
+    sizes = {"20200101-000000-abcdef/old": 1, f"{recent}/deep/large": 25_000, f"{recent}/small": 9000, "mine/x": 50_000}
+    for name, size in sizes.items():
+        Path(BACKUP_NAME, name).parent.mkdir(parents=True, exist_ok=True)
+        Path(BACKUP_NAME, name).write_text("x" * size)
+    Path("a").write_text("x" * 40_000)
+    assert "the next fetch deletes its largest files" in fetch(task("a")).sentences()[0]
+    assert sorted(backed_up()) == ["a", "small", "x"]
+    fetch(task("a"))
+    assert sorted(backed_up()) == ["small", "x"]
+
+
+@pytest.mark.parametrize("name", ["../victim", "out/../../victim", "/victim", "victim"])
+def test_a_manifest_removes_nothing_outside_the_patterns(name: str) -> None:
+    Path("here/out").mkdir(parents=True)
+    for path in ("victim", "here/victim"):
+        Path(path).write_text("mine")
+        os.utime(path, (1, 1))
+    manifest = Manifest([ManifestFile.of(name, name, stat.S_IFREG, 4, 10**9)])
+    with suppress(ProtocolError), FetchedFiles(Archives(), Destination(["out"], "here", "here")) as fetched:
+        fetched.write(Result("one", "succeeded"), io.BytesIO(tar.END + manifest.encode()))
+    assert tree() == {"victim": "mine", "here/victim": "mine"}
 
 
 @pytest.mark.parametrize("state", ["failed", "cancelled", "timed_out", "retrying"])

@@ -99,11 +99,12 @@ def test_a_sweep_that_resumes_from_a_sent_checkpoint_says_so(taskd: Taskd) -> No
     assert "all tasks of this sweep resume from one checkpoint, which is sent: pkg/sub/m.txt" in said
 
 
-def test_a_task_that_resumes_replaces_its_own_checkpoint_but_none_that_it_has_not_seen(taskd: Taskd) -> None:
+def test_a_checkpoint_that_was_not_sent_is_backed_up(taskd: Taskd) -> None:
     line = "printf x | tee -a outputs/last outputs/own; false"
-    for command in (f"run -n --send . --resume --fetch outputs/ --shell '{line}'", "retry last --wait", "fetch last"):
-        assert "your own checkpoint was not sent" in taskd(command)[1]
-    assert (Path("outputs/last").read_text(), Path("outputs/own").read_text()) == ("900", "xx")
+    for command in (f"run -n --send . --resume --fetch outputs/ --shell '{line}'", "retry last --wait"):
+        assert "backup in .taskd-backup/" in taskd(command)[1]
+    assert sorted(path.read_text() for path in Path(".taskd-backup").glob("*/outputs/last")) == ["900", "x"]
+    assert (Path("outputs/last").read_text(), Path("outputs/own").read_text()) == ("xx", "xx")
 
 
 @needs_root

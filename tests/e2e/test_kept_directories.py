@@ -205,7 +205,7 @@ def test_an_edited_source_is_replaced_only_by_the_printed_command() -> None:
     taskd(said.rpartition("taskd ")[2])
     assert (Path("sent").read_text(), Path("model").read_text()) == ("patched\n", "mine")
     taskd("exec last -- sh -c 'echo 2 >model'")
-    taskd(f"fetch {json.loads(taskd('show last --json').stdout)['exec_of']} model")
+    taskd(f"fetch {json.loads(taskd('show last --json').stdout)['exec_of']} model --force")
     assert Path("model").read_text() == "2\n"
 
 

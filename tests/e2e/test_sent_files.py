@@ -176,7 +176,8 @@ def test_success_resume_and_force_replace_files_and_one_line_counts_them(
     options = ["--fetch", "*", "--shell"]
     assert taskd(["run", "-n", *options, "echo succeeded > sim.sh; touch new"]) == 0
     assert Path("sim.sh").read_text() == "succeeded\n"
-    assert without_wait_notes(capfd.readouterr().err) == "taskd: replaced 1 file: sim.sh\n"
+    (backup,) = Path(".taskd-backup").glob("*/")
+    assert without_wait_notes(capfd.readouterr().err) == f"taskd: replaced 1 file: sim.sh; backup in {backup}\n"
 
     assert (
         taskd(

@@ -51,11 +51,7 @@ async def pack_files(request: ApiRequest, service: Service) -> ApiResponse:
     stream = secrets.token_hex(16)
     _, found = await _query_directory(row, request, service, patterns, stream)
     named_stream = stream if found.is_streamed else None
-    return answer(
-        PackedFiles(
-            found.count, found.size_bytes, found.unmatched, found.warnings, found.data, named_stream, found.sent
-        )
-    )
+    return answer(PackedFiles(found.count, found.size_bytes, found.unmatched, found.warnings, found.data, named_stream))
 
 
 async def read_stream(request: ApiRequest, service: Service) -> ApiResponse:
@@ -106,7 +102,7 @@ async def _query_directory(
         raise Forbidden("the worker of the task no longer acts for this user and origin: ask its administrator")
     files = place.spec.files or FilesSpec()
     start = files.project.directory if files.project is not None else ""
-    query = FileQuery(place.directory, start, tuple(files.data), patterns, stream)
+    query = FileQuery(place.directory, start, tuple(files.data), patterns, stream, files.fetch)
     try:
         found = await ask_worker(place.attempt.worker, query, FoundFiles, service)
     except NotFound:

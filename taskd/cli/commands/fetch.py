@@ -35,6 +35,10 @@ to download any files in the task's directory, even while the task runs.
 `taskd show` lists the files, and `.` selects all new files.
 
 \b
+Files that a fetch replaces, or that the task deleted, move to .taskd-backup.
+Later fetches trim it to 30 days and 1 GiB.
+
+\b
 To protect your files, results go into a new directory task-ID unless you
 typed their pattern, either now or when submitting on this machine. A file
 also goes there after a conflict, for example if several tasks return the
@@ -45,7 +49,7 @@ same name. All files of a failed task go there, unless it has --resume.""",
 @click.option(
     "--to", default=".", metavar="DIR", help="Write to this directory; {#} is each task's number, {NAME} its value."
 )
-@click.option("--force", is_flag=True, help="Overwrite your files instead of using task-ID.")
+@click.option("--force", is_flag=True, help="Replace your files instead of using task-ID.")
 @click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Files of this attempt, not the newest.")
 @click.option("--json", "as_json", is_flag=True, help="Print the names of the files as JSON.")
 @pass_session
@@ -80,7 +84,7 @@ def fetch(
         raise NotFound(
             f"no file of {task_id} matches {shlex.join(patterns)}" if patterns else f"there is no task {task_id}"
         )
-    return 0 if returned.written and not returned.problem else 1
+    return 0 if (returned.written or returned.removed) and not returned.problem else 1
 
 
 def _with_choices(session: Session, task: str, words: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:

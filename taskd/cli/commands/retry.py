@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import time
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -78,7 +77,6 @@ def retry(
     The exit code is 1 if the given ids leave nothing to retry. With --wait, it is the exit code of `taskd wait`, or
     125 if a returned file cannot be put in place."""
     chosen = selection(ids, filters)
-    begun_ns = time.time_ns()
     if not ids:
         chosen.setdefault("states", RETRIED_STATES)
     options["constraints"] = options["constraints"] or None
@@ -101,7 +99,7 @@ def retry(
 
     if wait and new_ids:
         is_partial = "array" in filters or any(map(is_entry, named_ids))
-        return _wait(session, new_ids, begun_ns, is_partial=is_partial, as_json=as_json, quiet=quiet)
+        return _wait(session, new_ids, is_partial=is_partial, as_json=as_json, quiet=quiet)
     return 1 if ids and not new_ids else 0
 
 
@@ -124,11 +122,11 @@ def _new_tasks(session: Session, new_ids: list[str]) -> list[str]:
     return task_ids
 
 
-def _wait(session: Session, ids: list[str], begun_ns: int, *, is_partial: bool, as_json: bool, quiet: bool) -> int:
+def _wait(session: Session, ids: list[str], *, is_partial: bool, as_json: bool, quiet: bool) -> int:
     """Wait for the retries, download their files, and return the exit code.
 
-    Files that the user has changed since `begun_ns` are kept. With `is_partial`, or while other parts of a sweep are
-    unfinished, only the retried entries are awaited instead of the whole sweep.
+    With `is_partial`, or while other parts of a sweep are unfinished, only the retried entries are awaited instead of
+    the whole sweep.
     """
     from taskd.cli.commands.submit import wait_and_print
     from taskd.cli.files import report_fetched, show_bytes
@@ -142,7 +140,7 @@ def _wait(session: Session, ids: list[str], begun_ns: int, *, is_partial: bool, 
     awaited = _new_tasks(session, ids) if is_partial else session.whole_ids(ids)
     has_result = len(awaited) == 1 and session.read(endpoints.task(ids[0]), TaskView).type != "command"
     work = PreparedWork(())
-    retried = TaskFiles(session.transport, show_bytes).of_retries(ids, since_ns=begun_ns)
+    retried = TaskFiles(session.transport, show_bytes).of_retries(ids)
     code = wait_and_print(session, awaited, work, as_json=as_json, quiet=quiet, has_result=has_result, retried=retried)
     for returned in retried.finish():
         report_fetched(returned)

@@ -12,24 +12,25 @@ import posixpath
 import re
 import shutil
 import stat
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from enum import Enum
-from functools import cache, cached_property
+from functools import cache, partial
 from typing import BinaryIO, NamedTuple
 
 from taskd.client.answers import Result
 from taskd.client.arrays import short_id
 from taskd.client.files import records
-from taskd.client.files.fetch_directory import directory_for, valid_names
+from taskd.client.files.backups import Backups
+from taskd.client.files.fetch_directory import directory_for, fixed_part, valid_names
+from taskd.client.files.overwrite import FileAction, LocalFile, WhyAside, decide
+from taskd.client.files.stale_files import matching_files, named_directories
 from taskd.client.windows import IS_WINDOWS, folded, why_invalid
-from taskd.files.archive import READ_BYTES, read_headers, read_members
+from taskd.files.archive import BACKUP_NAME, READ_BYTES, read_headers, read_members
+from taskd.files.manifest import read_manifest
 from taskd.files.patterns import ANY_DIRECTORIES, for_any_entry, matches, split_parents
 from taskd.files.results import State, result_name, state_of
 from taskd.files.tar import PERMISSIONS, Header
-from taskd.files.writing import replace_file
-from taskd.schema.tasks import UNFINISHED
+from taskd.files.writing import replace_file, update_metadata
 from taskd.util.formats.placeholders import Placeholders, item_placeholders
 
 
@@ -42,42 +43,23 @@ class Destination(NamedTuple):
     # is written above it. None: the patterns come from the daemon, and somebody else may have chosen them.
     start: str | None = "."
     force: bool = False
-    waits_since_ns: int = 0  # when a command that waits has begun. Files that are edited later are kept.
-    submitted_ns: int = 0
-    checkpoint: Collection[str] | None = None  # see TaskInputs
+    submitted_ns: int = 0  # for tasks that have no record on this machine; 0 if unknown
     selection: str = ""  # the arguments of `taskd fetch` for these files, unless they are all that were returned
 
     @staticmethod
     def joined(several: Sequence[Destination]) -> Destination:
         """One destination for tasks whose files go to the same directory."""
-        checkpoints = [one.checkpoint for one in several if one.checkpoint is not None]
-        return several[0]._replace(
-            patterns=list(dict.fromkeys(pattern for one in several for pattern in one.patterns)),
-            checkpoint=set[str]().union(*checkpoints) if checkpoints else None,
-        )
-
-
-class WhyAside(Enum):
-    """Why a file is in the directory of its task. Each value follows the word "because"."""
-
-    SAME_NAME = "several tasks have returned the same name"
-    UNDECIDED = "other tasks of the sweep may still return the same name"
-    NOT_TYPED = "this machine has no record that you asked for these files"
-    NOT_SUCCEEDED = "the files of a task that has not succeeded may be incomplete"
-    NOT_ENDED = "a task that has not ended never overwrites your files"
-    NOT_RESUMED = "your own checkpoint was not sent, so the task has not continued from it"
-    EDITED = "your file was changed after the task was submitted"
-    OCCUPIED = "another file or directory is in the way"
-    HIDDEN = "a placeholder is not allowed to produce a hidden file name"
+        patterns = dict.fromkeys(pattern for one in several for pattern in one.patterns)
+        return several[0]._replace(patterns=list(patterns))
 
 
 class IncomingArchive:
     """The names in the archive of one task, and their places here. Raises ProtocolError if it is damaged anywhere."""
 
-    def __init__(self, result: Result, file: BinaryIO, destination: Destination, sent: Collection[str] = ()) -> None:
+    def __init__(self, result: Result, file: BinaryIO, destination: Destination) -> None:
         """Read the archive's headers, and work out the place of each wanted file. Nothing is written."""
         self.result = result
-        self.sent = sent  # the names that were also sent with the task, as far as that is known
+        self.manifest = read_manifest(file)
         self.directory = directory_for(destination.to, result)
         start = destination.start
         self.is_at_start = start is not None and os.path.abspath(destination.to) == os.path.abspath(start)
@@ -87,7 +69,7 @@ class IncomingArchive:
         self._has_items = any("{}" in pattern for pattern in generalized)
         self.directory_modes: dict[str, int] = {}  # by name
         self.files: dict[str, Header] = {}  # those that can be written, by the path of their place
-        self.identical: set[str] = set()  # the places that already hold their file, from an earlier fetch
+        self.identical: dict[str, os.stat_result] = {}  # the local files that already have their member's content
         for member in read_headers(file):
             member.name = result_name(member.name)
             if member.is_directory:
@@ -95,13 +77,12 @@ class IncomingArchive:
             elif self.is_wanted(member) and not self.why_unsafe(member):
                 path = self.path_of(member.name)
                 self.files[path] = member
-                if _is_copy(path, member, file):
-                    self.identical.add(path)
+                if (status := _status_if_identical(path, member, file)) is not None:
+                    self.identical[path] = status
 
-    @cached_property
-    def early_copies(self) -> set[State]:
-        """The states of the local files that were fetched while this task ran. Its newer files may replace them."""
-        return set(records.early_copies(self.result.id))
+    def was_fetched(self, path: str) -> bool:
+        """Whether the local file has the content and the time of its member, as after an earlier fetch."""
+        return path in self.identical and self.identical[path].st_mtime_ns == self.files[path].modified_ns
 
     def is_wanted(self, member: Header) -> bool:
         """Whether the user has asked for this member.
@@ -119,6 +100,8 @@ class IncomingArchive:
         """
         if member.is_link:  # A worker sends the content instead. A link could redirect the files of the next task.
             return "it is a link"
+        if any(folded(part).startswith(BACKUP_NAME) for part in member.name.split("/")):
+            return f"{BACKUP_NAME} is reserved for backups"
         return why_invalid(*self._rest_and_base(member.name, aside)) if IS_WINDOWS else ""
 
     def path_of(self, name: str, aside: str = "") -> str:
@@ -168,13 +151,19 @@ class DestinationWriter:
     def __init__(self, destination: Destination, resumes: Callable[[str], bool], task_id: str = "") -> None:
         self.written: dict[str, WrittenFile] = {}  # by path, in order
         self.replaced: list[str] = []  # the paths of the user's files that were replaced
+        self.removed: list[str] = []  # the paths of the user's files that the task has deleted
+        self.backups = Backups(fixed_part(destination.to))
         self.refusal = ""  # about the last file that was not written anywhere
         self._destination = destination
         self._is_resumable = resumes
         self._task_id = task_id
         self._new_directories: dict[tuple[str, str], str] = {}  # by their parent and their task
         self._written_states: set[State] = set()
-        self._resuming_submission = cache(records.resuming_submission)
+        self._touched_inodes: set[int] = set()  # This writer has changed their ctime, also under their other names.
+        self._record_of = cache(records.recall_one)
+        self._fetch_history = records.FetchHistory()
+        self._overlaid: dict[str, tuple[IncomingArchive, str]] = {}  # directories with replaced files, and their names
+        self._unchanged_paths: set[str] = set()  # of the sent files that belong to the results
         self._unrecorded_files: dict[str, os.stat_result] = {}  # the files of the present archive, by path
         self._paths_by_folded_path: dict[str, str] = {}  # each written path, by its `folded` form
 
@@ -194,46 +183,88 @@ class DestinationWriter:
             return False
         return not self._is_resumable(result.array or result.id)
 
-    def _record_fetched(self, result: Result) -> None:
-        """Record the files just written in the user's cache, if the task has `resume`.
+    def stale_files(self) -> Iterator[str]:
+        """Yield the paths of the files that remain next to replaced files, and that these tasks did not return."""
+        for archive, directory in self._overlaid.values():
+            submitted_ns, _ = self._submission_times_ns(archive.result)
+            for path in map(archive.path_of, matching_files(directory, archive.allowed, archive.path_of)):
+                if path in self.written or path in self._unchanged_paths:
+                    continue
+                with suppress(OSError):
+                    status = os.stat(path)
+                    fetched = self._fetch_history.of(path, status.st_size, status.st_mtime_ns)
+                    is_of_sweep = archive.result.index is not None and fetched and fetched.submitted_ns == submitted_ns
+                    if not is_of_sweep and state_of(status) not in self._written_states:
+                        yield path
 
-        A retry sends these files again, and must not mistake them for changes that the user has made.
-        """
-        submitted_ns = self._resuming_submission(result.array or result.id)
-        if not submitted_ns and self._destination.checkpoint is not None:  # The task is a retry from the dashboard.
-            submitted_ns = self._destination.submitted_ns
-        if submitted_ns:
+    def _submission_times_ns(self, result: Result) -> tuple[int, int]:
+        """When a task was first submitted, which also identifies it, and when it was last submitted or retried."""
+        record = self._record_of(result.array or result.id)
+        if record is None:
+            return self._destination.submitted_ns, self._destination.submitted_ns
+        return record.submitted_ns, record.retried_ns or record.submitted_ns
+
+    def _record_fetched(self, result: Result) -> None:
+        """Record the files just written, so that neither a later fetch nor a retry takes them for the user's edits."""
+        if self._unrecorded_files:
+            submitted_ns, _ = self._submission_times_ns(result)
             records.add_fetched(submitted_ns, self._unrecorded_files)
-        self._unrecorded_files.clear()
+            self._unrecorded_files.clear()
 
     def _write_members(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
-        """Write each wanted member to its place, or set it aside. `apart` has the paths that must be set aside.
-
-        If the task has not ended, the files are recorded as early copies, which a later fetch may replace.
-        """
+        """Write each wanted member to its place, or set it aside. `apart` has the paths that must be set aside."""
         directories: set[str] = set()  # These names are directories in the archive, and not the user's links.
+        overwritten: set[str] = set()  # the directories of the names that existed here
         why_all_aside = None
         if self.sets_all_aside(archive.result):
             why_all_aside = WhyAside.NOT_SUCCEEDED
         elif len(apart) == len(archive.files):  # Each file is set aside, so the directories follow.
             why_all_aside = next(iter(apart.values()), None)
+        if archive.result.is_success and archive.result.index is None and why_all_aside is None:
+            self._remove_deleted(archive)
         for member, content in read_members(file):
             member.name = result_name(member.name)
             if member.is_directory:
                 directories.add(member.name)
             if not archive.is_wanted(member) or self._note_refusal(member, archive.why_unsafe(member)):
                 continue
+            path = archive.path_of(member.name)
             obstacle = _obstacle_to(member, archive, directories)
-            why_aside = (
-                why_all_aside or apart.get(archive.path_of(member.name)) or self._why_aside(member, archive, obstacle)
-            )
-            if obstacle and why_aside is None:
-                os.unlink(archive.path_of(obstacle))
-                self.replaced.append(archive.path_of(obstacle))
-            self._write_member(member, content, archive, why_aside)
-        if archive.result.state in UNFINISHED:
-            placed = (path for path in archive.files if path in self.written and path not in apart)
-            records.add_early_copies(archive.result.id, [state_of(os.stat(path)) for path in placed])
+            guard = why_all_aside or apart.get(path) or self._guard(member, archive, obstacle)
+            is_in_the_way = obstacle or not member.is_directory
+            local = self._local_file(obstacle or member.name, archive) if is_in_the_way and guard is None else None
+            action = decide(guard, local, force=self._destination.force)
+            if obstacle and isinstance(action, FileAction):
+                self._displace(archive.path_of(obstacle))
+            elif action is FileAction.REPLACE or (action is FileAction.SKIP and not archive.was_fetched(path)):
+                overwritten.add(posixpath.dirname(member.name))
+            self._write_member(member, content, archive, action)
+        self._note_overlaid(archive, overwritten)
+
+    def _remove_deleted(self, archive: IncomingArchive) -> None:
+        """Move the sent files that the task has deleted to the backup, if they are unchanged here."""
+        for file in sorted(archive.manifest.deleted, key=lambda file: file.result_name, reverse=True):
+            member = Header(file.name, stat.S_IFDIR if file.is_directory else stat.S_IFREG)
+            if archive.why_unsafe(member) or self._guard_of_patterns(member, archive) is not None:
+                continue
+            path = archive.path_of(member.name)
+            if file.is_directory:
+                with suppress(OSError):  # It has other files.
+                    os.rmdir(path)
+            elif _is_file_with(path, file.size, file.modified_ns):
+                local = self._local_file(member.name, archive)
+                if decide(None, local, force=self._destination.force) is FileAction.REPLACE:
+                    self._back_up(path)
+                    self.removed.append(path)
+
+    def _note_overlaid(self, archive: IncomingArchive, overwritten: Collection[str]) -> None:
+        """Remember for `stale_files` which directories of the patterns contain one of these directories."""
+        if not overwritten:
+            return
+        self._unchanged_paths.update(archive.path_of(file.name) for file in archive.manifest.unchanged_files())
+        for directory in named_directories(archive.allowed):
+            if any(f"{name}/".startswith(f"{directory}/") for name in overwritten):
+                self._overlaid.setdefault(archive.path_of(directory), (archive, directory))
 
     def take_back(self, archive: IncomingArchive, paths: Collection[str]) -> None:
         """Move files of a task from their places into its directory, because a later task has the same name."""
@@ -251,46 +282,57 @@ class DestinationWriter:
                 self._record_fetched(archive.result)
                 self.written[new] = self.written.pop(path)._replace(why_aside=WhyAside.SAME_NAME)
 
-    def _why_aside(self, member: Header, archive: IncomingArchive, obstacle: str) -> WhyAside | None:
-        """Why a member cannot take its place; None if it can. `obstacle` is the result of `_obstacle_to`."""
-        if self._destination.start is None and not self._destination.force:
-            return WhyAside.NOT_TYPED
-        if not matches(member.name, archive.allowed):
-            return WhyAside.HIDDEN
-        name = obstacle or member.name
-        path = archive.path_of(name)
+    def _guard(self, member: Header, archive: IncomingArchive, obstacle: str) -> WhyAside | None:
+        """Why a member must not take its place, whatever is there. `obstacle` is the result of `_obstacle_to`."""
+        if (why := self._guard_of_patterns(member, archive)) is not None:
+            return why
+        path = archive.path_of(obstacle or member.name)
         if not obstacle and (member.is_directory or not os.path.lexists(path)):
             return None
         is_irreplaceable = not matches(obstacle, archive.allowed) if obstacle else os.path.isdir(path)
-        if is_irreplaceable or self._has_other_file(path, member, archive):
-            return WhyAside.OCCUPIED
-        return None if self._destination.force else self._why_kept(name, member, archive)
+        return WhyAside.OCCUPIED if is_irreplaceable or self._has_other_file(path, member, archive) else None
 
-    def _why_kept(self, name: str, member: Header, archive: IncomingArchive) -> WhyAside | None:
-        """Why the user's existing file or link of this name must be kept; None if the member may replace it.
+    def _guard_of_patterns(self, member: Header, archive: IncomingArchive) -> WhyAside | None:
+        if self._destination.start is None and not self._destination.force:
+            return WhyAside.NOT_TYPED
+        return None if matches(member.name, archive.allowed) else WhyAside.HIDDEN
 
-        A file is kept if the user has edited it in the meantime, if the task has not ended, or if it is an older
-        checkpoint that the task has not received.
-        """
-        destination = self._destination
-        result = archive.result
-        task_id = result.array or result.id
+    def _local_file(self, name: str, archive: IncomingArchive) -> LocalFile | None:
+        """Describe the user's file or link of this name; None if there is none."""
         path = archive.path_of(name)
+        if not os.path.lexists(path):
+            return None
         status = os.stat(path) if os.path.isfile(path) else os.lstat(path)
         if state_of(status) in self._written_states:
             return None  # We have written this very file a moment ago, perhaps under a name that a link gives it.
-        # Changes after this time are the user's edits. With 0, no change counts as one.
-        since_ns = destination.submitted_ns if name in archive.sent else destination.waits_since_ns
-        is_edited = 0 < since_ns < status.st_mtime_ns <= time.time_ns() and path not in archive.identical
-        if is_edited or result.state in UNFINISHED:
-            if state_of(status) in archive.early_copies:
-                return None
-            return WhyAside.EDITED if is_edited else WhyAside.NOT_ENDED
-        is_unsent = archive.is_at_start and destination.checkpoint is not None and name not in destination.checkpoint
-        is_older = max(status.st_mtime_ns, status.st_ctime_ns) < destination.submitted_ns
-        if is_unsent and is_older and self._is_resumable(task_id):
-            return WhyAside.NOT_RESUMED
-        return None
+        if path in archive.identical and state_of(archive.identical[path]) == state_of(status):
+            return LocalFile(is_identical=True, is_changed=False, is_from_task=False)
+        submitted_ns, latest_ns = self._submission_times_ns(archive.result)
+        # Unlike the mtime, the ctime also shows that an older file was moved or copied here.
+        changed_ns = status.st_mtime_ns if IS_WINDOWS else status.st_ctime_ns
+        is_changed = 0 < latest_ns < changed_ns and status.st_ino not in self._touched_inodes
+        fetched = self._fetch_history.of(path, status.st_size, status.st_mtime_ns) if is_changed else None
+        if fetched is None:
+            return LocalFile(is_identical=False, is_changed=is_changed, is_from_task=False)
+        return LocalFile(
+            is_identical=False,
+            is_changed=latest_ns < fetched.fetched_ns,
+            is_from_task=fetched.submitted_ns == submitted_ns,
+        )
+
+    def _displace(self, path: str) -> None:
+        """Move what is at this path to the backup, unless this writer has put it there."""
+        if not os.path.lexists(path):
+            return
+        if state_of(os.lstat(path)) in self._written_states:
+            os.unlink(path)
+        else:
+            self._back_up(path)
+            self.replaced.append(path)
+
+    def _back_up(self, path: str) -> None:
+        self._touched_inodes.add(os.lstat(path).st_ino)
+        self.backups.move(path)
 
     def _has_other_file(self, path: str, member: Header, archive: IncomingArchive) -> bool:
         """Whether this writer has already put a different returned file at this path.
@@ -303,9 +345,10 @@ class DestinationWriter:
         return is_other and _is_same_file(spelling, path)
 
     def _write_member(
-        self, member: Header, content: Iterator[bytes], archive: IncomingArchive, why: WhyAside | None
+        self, member: Header, content: Iterator[bytes], archive: IncomingArchive, action: FileAction | WhyAside
     ) -> None:
-        """Write one member, and record it. With a reason in `why`, it goes into task-ID instead of its place."""
+        """Carry out the decision for one member, and record the file."""
+        why = action if isinstance(action, WhyAside) else None
         aside = self._aside_directory(archive) if why else ""
         path = archive.path_of(member.name, aside)
         if aside:
@@ -314,12 +357,15 @@ class DestinationWriter:
                 return
         archive.make_directories(member.name, aside)
         if member.is_file:
-            if os.path.lexists(path) and path not in self.written:
-                self.replaced.append(path)
-            replace_file(path, member, content)
+            if action is FileAction.SKIP:
+                self._touched_inodes.add(os.lstat(path).st_ino)
+                update_metadata(path, member)
+            else:
+                replace_file(path, member, content, before_replace=partial(self._displace, path))
             self.written[path] = WrittenFile(archive.result.id, member.name, why, self._short_id_of(archive.result))
             status = os.stat(path)
-            self._written_states.add(state_of(status))
+            if action is not FileAction.SKIP:
+                self._written_states.add(state_of(status))
             self._unrecorded_files[path] = status
             self._paths_by_folded_path[folded(path)] = path
 
@@ -354,22 +400,23 @@ class DestinationWriter:
         )
 
 
-def _is_copy(path: str, member: Header, content: BinaryIO) -> bool:
-    """Whether the file at `path` has the size, the modification time and the content of a member.
-
-    The time alone is not enough, because two files that are written at the same moment share it.
-    """
-    try:
+def _status_if_identical(path: str, member: Header, content: BinaryIO) -> os.stat_result | None:
+    """The status of the file at `path`, if it has the content of a member."""
+    with suppress(OSError):
         status = os.stat(path)
-        if not stat.S_ISREG(status.st_mode) or (status.st_size, status.st_mtime_ns) != (
-            member.size,
-            member.modified_ns,
-        ):
-            return False
-        with open(path, "rb") as file:
-            return all(part == content.read(len(part)) for part in iter(lambda: file.read(READ_BYTES), b""))
+        if stat.S_ISREG(status.st_mode) and status.st_size == member.size:
+            with open(path, "rb") as file:
+                if all(part == content.read(len(part)) for part in iter(lambda: file.read(READ_BYTES), b"")):
+                    return status
+    return None
+
+
+def _is_file_with(path: str, size: int, modified_ns: int) -> bool:
+    try:
+        status = os.lstat(path)
     except OSError:
         return False
+    return stat.S_ISREG(status.st_mode) and (status.st_size, status.st_mtime_ns) == (size, modified_ns)
 
 
 def _obstacle_to(member: Header, archive: IncomingArchive, directories: Collection[str]) -> str:

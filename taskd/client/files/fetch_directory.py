@@ -52,6 +52,11 @@ def _count_hidden(path: str) -> int:
     return sum(component.startswith(".") and component != "." for component in path.split("/"))
 
 
+def fixed_part(template: str) -> str:
+    """The directory that contains those of all tasks: the part of `--to` before its first placeholder."""
+    return template if "{" not in template else os.path.dirname(template.partition("{")[0]) or "."
+
+
 def check_template(template: str, names: Sequence[str] | None) -> None:
     """Raise InvalidRequest if `--to` has an unknown placeholder, or its nearest existing directory is not writable.
 
@@ -59,7 +64,7 @@ def check_template(template: str, names: Sequence[str] | None) -> None:
     """
     if names is not None:
         _check_placeholders(template, names)
-    existing = os.path.abspath(template if "{" not in template else os.path.dirname(template.partition("{")[0]))
+    existing = os.path.abspath(fixed_part(template))
     while not os.path.lexists(existing) and existing != os.path.dirname(existing):
         existing = os.path.dirname(existing)
     if not (os.path.isdir(existing) and os.access(existing, os.W_OK)):

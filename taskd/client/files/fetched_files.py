@@ -20,6 +20,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
+from itertools import islice
 from pathlib import PurePosixPath
 from threading import current_thread, main_thread
 from typing import BinaryIO, Protocol
@@ -29,20 +30,24 @@ from msgspec.structs import replace
 from taskd.client.answers import Result
 from taskd.client.arrays import short_id
 from taskd.client.errors import ApiError
-from taskd.client.files.destination import Destination, DestinationWriter, IncomingArchive, WhyAside
+from taskd.client.files import backups
+from taskd.client.files.destination import Destination, DestinationWriter, IncomingArchive
 from taskd.client.files.fetch_directory import directory_for
+from taskd.client.files.overwrite import WhyAside
 from taskd.client.left_files import has_left_files
 from taskd.errors import FilesDeleted, Forbidden, NotFound, TaskdError, short_list
 from taskd.files.archive import decompress
 from taskd.files.tar import BLOCK_BYTES
 from taskd.files.writing import make_durable, remove_partial_files
 from taskd.schema.tasks import UNFINISHED, FilesView
+from taskd.util.formats.sizes import format_size
 from taskd.util.formats.values import format_duration
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
 NAMED_MAX = 4  # The most files that one sentence names.
+STALE_NAMED_MAX = 3
 # With these reasons the command fails, because a script would go on with another file than the task's.
-_UNEXPECTED = (WhyAside.NOT_RESUMED, WhyAside.EDITED, WhyAside.OCCUPIED, WhyAside.HIDDEN)
+_UNEXPECTED = (WhyAside.EDITED, WhyAside.OCCUPIED, WhyAside.HIDDEN)
 _NOT_STORED = (NotFound.code, FilesDeleted.code)
 _IN_SPITE_OF_FORCE = (WhyAside.SAME_NAME, WhyAside.OCCUPIED, WhyAside.HIDDEN)
 
@@ -105,11 +110,17 @@ class FetchedFiles:
             with self._spool:
                 self._write_spooled(list(self._spool_offsets), is_last=True)
         make_durable(self.written)  # The user may now delete the other copies.
+        self._writer.backups.trim_earlier()
 
     @property
     def written(self) -> list[str]:
         """The paths that were written, in order."""
         return list(self._writer.written)
+
+    @property
+    def removed(self) -> list[str]:
+        """The paths that were moved to the backup, because their task has deleted them."""
+        return self._writer.removed
 
     @property
     def problem(self) -> str:
@@ -119,12 +130,30 @@ class FetchedFiles:
 
     def sentences(self) -> list[str]:
         """Describe the files that were replaced, written elsewhere or are missing: one sentence for each reason."""
-        replaced = self._writer.replaced
-        sentences = [f"replaced {_count(replaced)}: {_listed(replaced)}"] if replaced else []
+        sentences = self.displacements()
         sentences += filter(None, [*self._describe_files_aside(list(WhyAside)), self._writer.refusal])
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
         sentences += (why if count == 1 else f"{count:,} tasks: {why}" for why, count in self.unavailable.items())
         return [*self._describe_copies(), *sentences, *self._describe_not_stored(), *gaps]
+
+    def displacements(self) -> list[str]:
+        """Describe the local files that were moved to the backup, and the stale ones that remain next to them."""
+        replaced = self._writer.replaced
+        backup = f"backup in {_listed(self._writer.backups.directories)}"
+        if self._writer.backups.size_bytes > backups.BYTES_MAX:
+            backup += f" (over {format_size(backups.BYTES_MAX)}, so the next fetch deletes its largest files)"
+        sentences = []
+        if replaced:
+            sentences.append(f"replaced {_count(replaced)}: {_listed(replaced)}; {backup}")
+        if self.removed:
+            removed = sorted(self.removed)
+            sentences.append(f"removed {_count(removed)} that the task deleted: {_listed(removed)}; {backup}")
+        if stale := [os.path.normpath(path) for path in islice(self._writer.stale_files(), STALE_NAMED_MAX + 1)]:
+            directory = os.path.commonpath(list(map(os.path.dirname, stale))) or "."
+            sentences.append(
+                f"{directory}/ also has files that the task did not return: {short_list(stale, STALE_NAMED_MAX)}"
+            )
+        return sentences
 
     def _describe_copies(self) -> list[str]:
         """A sentence on the age of the files that came from copies of tasks' directories; none without such files."""
@@ -156,6 +185,8 @@ class FetchedFiles:
             if error.code not in _NOT_STORED:
                 raise
             self._note_not_stored(result, error)
+        if not result.files.count and not self.removed:  # The archive has only a manifest.
+            self._count_task_without_files(result)
 
     def _note_not_stored(self, result: Result, error: ApiError) -> None:
         """Record that the file store no longer has a task's files, so that fetching can go on with the other tasks.
@@ -220,19 +251,19 @@ class FetchedFiles:
             for name, size_bytes in found.packs.items():
                 with self._download(name, size_bytes, directory) as pack:
                     found.fill(archive, name, pack)
-            self.write(result, archive, found.sent_names if patterns else ())
+            self.write(result, archive)
         self._copied_utc[result.id] = copy.taken
         return True
 
-    def write(self, result: Result, file: BinaryIO, sent: Collection[str] = ()) -> None:
+    def write(self, result: Result, file: BinaryIO) -> None:
         """Write a tar archive with files of a task, which may still run. The file must be able to seek.
 
         The caller may close the file afterwards. A second archive of the same task replaces files of the first.
-        `sent` are names that were sent with the task. They replace nothing that the user has edited since.
         """
-        archive = IncomingArchive(result, file, self.destination, sent)
+        archive = IncomingArchive(result, file, self.destination)
         os.makedirs(archive.directory, exist_ok=True)
-        if not (archive.files or archive.directory_modes or result.id in self._copied_utc):
+        has_only_manifest = result.files is not None and not result.files.count
+        if not (archive.files or archive.directory_modes or has_only_manifest or result.id in self._copied_utc):
             self.note_no_match()
         self._claim(archive)
         if self._must_wait(archive):
@@ -323,7 +354,7 @@ class FetchedFiles:
         is_first_entry = archive.result.index is not None and not (self._can_compare or _is_named_after_entry(archive))
         if is_first_entry:
             return bool(places)
-        return any(_is_taken(path) for path in places if path not in archive.identical)
+        return any(_is_taken(path) for path in places if not archive.was_fetched(path))
 
     def _spool_archive(self, archive: IncomingArchive, file: BinaryIO) -> None:
         """Append an archive to the temporary spool file, where it waits until `_write_spooled` writes its files."""
@@ -376,6 +407,7 @@ class FetchedFiles:
             again = f"{error.strerror or error}. To try again: {command}"
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 again += "\nWhile files are unpacked, they need twice their size. With --to, you can use another disk"
+            again = "\n".join([again, *self.displacements()])
             raise OSError(error.errno, again, error.filename or directory) from None
 
     def _count_task_without_files(self, result: Result) -> None:

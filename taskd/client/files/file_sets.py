@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from taskd.errors import InvalidRequest
-from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, Member, leads_out
+from taskd.files.archive import BACKUP_NAME, DEPTH_MAX, NAMES_MAX, OURS, Member, leads_out
 
 if TYPE_CHECKING:
     from taskd.client.files.ignore_rules import IgnoreRules
@@ -95,6 +95,8 @@ class FileSet:
                 continue  # The file was removed in the meantime.
             kind = stat.S_IFMT(member.mode)
             if kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK) or member.name in skipped:
+                continue
+            if basename == BACKUP_NAME:
                 continue
             if rules is not None:
                 if is_never_sent(member.path, may_be_directory=kind != stat.S_IFREG):

@@ -147,7 +147,7 @@ class KeptFiles:
                     self._fetched.unavailable[
                         "some files were removed on the worker before they could be downloaded"
                     ] += 1
-                self._fetched.write(result, file, set(packed.sent))
+                self._fetched.write(result, file)
             if packed.unmatched:
                 self._fetched.warnings[f"no file matches {shlex.join(packed.unmatched)}"] += 1
         self._fetched.warnings.update(packed.warnings)

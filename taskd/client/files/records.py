@@ -11,10 +11,11 @@ import json
 import os
 import sys
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -24,12 +25,9 @@ from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice
 from taskd.client.user_cache import Records
 from taskd.errors import Forbidden
 from taskd.files.archive import Member
-from taskd.files.results import State
 
 _RECORDS = Records("submissions")  # by the id of a task or an array
-_EARLY_COPIES = Records("early-copies")  # apart, so that a loop of fetches pushes no submission out of the cache
-_FETCHED = Records("fetched")  # the size and the time of each file that a task with `resume` has returned
-EARLY_COPIES_MAX = 5000  # for one task
+_FETCHED = Records("fetched")  # a FetchRecord for each file that a fetch has written, by `_fetched_key`
 
 
 class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -38,7 +36,7 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     directory: str  # the absolute path at which relative paths start
     to: str  # the absolute path for the results
     owners: frozenset[int]  # the users who owned these two directories, and those above them
-    submitted_ns: int
+    submitted_ns: int  # also identifies the submission, together with its retries
     fetch: tuple[str, ...] = ()
     send: tuple[str, ...] = ()
     entry_paths: tuple[str, ...] = ()  # what the paths with placeholders have become
@@ -46,8 +44,9 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     project: bool = False
     words: tuple[str, ...] = ()  # the command, if the task has a project: it may name a script with its own packages
     choice: EnvironmentChoice = NO_CHOICE
-    checkpoint: tuple[str, ...] | None = None  # see TaskInputs
+    resume: bool = False
     archives: str = ""  # the `archives_key` of the files that were sent
+    retried_ns: int = 0  # when this task was submitted, if it is a retry
 
     @classmethod
     def at(cls, directory: str = "", to: str = "") -> SubmissionRecord:
@@ -67,7 +66,7 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             project=bool(inputs.root),
             words=tuple(words) if inputs.root else (),
             choice=inputs.environment.choice if inputs.environment is not None else NO_CHOICE,
-            checkpoint=inputs.checkpoint,
+            resume=bool(task.resume),
             archives=archives_key(inputs.fields),
         )
 
@@ -76,6 +75,15 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         for path, owner in _owners(directory):
             if sys.platform != "win32" and owner not in self.owners and owner != os.geteuid():
                 raise Forbidden(f"{path} has changed its owner since the task was submitted. {advice}")
+
+
+class FetchRecord(NamedTuple):
+    """A local file as a fetch has left it."""
+
+    size: int
+    modified_ns: int
+    submitted_ns: int  # identifies the task: see SubmissionRecord
+    fetched_ns: int  # by this machine's clock, unlike the times of a file on a network file system
 
 
 def remember(records: Mapping[str, SubmissionRecord]) -> None:
@@ -97,42 +105,54 @@ def recall(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
         if not record and original:
             record = known.get(original)
         if record:
-            found[task_id] = msgspec.convert(record, SubmissionRecord)
+            found[task_id] = _decode(record)
     return found
 
 
-def early_copies(task_id: str) -> list[State]:
-    """The states of the files that were fetched from a task while it ran."""
-    return msgspec.convert(_EARLY_COPIES.recall(task_id) or [], list[State])
-
-
-def add_early_copies(task_id: str, states: Collection[State]) -> None:
-    """Remember files that were fetched from an unfinished task, so that its newer files may replace them."""
-    by_inode = {state[1]: state for state in (*early_copies(task_id), *states)}
-    _EARLY_COPIES.remember({task_id: list(by_inode.values())[-EARLY_COPIES_MAX:]})
-
-
-def resuming_submission(task_id: str) -> int:
-    """The `submitted_ns` in the record of a task or an array with `resume`; otherwise 0."""
+def recall_one(task_id: str) -> SubmissionRecord | None:
+    """The record of exactly this task or array."""
     record = _RECORDS.recall(task_id)
-    return int(record["submitted_ns"]) if record and "checkpoint" in record else 0
+    return _decode(record) if record else None
+
+
+def _decode(record: dict[str, Any]) -> SubmissionRecord:
+    has_legacy_resume = "checkpoint" in record  # Version 0.11 had this field in place of `resume`.
+    return msgspec.convert({"resume": has_legacy_resume} | record, SubmissionRecord)
 
 
 def add_fetched(submitted_ns: int, files: Mapping[str, os.stat_result]) -> None:
-    """Remember that the files at these paths have come from a submission or its retries."""
-    _FETCHED.remember({_fetched_key(submitted_ns, path): [it.st_size, it.st_mtime_ns] for path, it in files.items()})
+    """Remember that a fetch of this submission has just written the files at these paths."""
+    now_ns = time.time_ns()
+    records = {
+        _fetched_key(path): FetchRecord(status.st_size, status.st_mtime_ns, submitted_ns, now_ns)
+        for path, status in files.items()
+    }
+    if records:
+        _FETCHED.remember(records)
 
 
-def fetched_among(submitted_ns: int, files: Collection[Member]) -> dict[str, bool]:
-    """The names of the files whose paths `add_fetched` has recorded. True for those that have not changed since."""
-    keys = {file.name: _fetched_key(submitted_ns, file.path) for file in files}
-    known = _FETCHED.recall_many(set(keys.values()))
-    return {it.name: known[keys[it.name]] == [it.size, it.modified_ns] for it in files if keys[it.name] in known}
+class FetchHistory:
+    """What `add_fetched` has recorded. It is read on first use."""
+
+    @cached_property
+    def _records(self) -> dict[str, Any]:
+        return _FETCHED.recall_many()
+
+    def of(self, path: str, size: int, modified_ns: int) -> FetchRecord | None:
+        """The record of the file at this path, if a fetch has written it and it is unmodified since."""
+        record = self._records.get(_fetched_key(path))
+        return FetchRecord(*record) if record and record[:2] == [size, modified_ns] else None
 
 
-def _fetched_key(submitted_ns: int, path: str) -> str:
-    """The key in the cache for one fetched file. The time of a submission serves as its identity."""
-    return hashlib.sha256(os.fsencode(f"{submitted_ns} {os.path.realpath(path)}")).hexdigest()[:14]
+def fetched_among(submitted_ns: int, files: Iterable[Member]) -> dict[str, bool]:
+    """The names of the files that a fetch has written, each with whether it came from this submission."""
+    history = FetchHistory()
+    records = {file.name: history.of(file.path, file.size, file.modified_ns) for file in files}
+    return {name: record.submitted_ns == submitted_ns for name, record in records.items() if record is not None}
+
+
+def _fetched_key(path: str) -> str:
+    return hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:14]
 
 
 def archives_key(fields: Mapping[str, Any]) -> str:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import time
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -160,6 +161,7 @@ class Retry:
 
         Each new task inherits the record of the task that it retries.
         """
+        now_ns = time.time_ns()
         plan = {} if same_files else json.loads(self._files.api.request(endpoints.retry_plan(selection)))["with_files"]
         present = records.recall(plan)
         replacements: dict[str, dict[str, Any]] = {}  # by `archives_key`
@@ -176,7 +178,7 @@ class Retry:
         answer = json.loads(self._files.request(endpoints.retry(request | self._options)))
         known = records.recall(dict.fromkeys(answer["retry_of"])) | present
         pairs = zip(answer["ids"], answer["retry_of"], strict=True)
-        records.remember({new: known[old] for new, old in pairs if old in known})
+        records.remember({new: replace(known[old], retried_ns=now_ns) for new, old in pairs if old in known})
         self._directories.update(record.directory for record in known.values())
         self._without_state_count += answer["without_state"]
         self._lacks_upstream |= answer["without_upstream"] > 0
@@ -189,10 +191,9 @@ class Retry:
 
         Raises InvalidRequest, Forbidden.
         """
-        resumes = record.checkpoint is not None
         # Clear what differs between submissions of the same paths, so that they share their archive fields.
         # With `resume` the time stays, because each submission has fetched other files.
-        record = replace(record, submitted_ns=record.submitted_ns if resumes else 0, archives="")
+        record = replace(record, submitted_ns=record.submitted_ns if record.resume else 0, archives="", retried_ns=0)
         if record in self._archive_fields_by_record:
             return self._archive_fields_by_record[record]
         advice = f"To retry with the files that were sent before, add {self._same_files_option}"
@@ -201,7 +202,7 @@ class Retry:
             if record.project:
                 os.stat(record.directory)  # Raises if it is gone. Otherwise a project further up could be found.
             task = TaskDraft(send=record.send, data=record.data, project=record.project, fetch=record.fetch)
-            fetched_among = partial(records.fetched_among, record.submitted_ns) if resumes else None
+            fetched_among = partial(records.fetched_among, record.submitted_ns) if record.resume else None
             retry = RetryInputs(self._existing_entry_paths(record), fetched_among)
             inputs = self._files.packer.gather(task, record.directory, record.words, record.choice, retry)
             self._archive_fields_by_record[record] = inputs.fields

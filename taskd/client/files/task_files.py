@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 import shlex
 import time
@@ -58,6 +59,7 @@ RESEND_PAUSE_S = 0.5
 DOWNLOADS_MAX = 3
 
 _NO_ROOM = (TooLarge.code, DiskFull.code)
+_log = logging.getLogger("taskd")
 
 
 class TaskFiles:
@@ -306,6 +308,8 @@ class TaskFiles:
             Conflict: A file could not take its place. The errors of `collect` are raised too.
         """
         returned = self.collect(task, to, patterns, force=force)
+        for sentence in returned.displacements():
+            _log.warning("%s", sentence)
         if returned.problem:
             raise Conflict(returned.problem)
         return returned.written
@@ -373,12 +377,11 @@ class TaskFiles:
                     fetched.take(result)
         return fetched
 
-    def collect_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> list[FetchedFiles]:
+    def collect_retries(self, task_ids: Sequence[str]) -> list[FetchedFiles]:
         """Write the files of retries that have ended, without the entries that they left out.
 
         Args:
             task_ids: The whole ids of the retries.
-            since_ns: Files that the user has changed after this time are kept.
 
         Returns:
             For each directory what `collect` returns.
@@ -386,14 +389,13 @@ class TaskFiles:
         Raises:
             OSError: A file cannot be written. The errors of `of_retries` and `collect` are raised too.
         """
-        return self.of_retries(task_ids, since_ns=since_ns).finish()
+        return self.of_retries(task_ids).finish()
 
-    def of_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> RetriedFiles:
+    def of_retries(self, task_ids: Sequence[str]) -> RetriedFiles:
         """Prepare to write the files of retries where their submissions asked for them.
 
         Args:
             task_ids: The whole ids of the retries.
-            since_ns: Files that the user has changed after this time are kept.
 
         Returns:
             The writer of their files.
@@ -410,7 +412,7 @@ class TaskFiles:
         for detail in details:
             if record := known.get(detail.id):
                 record.check_owners(record.to, f"To get the files here: taskd fetch {short_id(detail.id)}")
-            destination = _destination(detail, record)._replace(waits_since_ns=since_ns)
+            destination = _destination(detail, record)
             if record:
                 destination = destination._replace(to=os.path.relpath(record.to))
             by_place.setdefault((destination.to, destination.start is None), {})[detail.id] = destination
@@ -517,10 +519,7 @@ def _destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destina
     """
     if record is None or not record.fetch:
         return Destination(detail.fetch, start=None, submitted_ns=round(detail.submitted * 1e9))
-    checkpoint = None if record.checkpoint is None else set(record.checkpoint)
-    return Destination(
-        record.fetch, to=".", start=record.directory, submitted_ns=record.submitted_ns, checkpoint=checkpoint
-    )
+    return Destination(record.fetch, to=".", start=record.directory, submitted_ns=record.submitted_ns)
 
 
 def _renamed(document: Any, old: str, new: str) -> Any:

@@ -43,8 +43,6 @@ class TaskInputs(NamedTuple):
     environment: ProjectEnvironment | None
     entries: EntryFiles  # the files that only some entries of an array get
     notes: ProjectNotes  # for the user: what the project has here, and will not have on a worker
-    # With `resume`: the sent files that `fetch` matches, from which the task continues. Their names begin at `start`.
-    checkpoint: tuple[str, ...] | None = None
     warning: str = ""  # for the user, at each submission
 
     def as_typed(self, name: str) -> str:
@@ -179,7 +177,7 @@ def gather(
         name = archives.name("the list of packages", partial(write_contents, environment.contents))
         fields["project"] |= environment.fields(name, data_sets)
     inputs = TaskInputs(fields, sent, data_sets, layout.root, layout.start, environment, entries, notes)
-    return _with_checkpoint(inputs, task) if task.resume else inputs
+    return inputs._replace(warning=_shared_checkpoint_warning(inputs, task)) if task.resume and task.array else inputs
 
 
 def _name_fetched_list(fetched: object, archives: Archives) -> str:
@@ -235,27 +233,18 @@ def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[str]
                 break
 
 
-def _with_checkpoint(inputs: TaskInputs, task: TaskDraft) -> TaskInputs:
-    """Set `checkpoint` for a task with `resume`: the sent files that its `fetch` matches.
-
-    Also set `warning` if all entries of a sweep would continue from the same checkpoint.
-    """
-
-    def matching(files: Iterable[Member], patterns: Iterable[str]) -> list[str]:
-        whole = [from_root(inputs.start, pattern) for pattern in with_plain_parents(patterns)]
-        return [inputs.as_typed(file.name) for file in files if matches(file.name, whole)]
-
-    fetch = task.fetch_patterns
+def _shared_checkpoint_warning(inputs: TaskInputs, task: TaskDraft) -> str:
+    """The warning for a sweep with `resume` whose `fetch` matches sent files; empty if it matches none."""
     # A pattern for the whole directory also matches the code, so it does not show what the checkpoint is.
-    specific = [pattern for pattern in fetch if pattern.strip("./*")]
-    warning = ""
-    if task.array and (common := matching(inputs.sent.files, specific)):
-        warning = (
-            f"all tasks of this sweep resume from one checkpoint, which is sent: {short_list(common, NAMED_MAX)}. "
-            "To start them from the beginning, move it away or list it in .taskdignore"
-        )
-    checkpoint = matching([*inputs.sent.files, *inputs.entries.files], fetch)
-    return inputs._replace(checkpoint=tuple(checkpoint), warning=warning)
+    specific = [pattern for pattern in task.fetch_patterns if pattern.strip("./*")]
+    patterns = [from_root(inputs.start, pattern) for pattern in with_plain_parents(specific)]
+    common = [inputs.as_typed(file.name) for file in inputs.sent.files if matches(file.name, patterns)]
+    if not common:
+        return ""
+    return (
+        f"all tasks of this sweep resume from one checkpoint, which is sent: {short_list(common, NAMED_MAX)}. "
+        "To start them from the beginning, move it away or list it in .taskdignore"
+    )
 
 
 def _wants_project(wanted: object) -> bool:

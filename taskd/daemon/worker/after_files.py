@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import io
 import os
 import re
 import tempfile
+from itertools import islice
 from typing import BinaryIO
 
 import msgspec
 
 from taskd.core.tasks.spec import ReturnedFiles
 from taskd.daemon.archive_access import ArchiveAccess, OnBytes
-from taskd.errors import Forbidden, ProtocolError, TooLarge
+from taskd.errors import Forbidden, NotFound, ProtocolError, TooLarge
 from taskd.files.after_files import append, directory_of
 from taskd.files.archive import decompress
 from taskd.files.copies.copied_results import CopiedResults
-from taskd.schema.tasks import CopiedFilesView
+from taskd.files.manifest import read_manifest
+from taskd.schema.tasks import FILES_MAX, CopiedFilesView
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 LINES_BYTES = 256 << 10  # Results that are read in one step.
@@ -49,10 +52,8 @@ async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes:
     ):
         while lines := await asyncio.to_thread(results.readlines, LINES_BYTES):
             for directory, source in await asyncio.to_thread(_append_small, lines, joined):
-                if isinstance(source, str):
-                    with await _open(source, archives, on_bytes) as archive:
-                        _check_total_size(joined, os.fstat(archive.fileno()).st_size, archives.store.bytes_max)
-                        await asyncio.to_thread(append, joined, directory, archive, on_bytes)
+                if isinstance(source, ReturnedFiles):
+                    await _append_result(joined, directory, source, archives, on_bytes)
                 elif (found := await _search_copy(source, archives, on_bytes)).members:
                     _check_total_size(joined, found.size_bytes, archives.store.bytes_max)
                     with tempfile.TemporaryFile(dir=os.path.dirname(results_path)) as archive:
@@ -64,6 +65,22 @@ async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes:
         descriptor = os.dup(joined.fileno())
     os.lseek(descriptor, 0, os.SEEK_SET)
     return descriptor
+
+
+async def _append_result(
+    joined: BinaryIO, directory: str, files: ReturnedFiles, archives: ArchiveAccess, on_bytes: OnBytes
+) -> None:
+    """Add a task's result, and the sent archives with its unchanged matches. The shim reports those that are gone."""
+    with io.BytesIO(decompress(files.data)) if files.data else await _open(files.name, archives, on_bytes) as result:
+        manifest = await asyncio.to_thread(read_manifest, result)
+        _check_total_size(joined, result.seek(0, os.SEEK_END), archives.store.bytes_max)
+        await asyncio.to_thread(append, joined, directory, result, on_bytes)
+    for name in islice(manifest.unchanged, FILES_MAX):
+        if not re.fullmatch(ARCHIVE_NAME_PATTERN, name):
+            continue
+        with contextlib.suppress(NotFound, TooLarge), await _open(name, archives, on_bytes) as sent:
+            _check_total_size(joined, os.fstat(sent.fileno()).st_size, archives.store.bytes_max)
+            await asyncio.to_thread(append, joined, directory, sent, on_bytes, name)
 
 
 async def _open(name: str, archives: ArchiveAccess, on_bytes: OnBytes) -> BinaryIO:
@@ -95,10 +112,12 @@ def _check_total_size(joined: BinaryIO, more_bytes: int, bytes_max: int) -> None
         raise TooLarge(f"together they exceed [node] files_max, which is {bytes_max >> 20} MiB on this worker")
 
 
-def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, str | CopiedFilesView]]:
-    """Add the archives that are inside these results. For each other task, returns its directory, and the name of its
-    archive or else the copy that may have its files."""
-    stored: list[tuple[str, str | CopiedFilesView]] = []
+def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ReturnedFiles | CopiedFilesView]]:
+    """Add the inline archives of the entries of sweeps, which need no download and may be many.
+
+    For each other task, returns its directory, and its archive or else the copy that may have its files.
+    """
+    stored: list[tuple[str, ReturnedFiles | CopiedFilesView]] = []
     try:
         results = [_decode(line) for line in lines]
     except msgspec.DecodeError as error:
@@ -107,8 +126,8 @@ def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, str |
         if result.files is not None:
             _check_name(result, result.files.name)
             directory = directory_of(result.id, result.name, result.index)
-            if result.files.data is None:
-                stored.append((directory, result.files.name))
+            if result.files.data is None or result.index is None:
+                stored.append((directory, result.files))
             else:
                 append(joined, directory, io.BytesIO(decompress(result.files.data)))
         elif result.copy is not None:

@@ -116,7 +116,7 @@ function openCommandViews(task) {
   if (result.state !== task.state) {
     result.state = task.state;
     result.ask(true);
-  } else if (!files && result.value?.files) files = new commandViews.ReturnedFiles(task, result.value.files);
+  } else if (!files && result.value?.files?.count) files = new commandViews.ReturnedFiles(task, result.value.files);
 }
 
 function closeCommandViews() {

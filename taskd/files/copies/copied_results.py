@@ -64,12 +64,6 @@ class CopiedResults:
         return sum(member.size for member in self.members)
 
     @property
-    def sent_names(self) -> set[str]:
-        """The files that were sent with the task, and that its command has changed."""
-        sent = set(map(_path_of, self._index.history.sent))
-        return {result_name(member.name) for member in self.members if member.is_file and member.path in sent}
-
-    @property
     def packs(self) -> dict[str, int]:
         """After `begin`: the size of each pack that is needed, by its name in the file store."""
         return {name: self._index.packs[name].size for name in self._chunks_by_pack}

@@ -222,6 +222,7 @@ class CommandRunner:
                 resume=files.plan,
                 after_files=files.after_files,
                 names=files.needed,
+                is_entry=spec.entry is not None,
             )
         argv = (SHELL, "-c", spec.shell) if spec.shell else spec.argv
         line = command_line(spec, argv, transfer, self._context, self._supervisor)

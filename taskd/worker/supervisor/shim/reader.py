@@ -19,14 +19,17 @@ import stat
 import time
 import zlib
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, Report, encodable, error_info
 from taskd.errors import TaskdError
-from taskd.files.archive import GZIP, INLINE_BYTES_MAX, ArchiveWriter, Member, Sink
+from taskd.files.archive import GZIP, INLINE_BYTES_MAX, ArchiveWriter, Member, Sink, WriteArchive
 from taskd.files.directory_query import LISTED_MAX, NEWEST_MAX, WARNINGS_MAX, FileQuery, FoundFiles
 from taskd.files.left_files import BYTES_MAX, WORK, KnownFiles, survey
+from taskd.files.manifest import Manifest
 from taskd.files.patterns import expand_braces, matches, split_parents
 from taskd.files.results import ResultSearch, SentTree, result_name
 from taskd.files.tar import BLOCK_BYTES, Header
@@ -53,12 +56,13 @@ def read_directory(
     try:
         with open(files[0], "wb") as answer:
             os.listdir(top)  # If tasks now run as another user, that is an error and not an empty directory.
-            found, members = (
-                _select(top, request.query) if request.query.patterns else (_list_left_files(top, request.query), [])
-            )
+            if request.query.patterns:
+                found, pack = _select(top, request.query)
+            else:
+                found = _list_left_files(top, request.query)
             answer.write(msg.encode(found))
         if found.is_streamed:
-            _send(members, request, supervisor)
+            _send(pack, request, supervisor)
     except (OSError, TaskdError) as error:
         problem = error_info(type(error).__name__, str(error))
         return shim_msg.AssignmentEnded(Outcome.EXCEPTION, time.time(), Report(error=problem))
@@ -85,8 +89,8 @@ def _as_pattern(name: str, query: FileQuery) -> str:
     return posixpath.relpath(f"/{WORK}/{name}", f"/{WORK}/{query.start}").encode(errors="replace").decode()
 
 
-def _select(top: str, query: FileQuery) -> tuple[FoundFiles, list[Member]]:
-    """Find the readable files that match the query's patterns. Returns the answer, and the members of their archive.
+def _select(top: str, query: FileQuery) -> tuple[FoundFiles, WriteArchive]:
+    """Find the readable files that match the query's patterns. Returns the answer, and the writer of their archive.
 
     A small archive is included in the answer. The caller has to stream a larger one.
     """
@@ -96,21 +100,23 @@ def _select(top: str, query: FileQuery) -> tuple[FoundFiles, list[Member]]:
     search = ResultSearch(top, start, query.patterns, _sent_tree(known, start, query), warnings.append)
     search.run()
     members = _readable_members(search, warnings)
+    manifest = search.manifest({})
+    manifest = replace(manifest, deleted=[file for file in manifest.deleted if matches(file.name, query.fetch)])
+    pack = partial(_pack, members, manifest)
+    has_archive = bool(members or manifest.deleted)
 
     size_bytes = sum(member.size for member in members)
     is_small = size_bytes + BLOCK_BYTES * len(members) < INLINE_BYTES_MAX
-    inline_archive = _inline(members) if members and is_small else None
-    were_sent = [it for it in members if it.is_file and it.path.removeprefix(f"{top}/{WORK}/") in known.sent]
+    inline_archive = _inline(pack) if has_archive and is_small else None
     found = FoundFiles(
         count=sum(member.is_file for member in members),
         size_bytes=min(size_bytes, BYTES_MAX),
         unmatched=search.unmatched,
         warnings=[encodable(text.replace(f"'{WORK}/", "'", 1)) for text in warnings[:WARNINGS_MAX]],
         data=inline_archive,
-        is_streamed=bool(members) and inline_archive is None,
-        sent=[encodable(result_name(it.name)) for it in were_sent[:LISTED_MAX]],
+        is_streamed=has_archive and inline_archive is None,
     )
-    return found, members
+    return found, pack
 
 
 def _readable_members(search: ResultSearch, warnings: list[str]) -> list[Member]:
@@ -145,14 +151,14 @@ def _sent_tree(known: KnownFiles, start: str, query: FileQuery) -> SentTree:
     return SentTree(states, links, [f"{WORK}/{name}" for name in query.data_links])
 
 
-def _inline(members: Sequence[Member]) -> bytes | None:
+def _inline(pack: WriteArchive) -> bytes | None:
     """The compressed archive, unless its headers or a growing file have made it too large."""
     archive = io.BytesIO()
-    _pack(members, archive)
+    pack(archive)
     return zlib.compress(archive.getvalue(), wbits=GZIP) if archive.tell() <= INLINE_BYTES_MAX else None
 
 
-def _pack(members: Sequence[Member], file: Sink) -> None:
+def _pack(members: Sequence[Member], manifest: Manifest, file: Sink) -> None:
     """Pack each file as it is when its turn comes, as `cp` would copy it. Raises OSError, TaskdError."""
     writer = ArchiveWriter(file)
     for member in members:
@@ -161,14 +167,15 @@ def _pack(members: Sequence[Member], file: Sink) -> None:
         if writer.has_padded:
             raise TaskdError(f"{result_name(member.name)!r} became shorter while it was being read")
     writer.end()
+    file.write(manifest.encode())
 
 
-def _send(members: Sequence[Member], request: msg.ReadRequest, supervisor: SupervisorConnection) -> None:
-    """Stream an archive of these files to the client, and wait until the client has closed the stream."""
+def _send(pack: WriteArchive, request: msg.ReadRequest, supervisor: SupervisorConnection) -> None:
+    """Stream an archive to the client, and wait until the client has closed the stream."""
     head = request_head(request.query.stream, "task", request.key)
     with contextlib.closing(StreamEnd(request.socket, head)) as stream:
         sink = _StreamSink(stream, supervisor)
-        _pack(members, sink)
+        pack(sink)
         stream.send(FrameKind.EOF)
         sink.wait_until(lambda: stream.is_closed)
 

@@ -67,8 +67,10 @@ class ResultDelivery:
         # The files of a failed command may be what fills the store's disk, and then no wait is long enough.
         wait: Wait = self._wait_for_files if is_success else self._wait_briefly
         try:
-            if found := self._staging.find_results(self._warnings.add, status=self._processes.status):
-                upload = ResultUpload(self._config.transfer, found, self._report_delivery, wait, copy_id)
+            found = self._staging.find_results(self._warnings.add, status=self._processes.status)
+            manifest = self._staging.manifest
+            if found or (manifest and is_success):
+                upload = ResultUpload(self._config.transfer, found, self._report_delivery, wait, copy_id, manifest)
                 self.returned_files = upload.run(self._warnings.add)
                 self._retention.on_results_returned(sum(member.size for member in found))
         except (OSError, TaskdError, Interrupted) as error:

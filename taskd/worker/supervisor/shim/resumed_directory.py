@@ -84,7 +84,8 @@ class ResumedDirectory:
         remove_contents(unpacked)
         os.makedirs(f"{self._directory.work}/{self._transfer.directory}", exist_ok=True)
         # These names are relative to the top, so a name without a slash is not inside the private directory.
-        staging.set_sent([_in_work(name) for name in sent.unchanged() if b"/" in name])
+        unchanged = [_in_work(name) for name in sent.unchanged() if b"/" in name]
+        staging.set_sent(unchanged, applied=[_in_work(name) for name in history.sent])
         history.tops = list(dict.fromkeys([*history.tops, os.fsencode(top)]))[-TOPS_MAX:]
         make_durable([f"{top}/{os.fsdecode(name)}" for name in sent.updated])  # The history says that they are there.
         self._record_data_versions()

@@ -1,0 +1,50 @@
+"""Decides what a fetch does with one returned file. Pure.
+
+See docs/decisions/0139-what-taskd-displaces-it-keeps.md.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class FileAction(Enum):
+    """What happens at the path where the user expects a returned file."""
+
+    CREATE = auto()
+    SKIP = auto()  # The local file already has the same content.
+    REPLACE = auto()  # The local file moves to the backup.
+
+
+class WhyAside(Enum):
+    """Why a file goes into the directory of its task instead. Each value follows the word "because"."""
+
+    SAME_NAME = "several tasks have returned the same name"
+    UNDECIDED = "other tasks of the sweep may still return the same name"
+    NOT_TYPED = "this machine has no record that you asked for these files"
+    NOT_SUCCEEDED = "the files of a task that has not succeeded may be incomplete"
+    EDITED = "your file was changed after the task was submitted"
+    OCCUPIED = "another file or directory is in the way"
+    HIDDEN = "a placeholder is not allowed to produce a hidden file name"
+
+
+class LocalFile(NamedTuple):
+    """The file that is at the path of a returned file."""
+
+    is_identical: bool
+    is_changed: bool  # since the latest submission or retry of the task
+    is_from_task: bool  # A fetch of this task wrote it, and it is unmodified.
+
+
+def decide(guard: WhyAside | None, local: LocalFile | None, *, force: bool) -> FileAction | WhyAside:
+    """Decide for one file. `guard` is a reason against its path that does not depend on the local file's content."""
+    if guard is not None:
+        return guard
+    if local is None:
+        return FileAction.CREATE
+    if local.is_identical:
+        return FileAction.SKIP
+    if local.is_changed and not local.is_from_task and not force:
+        return WhyAside.EDITED
+    return FileAction.REPLACE

@@ -1,0 +1,45 @@
+"""Finds the local files that a fetch has mixed with a newer result.
+
+A program may replace its whole output directory. If the old directory was not sent, taskd cannot know that, and the
+old files remain. They are only reported, because users also collect several runs in one directory.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import takewhile
+
+from taskd.client.files.file_sets import is_never_sent
+from taskd.files.patterns import expand_braces, is_literal, matches, may_contain_match, split_parents
+
+
+def named_directories(patterns: Iterable[str]) -> set[str]:
+    """The part of each pattern before its first wildcard, unless that is only `.` or `..`. It may be a file, too."""
+    prefixes = set()
+    for word in expand_braces(patterns):
+        parents, rest = split_parents(word)
+        if rest and (literal := list(takewhile(is_literal, rest.split("/")))):
+            prefixes.add("/".join([".."] * parents + literal))
+    return prefixes
+
+
+def matching_files(name: str, patterns: Sequence[str], path_of: Callable[[str], str]) -> Iterator[str]:
+    """Yield the names of the local files below the directory `name` that match the patterns, in order.
+
+    `path_of` converts a name to its local path. Caches and the files of git, such as `.gitkeep`, are skipped.
+    """
+    entries = []
+    with suppress(OSError), os.scandir(path_of(name)) as found:
+        entries = sorted(found, key=lambda entry: entry.name)
+    for entry in entries:
+        inner = f"{name}/{entry.name}"
+        is_directory = entry.is_dir(follow_symlinks=False)
+        if entry.name.startswith(".git") or is_never_sent(entry.path, may_be_directory=is_directory):
+            continue
+        if not is_directory:
+            if matches(inner, patterns):
+                yield inner
+        elif matches(inner, patterns) or may_contain_match(inner, patterns):
+            yield from matching_files(inner, patterns, path_of)

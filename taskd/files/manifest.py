@@ -1,0 +1,129 @@
+"""The manifest of a result: the sent files that match its patterns, but are not in its archive.
+
+A result holds only new and changed files. The manifest lists the matches that the task deleted, so that a fetch can
+remove them, and those that it left unchanged, so that `after_files` can take them from the sent archives.
+
+It follows the end of the tar data, where tar programs ignore it: msgpack, then a footer with its length. A task has
+written it, so it is not trusted.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import struct
+from collections.abc import Iterator
+from typing import Annotated, BinaryIO
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from taskd.errors import ProtocolError
+from taskd.files.tar import name_bytes, name_text
+
+BYTES_MAX = 64 << 20
+EXAMPLES_MAX = 4
+NO_ARCHIVE = ""
+
+_FOOTER = struct.Struct(">Q16s")
+_MAGIC = b"taskd-manifest-1"
+
+
+class ManifestFile(Struct, array_like=True, frozen=True, gc=False):
+    """A file or directory as it was sent. Names are bytes, because they need not be UTF-8."""
+
+    result_name: bytes  # as `results.result_name` returns it, so it may begin with `..`
+    sent_name: bytes  # in the sent archive
+    mode: Annotated[int, Meta(ge=0, le=0o177777)]
+    size: int
+    modified_ns: int
+
+    @classmethod
+    def of(cls, result_name: str, sent_name: str, mode: int, size: int, modified_ns: int) -> ManifestFile:
+        return cls(name_bytes(result_name), name_bytes(sent_name), mode, size, modified_ns)
+
+    @property
+    def name(self) -> str:
+        """`result_name` as text."""
+        return name_text(self.result_name)
+
+    @property
+    def is_directory(self) -> bool:
+        return stat.S_ISDIR(self.mode)
+
+
+class Manifest(Struct, frozen=True, omit_defaults=True):
+    """`unchanged` is keyed by the name of the sent archive, or by NO_ARCHIVE for files that cannot be taken from one.
+
+    It may be truncated, in which case `unchanged_count` is larger.
+    """
+
+    deleted: list[ManifestFile] = []
+    unchanged: dict[str, list[ManifestFile]] = {}
+    unchanged_count: int = 0
+
+    def __bool__(self) -> bool:
+        return bool(self.deleted or self.unchanged_count)
+
+    def unchanged_files(self) -> Iterator[ManifestFile]:
+        for files in self.unchanged.values():
+            yield from files
+
+    def summary(self) -> Manifest:
+        """Only the count and a few examples of the unchanged files."""
+        examples = list(self.unchanged_files())[:EXAMPLES_MAX]
+        return Manifest(unchanged={NO_ARCHIVE: examples}, unchanged_count=self.unchanged_count)
+
+    def encode(self) -> bytes:
+        """The bytes to append to an archive; empty for an empty manifest. The lists are truncated to fit BYTES_MAX."""
+        if not self:
+            return b""
+        for candidate in (self, replace(self.summary(), deleted=self.deleted), self.summary()):
+            data = msgspec.msgpack.encode(candidate)
+            if len(data) <= BYTES_MAX:
+                break
+        return data + _FOOTER.pack(len(data), _MAGIC)
+
+
+NO_MANIFEST = Manifest()
+
+
+def read_manifest(file: BinaryIO, end: int | None = None) -> Manifest:
+    """Read the manifest of the archive that extends from the file's position to `end`, by default the end of the file.
+
+    The position is restored. Raises ProtocolError, OSError.
+    """
+    start = file.tell()
+    try:
+        footer_start = (file.seek(0, os.SEEK_END) if end is None else end) - _FOOTER.size
+        if footer_start < start:
+            return NO_MANIFEST
+        file.seek(footer_start)
+        size, magic = _FOOTER.unpack(file.read(_FOOTER.size))
+        if magic != _MAGIC:
+            return NO_MANIFEST
+        if size > min(BYTES_MAX, footer_start - start):
+            raise ProtocolError("the archive is damaged: its manifest has an impossible size")
+        file.seek(footer_start - size)
+        return _decode(file.read(size))
+    finally:
+        file.seek(start)
+
+
+def _decode(data: bytes) -> Manifest:
+    try:
+        manifest = msgspec.msgpack.decode(data, type=Manifest)
+    except (ValueError, RecursionError) as error:
+        raise ProtocolError(f"the archive is damaged: its manifest cannot be read: {error}") from None
+    for file in (*manifest.deleted, *manifest.unchanged_files()):
+        if not _is_result_name(file.result_name):
+            raise ProtocolError(f"the manifest has a file for another directory: {file.name!r}")
+    return manifest
+
+
+def _is_result_name(name: bytes) -> bool:
+    """Whether a name is relative and normalized, with `..` only at its start."""
+    while name.startswith(b"../"):
+        name = name.removeprefix(b"../")
+    return b"\0" not in name and {b"", b".", b".."}.isdisjoint(name.split(b"/"))

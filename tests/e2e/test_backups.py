@@ -1,0 +1,144 @@
+"""On real daemons, a fetch leaves what a run by hand would leave, and keeps what it displaces."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from taskd.cli.main import run
+from tests.support.cluster import Cluster
+from tests.support.notes import without_wait_notes
+
+Taskd = Callable[[str], tuple[int, str]]
+SHARDS = "rm -rf table; mkdir -p table/$1; seq 12 | split -d -l $1 - table/part-; echo $1 >table/$1/size"
+
+
+@pytest.fixture
+def taskd(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Taskd:
+    """Runs a command, and returns its exit code and its messages."""
+    monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    Path("shards.sh").write_text(SHARDS)
+    return lambda line: (run(shlex.split(line)), without_wait_notes(capfd.readouterr().err))
+
+
+def tree(top: Path) -> dict[str, str | None]:
+    paths = (path for path in top.rglob("*") if ".taskd-backup" not in path.parts)
+    return {str(path.relative_to(top)): path.read_text() if path.is_file() else None for path in paths}
+
+
+def backed_up(name: str) -> list[str]:
+    return sorted(path.read_text() for path in Path(".taskd-backup").glob(f"*/{name}"))
+
+
+def random_script(random: Random) -> str:
+    def path() -> str:
+        return "/".join(["out", *random.choices("ab", k=random.randint(1, 3))])
+
+    steps = [
+        lambda: f"rm -rf {path()}",
+        lambda: f"mv {path()} {path()}",
+        lambda: f"gzip -n -c {(name := path())} | od >{name}z && rm {name}",
+        lambda: f"mkdir -p $(dirname {(name := path())}) && echo {random.random()} >{name}",
+        lambda: f"mkdir -p $(dirname {(name := path())}) && echo {random.random()} >>{name}",
+    ]
+    return "; ".join([*(f"({random.choice(steps)()}) 2>/dev/null" for _ in range(12)), "true"])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_reruns_leave_the_same_tree_as_by_hand(taskd: Taskd, tmp_path: Path, seed: int) -> None:
+    Path("out").mkdir()
+    Path("out/keep").touch()
+    by_hand = Path(shutil.copytree(".", tmp_path / "by-hand"))
+    random = Random(seed)
+    for _ in range(8):
+        script = random_script(random)
+        subprocess.run(["bash", "-c", script], cwd=by_hand, check=True)
+        code, messages = taskd(f"run -n --send . --fetch out/ --shell {shlex.quote(script)}")
+        assert (code, tree(Path())) == (0, tree(by_hand)), f"{script}\n{messages}"
+
+
+@pytest.mark.parametrize("pattern", ["", "table/"])
+def test_a_later_fetch_removes_what_the_task_deleted_unless_it_was_edited(taskd: Taskd, pattern: str) -> None:
+    subprocess.run(["sh", "shards.sh", "3"], check=True)
+    taskd("submit --send . --fetch table/ --shell 'sh shards.sh 6; touch left'")
+    taskd("wait last")
+    Path("table/part-03").write_text("edited")
+    code, messages = taskd(f"fetch last {pattern}")
+    assert (code, backed_up("table/part-02"), Path("table/3").exists()) == (0, ["7\n8\n9\n"], False)
+    assert "removed 2 files that the task deleted: table/3/size, table/part-02; backup in" in messages
+    assert "table/ also has files that the task did not return: table/part-03\n" in messages
+
+
+@pytest.mark.parametrize("options", ["--shell 'rm shards.sh; false'", "--array 1 --shell 'rm shards.sh'"])
+def test_neither_a_failed_task_nor_a_sweep_removes_a_file(taskd: Taskd, options: str) -> None:
+    taskd(f"submit --wait --resume --send . --fetch . {options}")
+    assert Path("shards.sh").exists()
+
+
+def test_stale_files_that_were_not_sent_are_named(taskd: Taskd) -> None:
+    taskd("run -n --send shards.sh --fetch table/ -- sh shards.sh 2")
+    _, messages = taskd("run -n --send shards.sh --fetch table/ -- sh shards.sh 6")
+    assert "did not return: table/2/size, table/part-02, table/part-03, …" in messages
+
+
+def test_an_edit_counts_until_the_next_retry(taskd: Taskd) -> None:
+    taskd("submit --fetch scores --shell 'echo $TASKD_TASK_ID >scores'")
+    taskd("wait last")
+    Path("scores").write_text("edited")
+    assert (taskd("fetch last")[0], Path("scores").read_text()) == (1, "edited")
+    assert (taskd("retry last --wait")[0], backed_up("scores")) == (0, ["edited"])
+
+
+def test_twenty_reruns_only_report_their_backups(taskd: Taskd) -> None:
+    subprocess.run(["git", "init", "-q"], check=True)
+    Path(".gitignore").write_text("out/\n")
+    Path("out").mkdir()
+    Path("out/.gitkeep").touch()
+    for number in range(20):
+        code, messages = taskd(f"run -n --send . --data out --fetch model --shell 'ls -A out; echo {number} >model'")
+        sending, *others = messages.splitlines()
+        assert code == 0
+        assert sending.startswith(f"taskd: sending {3 if number else 2} files")  # Backups are not among them.
+        assert [line.partition(";")[0] for line in others] == (["taskd: replaced 1 file: model"] if number else [])
+    assert len(backed_up("model")) == 19
+    assert "backup" not in subprocess.check_output(["git", "status", "--short"], text=True)
+
+
+def test_backups_are_not_sent_as_data(taskd: Taskd) -> None:
+    for number in range(2):
+        taskd(f"run -n --fetch model --to results --shell 'echo {number} >model'")
+    assert Path("results/.taskd-backup").is_dir()
+    assert taskd("run -n --data results --shell 'test ! -e results/.taskd-backup'")[0] == 0
+
+
+def test_the_next_step_gets_the_unchanged_matches_of_a_single_task(taskd: Taskd) -> None:
+    Path("counts").mkdir()
+    for name in ("same", "deleted"):
+        Path("counts", name).write_text(f"{name}\n")
+    Path("counts/link").symlink_to("same")
+    taskd("submit --name count --send . --fetch counts/ --shell 'rm counts/deleted; echo new >counts/new'")
+    _, messages = taskd("run -n --after last --after-files --fetch all --shell 'cat inputs/count/*/* >all'")
+    assert Path("all").read_text() == "new\nsame\n"
+    assert "lacks 1 of the matching files" in messages
+    assert "inputs/count/counts/link" in messages
+
+
+def test_the_next_step_of_a_sweep_is_told_what_it_lacks(taskd: Taskd) -> None:
+    taskd("submit --array 1-2 --send . --fetch '*.sh' -- true")
+    _, messages = taskd("run -n --after last --after-files -- true")
+    assert "inputs/1/shards.sh, inputs/2/shards.sh" in messages
+
+
+def test_incomplete_output_does_not_replace_a_saved_log(taskd: Taskd) -> None:
+    taskd("submit --wait --array 1 -- echo saved")
+    assert taskd("logs last --to logs")[0] == 0
+    assert taskd("logs last --to logs --attempt 2")[0] != 0
+    assert Path("logs/1.stdout").read_text() == "saved\n"
