@@ -6,6 +6,7 @@ import os
 import sys
 import time
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 
 import click
 
@@ -128,15 +129,7 @@ def save_output(session: Session, tasks: Mapping[str, str], streams: Collection[
         """Write each stream of one task to its file, and note the files that lack output in `incomplete`."""
         for name in streams:
             path = f"{tasks[task_id]}.{name}"
-            try:
-                with open(path, "wb") as file:
-                    for part in read_output(session.transport, task_id, [name], attempt):
-                        file.write(part.data)
-                        if part.missing:
-                            warn(f"{path}: {_missing_text(name, part.missing)}")
-                            incomplete.append(path)
-            except ApiError as error:
-                warn(f"{path}: {error.message}")
+            if not _save_stream(session, task_id, name, attempt, path):
                 incomplete.append(path)
 
     ids = list(tasks)
@@ -144,6 +137,32 @@ def save_output(session: Session, tasks: Mapping[str, str], streams: Collection[
         for start in range(0, len(ids), 1000):  # Each call of `map` makes all of its futures at once.
             list(pool.map(save, ids[start : start + 1000]))
     return not incomplete
+
+
+def _save_stream(session: Session, task_id: str, stream: str, attempt: int | None, path: str) -> bool:
+    """Write one stream to a file, and return whether it is complete. Only complete output replaces an existing file."""
+    directory, name = os.path.split(path)
+    temporary = os.path.join(directory, f".{name}.{os.getpid()}.partial")
+    problems = []
+    try:
+        with open(temporary, "wb") as file:
+            try:
+                for part in read_output(session.transport, task_id, [stream], attempt):
+                    file.write(part.data)
+                    if part.missing:
+                        problems.append(_missing_text(stream, part.missing))
+            except ApiError as error:
+                problems.append(error.message)
+        if problems and os.path.exists(path):
+            problems.append("the existing file is kept")
+        else:
+            os.replace(temporary, path)
+    finally:
+        with suppress(FileNotFoundError):
+            os.unlink(temporary)
+    for problem in problems:
+        warn(f"{path}: {problem}")
+    return not problems
 
 
 def _missing_text(stream: str, count: int) -> str:
