@@ -24,12 +24,13 @@ from taskd.files.results import State, state_behind_link, state_of
 WORK = "work"
 RECORD = f"{OURS}known"  # in the top
 HISTORY = f"{OURS}history"  # in the top of a task with `resume`: a DirectoryHistory
+CLEAN = f"{OURS}clean"  # in the same top, while no command runs there and all its files are on the disk
 MANY = 100
 RECORD_BYTES_MAX = 256 << 20  # enough for a million files
 BYTES_MAX = 1 << 53  # Sparse files can add up to more than a report can hold.
 _READABLE = stat.S_IRUSR | stat.S_IXUSR
 # Nothing below these names is a result: the caches of Python and its tools, and what taskd itself writes.
-_NO_RESULTS = frozenset({"__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache", ".slurm", RECORD, HISTORY})
+NO_RESULTS = frozenset({"__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache", ".slurm", RECORD, HISTORY, CLEAN})
 
 
 class DiskUsage(NamedTuple):
@@ -158,7 +159,7 @@ def survey(
 
         if stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode):
             name = name_of(path)
-            if _NO_RESULTS.isdisjoint(name.split("/")) and not is_known(name, path, status):
+            if NO_RESULTS.isdisjoint(name.split("/")) and not is_known(name, path, status):
                 left_sizes[name] = status.st_size
                 modified_utc[name] = status.st_mtime
     left_sizes |= dict.fromkeys(map(name_of, unreadable), 0)

@@ -11,7 +11,7 @@ import os
 import shlex
 import shutil
 import stat
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import BinaryIO
@@ -115,7 +115,7 @@ class Staging:
     ) -> None:
         self.has_matched_all = False  # True: `find_results` has found something for each pattern.
         self.manifest = NO_MANIFEST  # set by `find_results`
-        self.warnings: list[str] = []  # about the files of earlier tasks
+        self.missing_inputs_warning = ""  # set by `unpack_after_files`
         self.free_bytes_needed = 0  # set when `require_space` raises
         self._archive_names = names
         self._transfer = transfer
@@ -166,7 +166,7 @@ class Staging:
                 names = (file.name for file in manifest.unchanged_files() if file not in added)
                 missing += islice((f"{after_files.DIRECTORY}/{task.directory}/{name}" for name in names), NAMED_MAX + 1)
         if missing_count > 0:
-            self.warnings.append(
+            self.missing_inputs_warning = (
                 f"{after_files.DIRECTORY}/ lacks {missing_count:,} of the matching files, which an earlier task was "
                 f"sent and did not change: {short_list(missing, NAMED_MAX)}. If this task needs them, add --send"
             )
@@ -280,17 +280,24 @@ class Staging:
         os.symlink(target, path)
         _set_time(path, modified_ns)
 
-    def link_tree(self, source: str, destination: str, modified_ns: int | None) -> None:
-        """Copy a file or a directory with hard links, as `cp -al` does. Directories get `modified_ns`, if any."""
+    def link_tree(self, source: str, destination: str, modified_ns: int | None, touched: Mapping[str, int]) -> None:
+        """Copy a file or a directory with hard links, as `cp -al` does. Directories get `modified_ns`, if any.
+
+        `touched` has other modification times for some files, by their path in `source`. Those are real copies.
+        """
         self._on_bytes(0)
-        if not stat.S_ISDIR(os.lstat(source).st_mode):
+        mode = os.lstat(source).st_mode
+        if stat.S_ISDIR(mode):
+            os.mkdir(destination, 0o700)
+            for name in os.listdir(source):
+                self.link_tree(f"{source}/{name}", f"{destination}/{name}", modified_ns, touched)
+            shutil.copystat(source, destination)
+            _set_time(destination, modified_ns)
+        elif source in touched and stat.S_ISREG(mode):
+            shutil.copy(source, destination)
+            _set_time(destination, touched[source])
+        else:
             os.link(source, destination, follow_symlinks=False)
-            return
-        os.mkdir(destination, 0o700)
-        for name in os.listdir(source):
-            self.link_tree(f"{source}/{name}", f"{destination}/{name}", modified_ns)
-        shutil.copystat(source, destination)
-        _set_time(destination, modified_ns)
 
     def copy_input(self, descriptor: int, file: BinaryIO) -> None:
         """Copy a file that the command reads. The original belongs to the daemon, and must stay as it is."""

@@ -1,4 +1,4 @@
-"""A copy restores a directory as it was, sends only what has changed, and lets the user's changes win."""
+"""A copy restores a directory as it was, sends only what has changed, and applies the user's changes safely."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from taskd.files.staging import FileTransfer, Staging
 from taskd.util.system import mounts
 from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree
 from tests.support.gate import NOT_APPLICABLE
+from tests.support.stage import needs_root
 
 NAMES = ("a", "b", ".hidden", "caf\udce9", "new\nline")
 
@@ -197,7 +198,7 @@ def test_a_small_disk_is_enough_except_in_a_pause(first: CopiedTop, monkeypatch:
 
 
 @pytest.mark.parametrize("start", ["copy", "directory"])
-def test_mended_code_wins_and_fetched_files_do_not(tmp_path: Path, first: CopiedTop, start: str) -> None:
+def test_edits_apply_only_to_files_that_the_task_has_not_written(tmp_path: Path, first: CopiedTop, start: str) -> None:
     sent = ("train.py", "old/module.py", "touched", "model", "config", "database", "consumed", "becomes-directory")
     write(first.sent, dict.fromkeys(sent, "first"), 1000)
     write(first.sent, {"reverted": "first"}, 1000)
@@ -216,19 +217,71 @@ def test_mended_code_wins_and_fetched_files_do_not(tmp_path: Path, first: Copied
         second.sent, {"train.py": "mended", "config": "mended", "new.py": "new", "becomes-directory/file": "new"}, 500
     )
     write(second.sent, {"touched": "first", "reverted": "first", "consumed": "first", "latest/weights": "1"}, 4000)
-    write(second.sent, {"model": "fetched", "epoch-1/weights": "1", "synced.out": "older"}, 2000)
-    write(second.sent, {FETCHED_LIST: '{"model": true, "epoch-1/weights": true, "reverted": false}'})
+    write(second.sent, {"model": "fetched", "epoch-1/weights": "1", "synced.out": "older", "of-other-task": "x"}, 2000)
+    write(second.sent, {FETCHED_LIST: '{"model": true, "epoch-1/weights": true, "of-other-task": false}'})
     began_s = time.time()
     laid = second.begin(copy.index_name if start == "copy" else "")
     assert texts(second.work) == {
-        "reverted": "first",
-        **dict.fromkeys(("train.py", "config"), "mended"),
+        "train.py": "mended",
+        **dict.fromkeys(("reverted", "config"), "task"),
         **dict.fromkeys(("new.py", "becomes-directory/file"), "new"),
         **dict.fromkeys(("touched", "model", "database", "epoch-2/weights", "synced.out"), "task"),
     }
     assert not {"old", "epoch-1"} & set(os.listdir(second.work))
     assert (second.work / "train.py").stat().st_mtime >= began_s
-    assert sorted(laid.declined) == [b"work/latest/weights", b"work/synced.out"]
+    assert sorted(laid.withheld) == [b"work/config", b"work/latest/weights", b"work/of-other-task", b"work/synced.out"]
+
+
+@pytest.mark.parametrize(
+    ("of_task", "new", "is_added"),
+    [
+        ("ckpt/90", "ckpt/1", False),
+        ("runs/monday/ckpt", "runs/tuesday/ckpt", False),
+        ("src/log", "src/new.py", False),
+        ("log", "new.py", True),
+        ("ckpt/90", "lib/new.py", True),
+        ("src/inner/log", "src/new.py", True),
+        ("src/__pycache__/old.pyc", "src/new.py", True),
+        ("src/p.egg-info/PKG-INFO", "src/new.py", True),
+        ("src/target/CACHEDIR.TAG", "src/new.py", True),
+        ("src/built.so", "src/new.py", True),
+    ],
+)
+def test_no_file_is_added_next_to_the_output_of_the_task(
+    first: CopiedTop, of_task: str, new: str, is_added: bool
+) -> None:
+    code = {"src/old.py": "", "src/inner/old.py": ""}
+    write(first.sent, code)
+    first.begin()
+    write(first.work, {of_task: "task"})
+    write(first.sent, {**code, new: "local"})
+    withheld = first.begin().withheld
+    assert ((first.work / new).exists(), withheld) == (is_added, [] if is_added else [f"work/{new}".encode()])
+
+
+def test_a_withheld_file_stays_out_when_the_task_deletes_its_own(first: CopiedTop) -> None:
+    first.begin()
+    write(first.work, {"last": "90"})
+    write(first.sent, {"last": "1"})
+    first.begin()
+    (first.work / "last").unlink()
+    first.begin()
+    assert texts(first.work) == {}
+
+
+def test_a_restore_keeps_the_order_of_change_times(tmp_path: Path, first: CopiedTop) -> None:
+    first.begin()
+    models = [f"epoch-{epoch}/model" for epoch in (3, 1, 4, 2, 5)]
+    for model in models:
+        write(first.work, {model: "weights"}, modified_utc=1000)  # as `shutil.copy2` would
+        write(first.work, {f"{model}-sample-{number}": "" for number in range(150)})
+        time.sleep(0.05)
+    second = CopiedTop(tmp_path / "second", first.store)
+    second.begin(first.copy().index_name)
+    if not first.capture._has_reliable_times:
+        pytest.skip(f"{NOT_APPLICABLE}: snapshots of this file system have no change times")
+    changed_ns = [(second.work / model).stat().st_ctime_ns for model in models]
+    assert changed_ns == sorted(set(changed_ns))
 
 
 def test_mended_code_arrives_in_a_directory_that_the_task_has_made_read_only(first: CopiedTop) -> None:
@@ -247,7 +300,7 @@ def test_a_file_of_the_task_is_not_replaced_by_a_sent_directory(first: CopiedTop
     first.begin()
     write(first.work, {"model": "weights"})
     write(first.sent, {"model/layers/dense.py": "code"})
-    assert first.begin().declined == [b"work/model/layers/dense.py"]
+    assert first.begin().withheld == [b"work/model/layers/dense.py"]
     assert texts(first.work) == {"model": "weights"}
 
 
@@ -301,3 +354,26 @@ def test_former_paths_lead_to_the_new_directory(tmp_path: Path) -> None:
     assert former.find_stray() == f"{stale}/work"
     former.remove()
     assert sorted(os.listdir(tmp_path)) == ["new", "stale"]
+
+
+def test_a_directory_at_a_former_path_is_put_back(tmp_path: Path) -> None:
+    new, old = (tmp_path / root / "owner-chain" for root in ("new", "old"))
+    write(new, {"work/model": "new"})
+    write(old, {"work/model": "old"})
+    former = FormerPaths(str(new), [bytes(old)])
+    former.link()
+    former.remove()
+    assert texts(old) == {"work/model": "old"}
+
+
+@needs_root
+def test_a_former_path_below_a_directory_that_another_user_has_squatted_is_refused(tmp_path: Path) -> None:
+    write(tmp_path, {"new/owner-chain/work/model": "new"})
+    squatted = tmp_path / "open/state"
+    squatted.mkdir(parents=True)
+    squatted.parent.chmod(0o1777)
+    os.chown(squatted, 47102, 47102)
+    former = FormerPaths(str(tmp_path / "new/owner-chain"), [bytes(squatted / "owner-chain")])
+    former.link()
+    assert former.find_stray() == str(squatted)
+    former.remove()

@@ -98,6 +98,8 @@ class DataVersion(Struct, array_like=True, frozen=True):
 
     parts: list[str]  # the names of its archives
     laid_ns: int  # when the first attempt got this version
+    signatures: bytes = b""  # one for each file, to find those that the next version changes: see data_versions.py
+    touched: dict[bytes, int] = {}  # the changed files that get a later mtime than they were sent with, by name
 
 
 class DirectoryHistory(Struct, array_like=True):

@@ -7,7 +7,7 @@ import heapq
 import os
 import stat
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from taskd.errors import ProtocolError
 from taskd.files.copies.index import CHUNK_BYTES, PART_MISSING, CopyIndex, TreeNode
@@ -15,8 +15,9 @@ from taskd.files.copies.sent_files import SentFiles
 from taskd.files.tar import PERMISSIONS
 from taskd.files.writing import OnBytes, write_content
 
-ORDERED_MAX = 100  # This many of the newest names each get a tick of the clock of their own.
+TICKS_MAX = 500  # A restore waits this often for the next tick of the clock, which takes 1 to 10 ms.
 TICK_S = 0.01
+POLLS_MAX = 10  # per tick
 _WITHOUT_CONTENT = (stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR)  # The last is only device 0, a whiteout of overlayfs.
 
 
@@ -84,17 +85,33 @@ def _set_time(path: bytes, node: TreeNode) -> None:
 
 
 def _order_change_times(prefix: bytes, nodes: Mapping[bytes, TreeNode]) -> None:
-    """Touch the newest files that the task wrote, oldest first, so that their ctimes are in the order of their mtimes.
+    """Touch all that the task wrote, oldest first, so that the ctimes are in their original order.
 
-    Many programs find their last checkpoint with `max(paths, key=os.path.getctime)`, and a ctime cannot be set.
+    Many programs find their last checkpoint with `max(paths, key=os.path.getctime)`, and a ctime cannot be set. Files
+    that are touched within one tick of the clock get equal ctimes, so the most significant gaps each wait for a tick.
     """
-    written = (name for name, node in nodes.items() if not node.is_sent)
+    times_ns = {name: node.changed_ns or node.modified_ns for name, node in nodes.items() if not node.is_sent}
+    names = sorted(times_ns, key=lambda name: (times_ns[name], nodes[name].modified_ns))
+    after_gap = _significant_gaps([times_ns[name] for name in names])
     previous_ctime_ns = 0
-    for name in reversed(heapq.nlargest(ORDERED_MAX, written, key=lambda name: nodes[name].modified_ns)):
+    for position, name in enumerate(names):
         path = prefix + name
         with contextlib.suppress(PermissionError):
             _set_time(path, nodes[name])
-            if os.lstat(path).st_ctime_ns == previous_ctime_ns:
-                time.sleep(TICK_S)
+            for _ in range(POLLS_MAX if position in after_gap else 0):
+                if os.lstat(path).st_ctime_ns != previous_ctime_ns:
+                    break
+                time.sleep(TICK_S / POLLS_MAX)
                 _set_time(path, nodes[name])
             previous_ctime_ns = os.lstat(path).st_ctime_ns
+
+
+def _significant_gaps(times_ns: Sequence[int]) -> set[int]:
+    """The positions in these ascending times that follow the TICKS_MAX largest gaps, relative to their age."""
+
+    def significance(position: int) -> float:
+        before_ns = times_ns[position - 1]
+        return (times_ns[position] - before_ns) / (times_ns[-1] - before_ns)
+
+    gaps = (position for position in range(1, len(times_ns)) if times_ns[position] > times_ns[position - 1])
+    return set(heapq.nlargest(TICKS_MAX, gaps, key=significance))

@@ -1,7 +1,8 @@
 """Lays the sent files of an attempt over the directory that earlier attempts have left.
 
-A file that the user has changed, added or removed since it was last sent is changed, added or removed here too. A file
-that the user has only fetched from the task is not a change, and a removal never takes what the task has written.
+The user's edits apply only to files that are still as they were sent. A new file is withheld if the task has a file of
+that name, or has created files in its subdirectory: it probably comes from a local test, and would pass for a newer
+checkpoint. Files that a fetch wrote are never added.
 """
 
 from __future__ import annotations
@@ -12,14 +13,15 @@ import os
 import shutil
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from functools import cache
 
 from msgspec.structs import replace
 
 from taskd.files.archive import FETCHED_LIST, OPEN_REGULAR
 from taskd.files.copies.index import DirectoryHistory, SentFile, is_plain_name
 from taskd.files.copies.tree import PYTHON_CACHE, content_of, walk
-from taskd.files.left_files import WORK
+from taskd.files.left_files import NO_RESULTS, WORK
 from taskd.files.writing import OnBytes
 
 IsResult = Callable[[bytes], bool]  # Whether a name matches the patterns of `fetch`.
@@ -37,7 +39,7 @@ class SentFiles:
 
     def __init__(self, top: str, unpacked: str, history: DirectoryHistory, on_bytes: OnBytes) -> None:
         self.updated: list[bytes] = []  # the files that `overlay` has added, replaced or removed
-        self.declined: list[bytes] = []  # the sent files in whose place the task's own version stays
+        self.withheld: list[bytes] = []  # the new or changed files that `overlay` has not applied
         self._top = os.fsencode(os.path.realpath(top))
         self._unpack_directory = os.fsencode(unpacked)
         self._history = history
@@ -64,14 +66,25 @@ class SentFiles:
         self._history.sent.update(self._files)
         self._moved_names.update(self._files)
 
-    def overlay(self, is_result: IsResult) -> None:
+    def overlay(self, is_result: IsResult, start: bytes, provided: Collection[bytes]) -> None:
         """Bring the directory of an earlier attempt up to date with what the user has sent this time.
 
         First remove the outdated sent files that the task has not changed, then move the new versions in. Those get the
         current time, so that `make` and Python notice them.
+
+        Args:
+            start: The command's working directory. It and its parents always accept new files.
+            provided: What taskd itself has put there, such as links to data and the output of a build.
         """
+        outputs = _OutputDirectories(self._top, start, provided={*provided, *self._history.sent})
         removed = self._remove_outdated()
-        self._install_new_versions(removed, is_result)
+        parents = set(map(os.path.dirname, self._files))  # A directory is made for the first file that needs it.
+        candidates = [name for name in self._files if name not in self._history.sent and name not in parents]
+        # Decide for all files first. Otherwise one that was just added would count as the task's.
+        accepted = [name for name in candidates if name in removed or self._accept_new(name, outputs, is_result)]
+        now_ns = time.time_ns()
+        for name in accepted:
+            self._install(name, now_ns)
 
     def _remove_outdated(self) -> set[bytes]:
         """Drop outdated sent files from the history. Remove those that the task has not changed, and return them."""
@@ -84,19 +97,23 @@ class SentFiles:
                 self.updated.append(name)
         return removed
 
-    def _install_new_versions(self, removed: set[bytes], is_result: IsResult) -> None:
-        """Move in the sent files that the history lacks. `removed` names those whose old version is already gone."""
-        up_to_date = self._history.sent
-        now_ns = time.time_ns()
-        parents = set(map(os.path.dirname, self._files))
-        for name, sent in self._files.items():
-            if name in up_to_date or name in parents:  # A directory is made for the first file that needs it.
-                continue
-            if stat.S_ISDIR(sent.mode):
-                if name in removed or not is_result(name):
-                    self._make_directories(name)
-            elif name in removed or self._is_change_of_user(name):
-                self._install_or_decline(name, now_ns, is_result=is_result(name))
+    def _accept_new(self, name: bytes, outputs: _OutputDirectories, is_result: IsResult) -> bool:
+        """Whether to add a sent file or empty directory that replaces no earlier version. If not, it is declined."""
+        sent = self._files[name]
+        if self._history.declined.get(name) == sent or self._fetched_list.get(name):
+            return False
+        if stat.S_ISDIR(sent.mode):
+            return not is_result(name) and not outputs.would_receive(name)
+        if name in self._fetched_list or os.path.lexists(self._path_of(name)) or outputs.would_receive(name):
+            self._decline(name)
+            return False
+        return True
+
+    def _decline(self, name: bytes) -> None:
+        """Record that a sent file is not applied, so that it also stays out if the task later deletes its own."""
+        self._history.declined[name] = self._files[name]
+        if not self._has_content(name, self._files[name]):
+            self.withheld.append(name)
 
     def unchanged(self) -> dict[bytes, os.stat_result]:
         """The status of all that is still as it was sent."""
@@ -111,14 +128,10 @@ class SentFiles:
         return found
 
     def _is_same_as_before(self, name: bytes) -> bool:
-        """Whether the user sends the same as last time. Another time alone is not a change, unless the user has put
-        the file back after a fetch."""
+        """Whether the user sends the same as last time. Another time alone is not a change."""
         before = self._history.sent.get(name)
         now = self._files.get(name)
-        if before is None or now is None:
-            return False
-        is_put_back = self._fetched_list.get(name) is False and now.modified_ns != before.modified_ns
-        return not is_put_back and (before.mode, before.content) == (now.mode, now.content)
+        return before is not None and now is not None and (before.mode, before.content) == (now.mode, now.content)
 
     def _remove_if_as_sent(self, name: bytes) -> bool:
         """Remove what was sent before, unless the task has changed it. Returns whether it was removed."""
@@ -133,30 +146,15 @@ class SentFiles:
                 shutil.rmtree(path, ignore_errors=True)
         return not os.path.lexists(path)
 
-    def _is_change_of_user(self, name: bytes) -> bool:
-        """Whether a sent file is a new edit: not merely fetched from the task, and not already declined before."""
-        return not self._fetched_list.get(name) and self._history.declined.get(name) != self._files[name]
-
-    def _install_or_decline(self, name: bytes, now_ns: int, *, is_result: bool) -> None:
-        """Move a sent file into place, or record it as declined if what is already there has to stay.
-
-        It is declined if the content is the same, if the existing file is a result that is at least as new, or if the
-        task has put something of another type at its path or at a parent's.
-        """
+    def _install(self, name: bytes, now_ns: int) -> None:
+        """Move a sent file into place, unless the task has a file or a link in place of one of its directories."""
         sent = self._files[name]
         path = self._path_of(name)
-        # A result can come back on ways that no client has recorded, for example by rsync from another computer.
-        is_old_result = is_result and os.path.exists(path) and os.stat(path).st_mtime_ns >= sent.modified_ns
-        has_same_content = self._has_content(name, sent)
-        if (
-            has_same_content
-            or is_old_result
-            or os.path.isdir(path)
-            or not self._make_directories(os.path.dirname(name))
-        ):
-            self._history.declined[name] = sent
-            if not has_same_content:
-                self.declined.append(name)
+        if stat.S_ISDIR(sent.mode):
+            self._make_directories(name)
+            return
+        if not self._make_directories(os.path.dirname(name)):
+            self._decline(name)
             return
         with _writable(os.path.dirname(path)):
             os.rename(self._source_of(name), path)
@@ -207,17 +205,54 @@ class SentFiles:
         return self._unpack_directory + b"/" + name
 
 
+class _OutputDirectories:
+    """The subdirectories in which the task has created files. See `SentFiles.overlay` for the arguments."""
+
+    def __init__(self, top: bytes, start: bytes, provided: Collection[bytes]) -> None:
+        self._top = top
+        self._start = start
+        self._provided = provided
+        self._has_output = cache(self._look_for_output)
+
+    def would_receive(self, name: bytes) -> bool:
+        """Whether the nearest existing directory above this name is one of them."""
+        directory = os.path.dirname(name)
+        while directory and not os.path.isdir(self._top + b"/" + directory):
+            directory = os.path.dirname(directory)
+        is_subdirectory = bool(directory) and not (self._start + b"/").startswith(directory + b"/")
+        return is_subdirectory and self._has_output(directory)
+
+    def _look_for_output(self, directory: bytes) -> bool:
+        """Whether the task has created a file in this directory, or below a directory that it has created there."""
+        try:
+            with os.scandir(self._top + b"/" + directory) as found:
+                entries = [entry for entry in found if not _is_cache(entry.path)]
+        except OSError:
+            return True
+        for entry in entries:
+            name = directory + b"/" + entry.name
+            if name not in self._provided and (not entry.is_dir(follow_symlinks=False) or self._has_output(name)):
+                return True
+        return False
+
+
+def _is_cache(path: bytes) -> bool:
+    """Whether tools create this file or directory by themselves. See https://bford.info/cachedir/ for the tag."""
+    basename = os.fsdecode(os.path.basename(path))
+    return basename in NO_RESULTS or basename.endswith(".egg-info") or os.path.exists(path + b"/CACHEDIR.TAG")
+
+
 def _take_fetched_list(unpacked: str) -> dict[bytes, bool]:
     """Read FETCHED_LIST, and delete it from the sent files.
 
-    Returns the names that the user has fetched from the task, each with whether the user has left the file unchanged.
+    Returns the names that a fetch has written, each with whether it came from this task.
     """
     path = f"{unpacked}/{WORK}/{FETCHED_LIST}"
     if not os.path.lexists(path):
         return {}
     with open(os.open(path, OPEN_REGULAR), "rb") as file:
         os.unlink(path)
-        return {os.fsencode(f"{WORK}/{name}"): is_unchanged for name, is_unchanged in json.load(file).items()}
+        return {os.fsencode(f"{WORK}/{name}"): is_own for name, is_own in json.load(file).items()}
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ import stat
 import msgspec
 
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, error_info
-from taskd.files.left_files import HISTORY, RECORD, WORK
+from taskd.files.left_files import CLEAN, HISTORY, RECORD, WORK
 from taskd.protocol.messages import AttemptProgress
 from taskd.util.formats.python_json import standard_json
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, error_type
@@ -66,7 +66,7 @@ class AttemptDirectory:
         """
         with contextlib.suppress(OSError):  # The supervisor starts a helper for whatever stays.
             os.rename(self.work, f"{self.path}/{WORK}")
-            for name in {RECORD, HISTORY}.intersection(os.listdir(self.top)):
+            for name in {RECORD, HISTORY, CLEAN}.intersection(os.listdir(self.top)):
                 os.unlink(f"{self.top}/{name}")
 
     def variables(self) -> dict[str, str]:

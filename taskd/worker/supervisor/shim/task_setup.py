@@ -15,12 +15,14 @@ from msgspec.structs import replace
 from taskd.core.tasks.spec import ProjectSpec
 from taskd.errors import FilesDamaged, InvalidRequest
 from taskd.files import environment_archive
+from taskd.files.copies.index import DataVersion
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.util.system.programs import find_pythons
 from taskd.worker.supervisor.messages import CacheKey
 from taskd.worker.supervisor.shim import cached_directory, checked_copy, data_copy
 from taskd.worker.supervisor.shim.installer import Installer, SetupHost, UvPlaces, not_built
 from taskd.worker.supervisor.shim.python_environment import PythonEnvironment
+from taskd.worker.supervisor.shim.resumed_directory import ResumedDirectory
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 from taskd.worker.supervisor.shim_messages import Assign, SetupStep
 
@@ -104,12 +106,9 @@ class TaskSetup:
         self._variables = {**worker_variables, **task_variables}
         self._own_variables = task_variables.keys() - {"PATH", "VIRTUAL_ENV", "CONDA_PREFIX"}
 
-    def run(self, stored: StoredFiles, data_times_ns: Mapping[str, int]) -> dict[str, str]:
-        """Link the data and provide the environment. Returns the variables that activate the environment.
-
-        `data_times_ns` is the result of `ResumedDirectory.data_times_ns`, or empty for a task without `resume`.
-        """
-        self._link_data(stored, data_times_ns)
+    def run(self, stored: StoredFiles, resumed: ResumedDirectory | None) -> dict[str, str]:
+        """Link the data and provide the environment. Returns the variables that activate the environment."""
+        self._link_data(stored, resumed)
         project = self._transfer.project
         if project is None or stored.environment is None:
             return {}
@@ -118,7 +117,7 @@ class TaskSetup:
         # As after `conda activate` by hand, the variables of the command come last.
         return {name: value for name, value in activation.items() if name not in self._own_variables}
 
-    def _link_data(self, stored: StoredFiles, data_times_ns: Mapping[str, int]) -> None:
+    def _link_data(self, stored: StoredFiles, resumed: ResumedDirectory | None) -> None:
         """Unpack each data set into the cache if necessary, and link it into the task's directory.
 
         With `resume`, the links lead through a view, whose path is the same in each attempt.
@@ -134,14 +133,14 @@ class TaskSetup:
             path = f"{self._ensure_unpacked(link, parts)}/{name}"
             if not os.path.lexists(path):
                 raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
-            modified_ns = data_times_ns.get(link)
+            version = resumed.data_version(link, list(parts), path) if resumed is not None else None
             if link in links_in_view:
-                path = self._add_to_view(view, link, path, modified_ns)
-            self._staging.link_data(link, path, modified_ns, is_again=may_have_old_links)
+                path = self._add_to_view(view, link, path, version)
+            self._staging.link_data(link, path, version.laid_ns if version else None, is_again=may_have_old_links)
         for parent in {parent for link in links_in_view for parent in PurePath(link).parents}:
             os.chmod(f"{view}/{parent}", 0o500)  # What a program wrote there would be lost.
 
-    def _add_to_view(self, view: str, link: str, unpacked: str, modified_ns: int | None) -> str:
+    def _add_to_view(self, view: str, link: str, unpacked: str, version: DataVersion | None) -> str:
         """Hard-link unpacked data into `view`, and return its path there.
 
         Unlike a path in the cache, this one is the same in each attempt with `resume`: see `WorkerCache.make_view`.
@@ -149,7 +148,11 @@ class TaskSetup:
         self._host.report_step(SetupStep("unpacking", f"links the files of {link}"))
         path = f"{view}/{link}"
         os.makedirs(os.path.dirname(path), exist_ok=True)
-        self._staging.link_tree(unpacked, path, modified_ns)
+        if version is None:
+            self._staging.link_tree(unpacked, path, None, {})
+        else:
+            touched = {f"{unpacked}/{os.fsdecode(name)}".rstrip("/"): ns for name, ns in version.touched.items()}
+            self._staging.link_tree(unpacked, path, version.laid_ns, touched)
         return path
 
     def _ensure_unpacked(self, what: str, parts: dict[str, int]) -> str:

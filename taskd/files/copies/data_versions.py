@@ -1,0 +1,62 @@
+"""Chooses the modification times of `--data` for a task with `resume`, so that `make` sees exactly what has changed.
+
+Unchanged data has the same times in each attempt, on any worker. A file that a retry has changed is newer than
+everything that the task has written, even if the user edited it while the task ran.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+from blake3 import blake3
+
+from taskd.files.copies.index import DataVersion
+from taskd.files.copies.tree import walk
+from taskd.files.writing import OnBytes
+
+SIGNATURE_BYTES = 8
+
+
+def next_version(
+    previous: DataVersion | None,
+    parts: Sequence[str],
+    unpacked: str,
+    newest_output_ns: Callable[[], int],
+    on_bytes: OnBytes,
+) -> DataVersion:
+    """Describe a new version of one path of `--data`. Raises OSError.
+
+    Args:
+        unpacked: The file or directory in the worker's cache.
+        newest_output_ns: Returns the latest mtime of the files that the task has written.
+    """
+    now_ns = time.time_ns()
+    known = set(_split(previous.signatures)) if previous is not None else set()
+    signatures = []
+    touched = {}
+    for name, status in _files(os.fsencode(unpacked)):
+        on_bytes(0)
+        signature = blake3(b"%s\0%d %d" % (name, status.st_size, status.st_mtime_ns)).digest(SIGNATURE_BYTES)
+        signatures.append(signature)
+        if previous is None or not known:
+            continue
+        if signature not in known and status.st_mtime_ns <= newest_output_ns():
+            touched[name] = now_ns
+        elif signature in known and name in previous.touched:
+            touched[name] = previous.touched[name]
+    return DataVersion(list(parts), now_ns, b"".join(signatures), touched)
+
+
+def _files(path: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+    """The regular files below a directory. If `path` is a file itself, its name is empty."""
+    status = os.lstat(path)
+    found = walk(path, with_caches=True) if stat.S_ISDIR(status.st_mode) else [(b"", status)]
+    return ((name, status) for name, status in found if stat.S_ISREG(status.st_mode))
+
+
+def _split(signatures: bytes) -> Iterator[bytes]:
+    for start in range(0, len(signatures), SIGNATURE_BYTES):
+        yield signatures[start : start + SIGNATURE_BYTES]
