@@ -161,6 +161,8 @@ class UserService:
         """Delete the state of these roles, and the settings and secrets unless another role or machine uses them."""
         steps = self._steps
         takeover.stop_daemons(steps, self._places)
+        if "worker" in roles and (self._state / "worker" / paths.TASK_ROOT_LINK_NAME).is_symlink():
+            steps.remove(str(self._state.parent.with_name(paths.TASK_ROOT_NAME)))
         for role in roles:
             steps.remove(str(self._state / role))
         is_shared = self._is_home_shared or takeover.has_other_machines(self._places)

@@ -19,6 +19,9 @@ CONFIG_NAME = "taskd.toml"
 CLIENT_SETTINGS_NAME = "client.toml"
 KEY_NAME = "cluster.key"
 IDENTITY_NAME = "node.json"  # in the state directory of a role
+# A user's worker runs tasks in a sibling of ~/.local/state/taskd, and links to it: see worker/runner/task_root.py.
+TASK_ROOT_NAME = "taskd-tasks"
+TASK_ROOT_LINK_NAME = "task-root"
 # The usual socket. A daemon with one role listens under the name of that role, and the usual name is a link.
 SOCKET_NAME = "taskd.sock"
 ROLE_SOCKET_NAMES = {"scheduler": "taskd-scheduler.sock", "worker": "taskd-worker.sock"}

@@ -33,6 +33,7 @@ from taskd.util.ipc.frames import FrameStream, close_all
 from taskd.util.ipc.loop import FrameChannel
 from taskd.util.system import subprograms
 from taskd.worker.runner.base import say
+from taskd.worker.runner.task_root import task_root
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.main import SupervisorSettings
@@ -464,9 +465,10 @@ class SupervisorClient:
         return self._directory / "supervisor.log"
 
     def _spawn_supervisor(self) -> subprocess.Popen[bytes]:
+        settings = msgspec.structs.replace(self._settings, directory=str(task_root(Path(self._settings.directory))))
         with open(self._log_path, "wb") as log:
             return subprocess.Popen(
-                subprograms.command("supervisor", msgspec.json.encode(self._settings).decode()),
+                subprograms.command("supervisor", msgspec.json.encode(settings).decode()),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
