@@ -465,6 +465,7 @@ def _result(
     seconds = None
     origins: tuple[str, ...] = ()
     copy = None
+    warnings = report.warnings
     if row is not None:
         spec = decode_spec(row.spec)
         record = decode_record(row.record)
@@ -476,6 +477,7 @@ def _result(
         if spec.resumes:
             origins = tuple(filter(None, map(origin_line, record.attempts)))
             copy = _copied_files(row, spec, record, caller)
+            warnings += _previous_snapshot_hint(row, spec, record)
     if files is not None:
         is_owner = row is not None and row.owner == caller.user
         if not (is_owner or caller.is_admin):
@@ -499,7 +501,7 @@ def _result(
         id_text(entry.array) if entry is not None and entry.array else None,
         files_view(files),
         id_text(row.retried_as) if row is not None and row.retried_as else None,
-        report.warnings,
+        warnings,
         parameters,
         seconds,
         report.memory_peak_bytes or None,
@@ -508,6 +510,14 @@ def _result(
         origins=origins,
         copy=copy,
     )
+
+
+def _previous_snapshot_hint(row: TaskRow, spec: TaskSpec, record: Record) -> tuple[str, ...]:
+    """A warning for a task that has failed soon after it resumed, if it has an older snapshot."""
+    if row.state != TaskState.FAILED or resume_state(row.id, spec, record).fallback is None:
+        return ()
+    task = f"{short_id(spec.entry.array)}.NUMBER" if spec.entry is not None else short_id(row.id)
+    return (f"it failed soon after it resumed. If its state is damaged: taskd retry {task} --previous-snapshot",)
 
 
 def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> CopiedFilesView | None:

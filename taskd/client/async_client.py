@@ -105,9 +105,15 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         memory: int | str | None = None,
         timeout: float | str | None = None,
         constraints: Sequence[str] | None = None,
+        previous_snapshot: bool = False,
     ) -> AsyncHandle:
         """See `Handle.retry`."""
-        options = {"memory": memory, "timeout": timeout, "constraints": constraints}
+        options = {
+            "memory": memory,
+            "timeout": timeout,
+            "constraints": constraints,
+            "previous_snapshot": previous_snapshot,
+        }
         new_id = await asyncio.to_thread(retry_task, self._client.files, self.id, same_files=same_files, **options)
         return AsyncHandle(self._client, new_id)
 

@@ -190,6 +190,7 @@ class Handle(TaskReference["Client"]):
         memory: int | str | None = None,
         timeout: float | str | None = None,
         constraints: Sequence[str] | None = None,
+        previous_snapshot: bool = False,
     ) -> Handle:
         """Submit an ended task again, as a new task. Of a sweep, those that have ended without success run again.
 
@@ -204,6 +205,8 @@ class Handle(TaskReference["Client"]):
             memory: Memory to reserve instead of the old amount: bytes, or text such as "8GiB".
             timeout: Another timeout: seconds, or text such as "2h". 0 means none.
             constraints: They replace the old constraints about the same labels.
+            previous_snapshot: With `resume`, continue from the last snapshot of the running program instead of from its
+                final state. The worker keeps the displaced directory.
 
         Returns:
             The handle of the new task. For a sweep, both handles stand for the whole sweep with all its retries.
@@ -214,7 +217,12 @@ class Handle(TaskReference["Client"]):
             ApiError: Nothing is left to run (code "conflict"), or the daemon rejected the request for another reason.
             NoDaemon: No daemon answers. After ConnectionLost, the new task may or may not exist.
         """
-        options = {"memory": memory, "timeout": timeout, "constraints": constraints}
+        options = {
+            "memory": memory,
+            "timeout": timeout,
+            "constraints": constraints,
+            "previous_snapshot": previous_snapshot,
+        }
         return Handle(self._client, retry_task(self._client.files, self.id, same_files=same_files, **options))
 
     def explain(self) -> Explanation:

@@ -46,6 +46,10 @@ class LastUse(Struct, array_like=True, frozen=True):
 
     until_utc: float  # when it was last known to run
     is_before_boot: bool
+    fence: str = ""  # its fencing token; empty if version 0.11 has run it
+    is_clean: bool = False  # The directory was synced after its command had ended.
+    is_unsaved: bool = False  # No snapshot has its last state.
+    free_bytes: int = 0  # on its disk
 
 
 class FileQuery(Struct, array_like=True, frozen=True, tag=True):

@@ -246,12 +246,15 @@ class RetryRequest(Selection, frozen=True):
     """The tasks to retry. A task that `files` does not name is retried with the files that were sent before.
 
     `memory` and `timeout` replace the values of the old tasks. `constraints` replace those about the same labels.
+    With `previous_snapshot`, tasks with `resume` continue from the last snapshot of their running program, if they have
+    one, instead of from their final state.
     """
 
     files: tuple[FileReplacement, ...] = ()
     memory: Size | msgspec.UnsetType = msgspec.UNSET  # 0: none is reserved
     timeout: Duration | msgspec.UnsetType = msgspec.UNSET  # 0: no timeout
     constraints: Annotated[tuple[Name, ...], Meta(max_length=CONSTRAINTS_MAX)] = ()
+    previous_snapshot: bool = False
 
 
 class WaitRequest(RequestBody, frozen=True):

@@ -9,15 +9,20 @@ from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
-from taskd.api.service import ApiResponse
+from taskd.api.service import ApiRequest, ApiResponse
 from taskd.core.tasks.spec import TaskSpec
 from taskd.daemon.worker.checkpoint import ResumePlanner
 from taskd.errors import DiskFull, NotFound, TaskdError, Unavailable
-from taskd.files.directory_query import LastUse
+from taskd.files.directory_query import LastUse, UseQuery
 from taskd.schema.tasks import Checkpoint, CopyView, UsedDirectoryView
 
 COPIED_UTC = 1000.0
+
+
+def fence(lsn: int) -> str:
+    return f"1.1.1.{lsn}.{lsn}.{bytes(16).hex()}"
 
 
 class RestartedWorker:
@@ -25,10 +30,20 @@ class RestartedWorker:
 
     def __init__(self) -> None:
         copy = CopyView("index", ("pack",), 1, COPIED_UTC, final=False)
-        state = Checkpoint("chain", [copy], [UsedDirectoryView("fence", COPIED_UTC, lost=True)])
-        self.ask_leader = AsyncMock(return_value=ApiResponse(body=msgspec.json.encode(state)))
-        self.last_uses = AsyncMock(return_value=[LastUse(COPIED_UTC + 1, is_before_boot=True)])
+        self.state = Checkpoint("chain", [copy], [UsedDirectoryView(fence(2), COPIED_UTC, lost=True)])
+        self.origins = {fence(1): "known", fence(2): "known"}  # of the attempts that the leader lists
+        self.use = LastUse(COPIED_UTC + 1, is_before_boot=True, fence=fence(2), is_unsaved=True, free_bytes=100)
+        self.ask_leader = AsyncMock(side_effect=self._respond)
+        self.last_uses = AsyncMock(side_effect=self._find_uses)
         self.open_archive = AsyncMock(side_effect=lambda *_, **__: os.open(os.devnull, os.O_RDONLY))
+
+    def _respond(self, request: ApiRequest) -> ApiResponse:
+        attempts = [{"fence": fence, "origin": origin} for fence, origin in self.origins.items()]
+        body = self.state if request.path.endswith("/checkpoint") else {"attempts": attempts}
+        return ApiResponse(body=msgspec.json.encode(body))
+
+    def _find_uses(self, query: UseQuery) -> list[LastUse | None]:
+        return [self.use if directory.fence in (self.use.fence, "chain") else None for directory in query.directories]
 
     async def resume(self) -> str:
         """Plan the next attempt, and return the sentence that the user sees."""
@@ -42,7 +57,35 @@ class RestartedWorker:
 
 
 async def test_a_recent_copy_replaces_a_directory_that_may_be_damaged() -> None:
-    assert "continues from the copy" in await RestartedWorker().resume()
+    text = await RestartedWorker().resume()
+    assert "continues from the copy" in text
+    assert "taskd fetch 00000000 . --attempt 2" in text
+
+
+@pytest.mark.parametrize("change", [{"is_clean": True}, {"free_bytes": 0}], ids=["clean stop", "no space for both"])
+async def test_the_directory_is_not_displaced_after(change: dict[str, Any]) -> None:
+    worker = RestartedWorker()
+    worker.use = replace(worker.use, **change)
+    assert "continues in the directory" in await worker.resume()
+
+
+@pytest.mark.parametrize(
+    ("lsn", "origin", "is_trusted"),
+    [
+        pytest.param(4, None, True, id="unknown and later"),
+        pytest.param(4, "", True, id="known only from the worker"),
+        pytest.param(4, "known", False, id="a duplicate that has lost to an earlier attempt"),
+        pytest.param(0, None, False, id="unknown and earlier"),
+    ],
+)
+async def test_a_directory_that_is_ahead_of_the_leader_is_trusted(
+    lsn: int, origin: str | None, is_trusted: bool
+) -> None:
+    worker = RestartedWorker()
+    worker.use = replace(worker.use, fence=fence(lsn))
+    if origin is not None:
+        worker.origins[fence(lsn)] = origin
+    assert ("continues in the directory" in await worker.resume()) == is_trusted
 
 
 @pytest.mark.parametrize("error", [NotFound("no scheduler has it"), DiskFull("the cache is too small")])
@@ -62,6 +105,6 @@ async def test_a_silent_supervisor_does_not_mean_that_the_directory_is_gone() ->
 @pytest.mark.parametrize("status", [429, 503])
 async def test_a_busy_leader_does_not_mean_that_the_copies_are_gone(status: int) -> None:
     worker = RestartedWorker()
-    worker.ask_leader.return_value = ApiResponse(status)
+    worker.ask_leader.side_effect = [ApiResponse(status)]
     with pytest.raises(Unavailable):
         await worker.resume()

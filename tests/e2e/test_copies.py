@@ -81,6 +81,7 @@ def test_the_files_the_curve_and_the_output_outlive_their_machine(
         crash(worker_of(fresh, task))
         assert taskd(["wait", "last"]) == 0
         assert re.search(r"attempt 2 continues from the copy of .* the old path leads there", capfd.readouterr().err)
+        assert "the real path of its directory has changed" in end_of(task).warnings[0]
         assert (task.fetch(), len(task.curves()[0].curves["loss"].x)) == (["./result"], 4)
         assert (taskd(["logs", "last", "--attempt", "1"]), capfd.readouterr().out.count("epoch")) == (0, 3)
 
@@ -109,7 +110,78 @@ def test_a_state_that_fails_at_once_gives_way_to_the_last_copy(fresh: Cluster) -
         result = end_of(task)
     assert result.is_success
     assert "continues in the directory" in result.origins[1]
-    assert "because the last attempt failed soon" in result.origins[2]
+    assert "its previous snapshot" in result.origins[2]
+    assert displaced_files(result.origins[2]) == {"ckpt": "torn\n"}
+
+
+def displaced_files(origin: str) -> dict[str, str]:
+    """Run the command that an attempt has printed, and return the files that it fetches."""
+    command = re.findall(r"is kept: `taskd (.*?)`", origin)[0].split()
+    assert taskd(command) == 0
+    return {path.name: path.read_text() for path in Path(command[-1]).iterdir()}
+
+
+def test_a_manual_retry_falls_back_only_on_request(fresh: Cluster) -> None:
+    go = fifo(fresh.start(2))
+    script = f"test -e ckpt && exec grep whole ckpt; echo whole | tee ckpt; cat {go}; echo torn > ckpt; exit 1"
+    with Client(resume=True) as client:
+        task = client.submit_command(script)
+        wait_for_copy(task, b"whole")
+        go.write_text("")
+        task.wait()
+        for _ in range(2):
+            result = end_of(task.retry())
+            assert not result.is_success
+        offered = result.warnings[-1].partition("damaged: taskd ")[2].split()
+        assert taskd([*offered, "--wait"]) == 0
+        assert displaced_files(end_of(client.find("last")).origins[0]) == {"ckpt": "torn\n"}
+        with pytest.raises(ApiError, match="there is no previous snapshot"):
+            task.retry(previous_snapshot=True)
+
+
+def test_a_withheld_edit_is_named_with_a_command_that_applies_it(fresh: Cluster) -> None:
+    fresh.start()
+    Path("config").write_text("sent\n")
+    with Client(resume=True, send=["."]) as client:
+        task = client.submit_command("cat config; echo rewritten > config; exit 1")
+        task.wait()
+        Path("config").write_text("edited\n")
+        second = task.retry()
+        origin = end_of(second).origins[0]
+        assert ("own files: config." in origin, second.output()) == (True, b"rewritten\n")
+        line = re.findall("`(.*?)`", origin)[0].replace("FILE", "config").replace("taskd", f"{sys.executable} -m taskd")
+        subprocess.run(line, shell=True, check=True, timeout=60)
+        third = task.retry()
+        third.wait()
+        assert third.output() == b"edited\n"
+
+
+def test_a_retry_leaves_out_what_was_fetched_from_another_task(fresh: Cluster) -> None:
+    fresh.start()
+    Path("code").touch()
+    with Client(send=["."], fetch=["*.ckpt"]) as client:
+        task = client.submit_command("touch own.ckpt; ls *.ckpt; exit 1", resume=True)
+        other = client.submit_command("touch other.ckpt")
+        client.wait([task, other])
+        other.fetch()
+        again = task.retry()
+        assert ("own files: other.ckpt." in end_of(again).origins[0], again.output()) == (True, b"own.ckpt\n")
+
+
+def test_data_that_was_edited_during_the_run_is_newer_than_the_output(fresh: Cluster) -> None:
+    fresh.start(2)
+    Path("raw").mkdir()
+    for name in ("edited", "same"):
+        Path("raw", name).write_text("wrong")
+    with Client(data=["raw"], resume=True) as client:
+        task = client.submit_command("test -e middle || touch middle; find -L raw -type f -newer middle; exit 1")
+        task.wait()
+        Path("raw/edited").write_text("right")
+        os.utime("raw/edited", (1000, 1000))
+        for constraint in ("node=worker1", "node=worker2"):
+            again = task.retry(constraints=[constraint])
+            again.wait()
+            assert again.output() == b"raw/edited\n"
 
 
 def test_a_task_waits_for_the_worker_that_alone_has_its_state(fresh: Cluster) -> None:
@@ -212,6 +284,8 @@ def test_an_attempt_says_that_a_repair_has_gone_with_its_machine(fresh: Cluster)
         task = repaired_task(client)
         crash(worker_of(fresh, task))
         again = task.retry()
+        eventually(lambda: "That worker is offline" in again.explain().text)
+        assert taskd(again.explain().text.partition("now: taskd ")[2].split()) == 0
         assert output_of_retry(again) == ["lock", "state"]
         again.cancel()
         assert "without the changes of `taskd exec`" in end_of(again).origins[-1]

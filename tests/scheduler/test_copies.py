@@ -19,9 +19,10 @@ from taskd.core.tasks.spec import (
     decode_record,
     decode_spec,
 )
-from taskd.daemon.worker.checkpoint import is_better_replaced
+from taskd.daemon.worker.checkpoint import may_be_damaged
 from taskd.files.directory_query import LastUse
 from taskd.protocol import messages as msg
+from taskd.scheduler.leader.placement_rules import REBOOT_S_MAX
 from taskd.schema.tasks import UsedDirectoryView
 from tests.scheduler.schedulers import cluster
 from tests.support.core_world import World, offer
@@ -99,6 +100,24 @@ def test_the_only_state_is_waited_for_while_its_worker_has_no_gpu_driver(world: 
     world.post(11, ev.OfferChanged(healthy))
     world.run(1)
     assert [attempt.worker for attempt in world.record(task).attempts] == [11]
+
+
+@pytest.mark.parametrize("has_new_leader", [False, True])
+@pytest.mark.parametrize(("offline_s", "worker"), [(REBOOT_S_MAX - 30, 11), (REBOOT_S_MAX + 30, 12)])
+def test_the_only_state_is_waited_for_while_its_worker_reboots(
+    world: World, offline_s: float, worker: int, has_new_leader: bool
+) -> None:
+    world.cluster(workers=2)
+    world.crash(11)
+    state = ResumeState(bytes(16), directories=(UsedDirectory("fence", 60, False),), only_on=11)
+    (task,) = world.submit(files=FilesSpec(resume=True, inherited=state))
+    if has_new_leader:
+        world.crash(1)
+        world.restart(1)
+    world.run(offline_s)
+    world.restart(11)
+    world.run(2)
+    assert [attempt.worker for attempt in world.record(task).attempts] == [worker]
 
 
 def test_earlier_copies_stay_until_an_attempt_has_run_for_ten_minutes(world: World) -> None:
@@ -192,20 +211,20 @@ def test_the_uncopied_work_of_a_lost_attempt_counts() -> None:
 
 
 @pytest.mark.parametrize(
-    ("uncopied_s", "is_lost", "has_booted", "is_replaced"),
+    ("uncopied_s", "is_lost", "has_booted", "is_clean", "is_replaced"),
     [
-        (900, True, True, True),
-        (901, True, True, False),
-        (9, True, False, False),
-        (0, False, True, True),
-        (99, False, True, False),
+        (900, True, True, False, True),
+        (901, True, True, False, False),
+        (9, True, False, False, False),
+        (9, True, True, True, False),
+        (9, False, True, False, False),
     ],
 )
-def test_after_a_power_cut_a_recent_copy_wins(
-    uncopied_s: int, is_lost: bool, has_booted: bool, is_replaced: bool
+def test_only_after_a_power_cut_a_recent_copy_wins(
+    uncopied_s: int, is_lost: bool, has_booted: bool, is_clean: bool, is_replaced: bool
 ) -> None:
-    use = LastUse(uncopied_s, has_booted)
-    assert is_better_replaced(UsedDirectoryView("", 0, is_lost), use) == is_replaced
+    use = LastUse(uncopied_s, has_booted, is_clean=is_clean)
+    assert may_be_damaged(UsedDirectoryView("", 0, is_lost), use) == is_replaced
 
 
 def test_a_result_may_still_be_needed_if_its_attempt_is_lost_or_unknown() -> None:

@@ -80,7 +80,7 @@ class CopiedTop:
                 packs = {it: stack.enter_context((self.store.path / it).open("rb")).fileno() for it in self.index.packs}
                 restore(str(self.top), self.index, packs, sent, bool)
         if self.work.exists():
-            sent.overlay(lambda name: name.endswith(b".out"))
+            sent.overlay(lambda name: name.endswith(b".out"), start=b"work/", provided={b"work/src/built.so"})
         else:
             sent.move_all()
         self.chunks = ChunkSet(str(self.top.parent), self.index.packs)

@@ -115,13 +115,13 @@ async def _last_places(states: dict[bytes, ResumeState], service: Service) -> di
 
 
 async def protect_only_states(retries: Iterable[TaskSpec], service: Service) -> None:
-    """Ask the workers to keep the directories that hold the only state from which these retries can resume.
+    """Ask the workers to keep the directories with the only state of these retries, or with one that they abandon.
 
     A worker does not know the retries that wait at the leader, nor that the copy of a directory was deleted.
     """
     workers = {}  # by directory
     for spec in retries:
         for state in inherited_states(spec):
-            if state.only_on:
-                workers[DirectoryId(spec.owner, spec.origin, state.chain.hex())] = state.only_on
+            if worker := state.only_on or state.displaced_on:
+                workers[DirectoryId(spec.owner, spec.origin, state.chain.hex())] = worker
     await states_of(workers, service, protects=True)

@@ -25,6 +25,7 @@ from taskd.api.submit.replaced_files import by_task, has_sent_files, with_replac
 from taskd.api.submit.validate import NO_TIME, with_retry_options
 from taskd.api.sweeps import Sweeps
 from taskd.api.unwritten_entries import rows_of
+from taskd.core.tasks.archives import inherited_states
 from taskd.core.tasks.arrays import (
     BLOCK_ITEMS,
     count_of,
@@ -37,7 +38,7 @@ from taskd.core.tasks.arrays import (
     short_id,
 )
 from taskd.core.tasks.bounds import ARRAY_SPEC_BYTES_MAX
-from taskd.core.tasks.checkpoints import after_repairs, state_for_retry
+from taskd.core.tasks.checkpoints import after_repairs, state_for_retry, with_chosen_fallback
 from taskd.core.tasks.id_times import last_id_of
 from taskd.core.tasks.spec import (
     CANCELLED,
@@ -134,7 +135,8 @@ class RetryBuilder:
             self.selected.add(newest.id)
             return ""
         if newest.state not in FINAL:
-            if with_retry_options(newest_spec := decode_spec(newest.spec), self._options) != newest_spec:
+            newest_spec = decode_spec(newest.spec)
+            if with_retry_options(newest_spec, self._options) != newest_spec or self._options.previous_snapshot:
                 return f"it is being retried as {short_id(newest.id)}: to change its options, cancel that first"
             self.ongoing.add(newest.id)
             return ""
@@ -290,16 +292,28 @@ class RetryBuilder:
             assert spec.files is not None
             if spec.array is None:
                 state = of_singles.get(spec.retry_of)
+                state = self._with_chosen_fallback(new, state) if state is not None else None
                 self._check_keeps_repairs(spec, filter(None, [state]))
                 self.new[new] = replace(spec, files=replace(spec.files, inherited=state))
                 continue
             sweep = await self.sweeps.of(spec.array.sweep)
             inherited = await self._states_of_entries(sweep, list(numbers_from(spec.array, 0)))
+            inherited = {number: self._with_chosen_fallback(new, state) for number, state in inherited.items()}
             self._check_keeps_repairs(spec, inherited.values())
             self.new[new] = replace(spec, array=replace(spec.array, inherited=inherited))
             if len(encode(self.new[new])) > ARRAY_SPEC_BYTES_MAX:
                 text = f"one retry cannot carry over the saved states of {len(inherited):,} tasks"
                 raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-1000")
+        states = (state for spec in self.new.values() for state in inherited_states(spec))
+        if self._options.previous_snapshot and self.new and not any(state.fallback for state in states):
+            raise Conflict(
+                "there is no previous snapshot: only a task with --resume has one, from while its program was running",
+                field="previous_snapshot",
+            )
+
+    def _with_chosen_fallback(self, new: bytes, state: ResumeState) -> ResumeState:
+        """Prerequisites and dependents always continue from their newest state."""
+        return with_chosen_fallback(state, wants_previous=self._options.previous_snapshot and new in self.selected)
 
     def _check_keeps_repairs(self, spec: TaskSpec, states: Iterable[ResumeState]) -> None:
         """Raise Conflict if the options of this request exclude a worker that alone has a repair."""

@@ -49,6 +49,11 @@ Use --owner or --state to select others.""",
     help="Choose machines, as in node=lab2 or node!=lab3. Replaces old constraints on that label.",
 )
 @click.option("--same-files", is_flag=True, help="Reuse the files that were sent before, without your edits.")
+@click.option(
+    "--previous-snapshot",
+    is_flag=True,
+    help="For --resume: continue from the last snapshot of the running program, if its final state is damaged.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the new ids as JSON; with --wait, the results.")
 @click.option("-q", "--quiet", is_flag=True, help="Print only the new ids.")
 @pass_session
@@ -80,6 +85,7 @@ def retry(
     if not ids:
         chosen.setdefault("states", RETRIED_STATES)
     options["constraints"] = options["constraints"] or None
+    options["previous_snapshot"] = options["previous_snapshot"] or None
     named_ids = session.whole_ids(ids)
     retried = _retry(session, chosen, options, same_files=same_files, quiet=quiet)
     new_ids = retried.ids

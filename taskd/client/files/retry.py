@@ -40,7 +40,7 @@ class Retry:
     Args:
         files: Names and uploads the archives.
         same_files_option: How the user asks for the old files, for messages.
-        options: `memory`, `timeout` and `constraints` of the new tasks, as in the API. None keeps the old value.
+        options: Further fields of the API's request, such as `memory`. Those that are None are left out.
     """
 
     def __init__(self, files: TaskFiles, same_files_option: str, **options: object) -> None:

@@ -2,8 +2,9 @@
 
 An attempt works in a *directory* on its worker. A *copy* is a checkpoint of that directory in the file store; a *final*
 copy is taken after the command has ended. The *origin* of an attempt is what it started from: the beginning, a
-directory or a copy. A *fallback* is an older copy that is tried when an attempt fails early, because its origin may be
-damaged. A *repair* is a change to a directory by `taskd exec`. A *chain* is a task with its manual retries.
+directory or a copy. A *fallback* is an older copy that an automatic retry tries when an attempt fails early, because
+its origin may be damaged. A *repair* is a change to a directory by `taskd exec`. A *chain* is a task with its manual
+retries.
 
 The state of an attempt is newer than that of all before it in the record, whatever their numbers, and whenever it was
 reported. See docs/decisions/0131-the-same-directory-again.md.
@@ -33,7 +34,7 @@ from taskd.core.tasks.spec import (
     decode_spec,
     encode,
 )
-from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, TaskRow
+from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, TaskRow, Term
 
 COPIES_KEPT = 2  # For each attempt.
 DIRECTORIES_MAX = 8
@@ -73,6 +74,17 @@ class CopyId(NamedTuple):
     def is_result(self) -> bool:
         """Whether the archive holds the files that the attempt returns, instead of a checkpoint."""
         return self.number == 0
+
+
+def dispatch_order(fence: str) -> tuple[int, ...]:
+    """A sort key for fencing tokens: by the rank of the term, and then by the commit that created the attempt."""
+    epoch, node_id, boot, lsn = map(int, fence.split(".")[:4])
+    return (*Term(epoch, node_id, boot).rank(), lsn)
+
+
+def attempt_of_fence(fence: str) -> int:
+    """The number of the attempt with this fencing token."""
+    return int(fence.split(".")[-2])
 
 
 def task_of_fence(fence: str) -> bytes:
@@ -135,12 +147,22 @@ def snapshot_work_s(task_id: bytes, spec: TaskSpec, record: Record) -> float:
 
 
 def state_for_retry(row: TaskRow) -> ResumeState | None:
-    """What the retry of a finished task inherits. A success ends the chain, so its retry starts afresh."""
+    """What the retry of a finished task inherits. A success ends the chain, so its retry starts afresh.
+
+    The caller passes the result through `with_chosen_fallback`.
+    """
     spec = decode_spec(row.spec)
     if not spec.resumes or row.state == SUCCEEDED:
         return None
     state = resume_state(row.id, spec, decode_record(row.record))
     return state if state.copies or state.directories else None
+
+
+def with_chosen_fallback(state: ResumeState, *, wants_previous: bool) -> ResumeState:
+    """The state for a manual retry, which falls back to an older copy only on request, and if there is one."""
+    if not wants_previous:
+        return replace(state, fallback=None)
+    return replace(state, fallback=state.fallback or next(iter(state.while_running), None))
 
 
 def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState:
@@ -166,7 +188,8 @@ def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_can
     """
     is_lost = attempt.outcome is Outcome.LOST
     if attempt.origin is None:  # No start was reported. A lost attempt may still have started, and left a directory.
-        return _with_directory(before, UsedDirectory(fence, attempt.dispatched_utc, is_lost)) if is_lost else before
+        directory = UsedDirectory(fence, attempt.dispatched_utc, is_lost, worker=attempt.worker)
+        return _with_directory(before, directory) if is_lost else before
     start = _at_start(before, attempt.origin)
     new_copies = [KeptCopy(copy, start.work_s + copy.ran_s) for copy in reversed(attempt.copies)]
     state = replace(start, work_s=start.work_s + _run_time_s(attempt))
@@ -177,8 +200,8 @@ def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_can
         uncopied_s = start.work_s - start.copied_work_s
         copied_utc = attempt.started_utc - uncopied_s
     state = _with_fallback(state, new_copies, attempt, was_cancelled=was_cancelled)
-    directory = UsedDirectory(fence, copied_utc, is_lost, state.is_repaired)
-    needs_same_worker = state.fallback is None and _is_far_ahead_of_copy(attempt, directory)
+    directory = UsedDirectory(fence, copied_utc, is_lost, state.is_repaired, attempt.worker)
+    needs_same_worker = _is_far_ahead_of_copy(attempt, directory)
     return replace(_with_directory(state, directory), only_on=attempt.worker if needs_same_worker else 0)
 
 

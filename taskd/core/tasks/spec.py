@@ -181,6 +181,7 @@ class UsedDirectory(Struct, frozen=True, array_like=True, gc=False):
     copied_utc: float  # By that worker's clock: the newest copy has as much work as the attempt had done by this time.
     is_lost: bool  # The attempt was lost, perhaps by a power cut.
     is_repaired: bool = False  # It may have changes by `taskd exec` that no copy has.
+    worker: int = 0  # node id
 
 
 class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -199,6 +200,11 @@ class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
     def is_repaired(self) -> bool:
         """Whether a directory may have changes by `taskd exec` that no copy has."""
         return any(directory.is_repaired for directory in self.directories)
+
+    @property
+    def displaced_on(self) -> int:
+        """The node id of the worker whose directory has the state that the fallback abandons; 0 without a fallback."""
+        return self.directories[-1].worker if self.fallback is not None and self.directories else 0
 
     @property
     def copied_work_s(self) -> float:
@@ -227,6 +233,7 @@ class ResumePlan(Struct, frozen=True, array_like=True, gc=False):
     packs: tuple[str, ...] = ()
     uncopied_s: float = 0.0  # see AttemptOrigin
     is_repaired: bool = False  # see UsedDirectory
+    is_fallback: bool = False  # The copy is older than the newest, so the directory that it displaces is unsaved work.
 
 
 # By the name of a stored file: for each path in it, the offset at which the tar archive of that path starts.

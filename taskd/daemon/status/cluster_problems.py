@@ -298,7 +298,7 @@ def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
             text = (
                 f"a task of {owner} waits for this drained worker, the only one with the newest state of its directory"
             )
-            advice = f"taskd node resume {worker.name}. If the worker is stopped, the task starts from its last copy"
+            advice = f"taskd node resume {worker.name}. If the worker stays offline, the task starts from its last copy"
             yield worker.node_id, Problem("no_copy", text, advice, subject=f"{owner}, waiting", owner=owner)
 
 

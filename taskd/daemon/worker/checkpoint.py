@@ -13,7 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.service import ApiRequest, Caller
-from taskd.core.tasks.checkpoints import RECENT_S
+from taskd.core.tasks.arrays import short_id
+from taskd.core.tasks.checkpoints import RECENT_S, attempt_of_fence, dispatch_order, task_of_fence
 from taskd.core.tasks.spec import ORIGIN_START, ResumePlan, TaskSpec
 from taskd.daemon.archive_access import ArchiveAccess, OnBytes
 from taskd.daemon.relay.calls import Answer
@@ -27,9 +28,18 @@ from taskd.util.formats.limits import MOMENT_MAX
 from taskd.util.formats.values import format_instant
 from taskd.worker.runner.supervisor_client import SupervisorClient
 
-WRITEBACK_S = 60.0  # Linux has written a file to its disk after this time.
-
 Planned = tuple[ResumePlan, list[int]]  # with the open index and packs that the plan names
+
+
+class _ListedAttempt(msgspec.Struct):
+    fence: str
+    origin: str = ""
+
+
+class _ListedTask(msgspec.Struct):
+    """The fields of a TaskDetail that are needed here."""
+
+    attempts: list[_ListedAttempt] = []
 
 
 class ResumePlanner:
@@ -43,24 +53,43 @@ class ResumePlanner:
     async def plan(self, task_id: bytes, spec: TaskSpec, ask: Answer) -> Planned:
         """Choose where the attempt resumes from, and open the archives that this needs.
 
-        The order is: the fallback copy, if the last attempt failed soon after resuming; the directory on this worker,
-        unless a power cut may have damaged it; the copies, newest first; the beginning. Raises NotFound if the task has
-        copies, and all are gone.
+        The order is: a directory from a later attempt than the leader knows; the fallback copy; the directory on this
+        worker, unless a power cut may have damaged it; the copies, newest first; the beginning. Raises NotFound if the
+        task has copies, and all are gone.
         """
-        state = await _ask_leader(task_id, spec.owner, ask)
-        if state.fallback is not None:
+        state = msgspec.json.decode(await _get(f"{id_text(task_id)}/checkpoint", spec.owner, ask), type=Checkpoint)
+        directory, use = await self._find_directory(state, spec)
+        if use is not None and await _is_ahead_of_leader(use, state, spec.owner, ask):
+            # `repaired` asks for a snapshot at once, because the leader has none of this state.
+            copied_utc = state.copies[0].taken if state.copies else use.until_utc
+            return await self._in_directory(state, UsedDirectoryView(use.fence, copied_utc, True, repaired=True), use)
+        if state.fallback is not None and _has_space_for(state.fallback, use):
             with contextlib.suppress(NotFound):
-                return await self._from_copy(
-                    state, state.fallback, ", because the last attempt failed soon after it resumed"
-                )
-        if found := await self._find_directory(state, spec):
-            if is_better_replaced(*found):
-                why = ", because this machine has restarted"
+                return await self._from_fallback(state, state.fallback)
+        plan, descriptors = await self._from_newest_state(state, directory, use)
+        if state.fallback is not None:
+            plan = replace(plan, text=f"{plan.text}. Its previous snapshot is gone, or does not fit on this disk")
+        if plan.kind != "directory" and use is not None and use.is_unsaved and use.fence:
+            plan = replace(plan, text=f"{plan.text}. {_displaced_text(use.fence)}")
+        return plan, descriptors
+
+    async def _from_fallback(self, state: Checkpoint, fallback: CopyView) -> Planned:
+        plan, descriptors = await self._from_copy(state, fallback, ", its previous snapshot")
+        text = ". ".join([plan.text, *(_displaced_text(directory.fence) for directory in state.directories[-1:])])
+        return replace(plan, text=text, is_fallback=True), descriptors
+
+    async def _from_newest_state(
+        self, state: Checkpoint, directory: UsedDirectoryView | None, use: LastUse | None
+    ) -> Planned:
+        if directory is not None and use is not None:
+            if may_be_damaged(directory, use):
+                why = ", because this machine has restarted without a clean stop"
                 if not state.copies:
                     return _from_beginning(state, why)
-                with contextlib.suppress(NotFound, DiskFull):
-                    return await self._from_copy(state, state.copies[0], why)
-            return await self._in_directory(state, *found)
+                if _has_space_for(state.copies[0], use):
+                    with contextlib.suppress(NotFound, DiskFull):
+                        return await self._from_copy(state, state.copies[0], why)
+            return await self._in_directory(state, directory, use)
         if not state.copies:
             return _from_beginning(state, ", because there is no copy of its directory" if state.directories else "")
         return await self._from_newest_available_copy(state)
@@ -77,19 +106,23 @@ class ResumePlanner:
             why = ", because no scheduler has the newest copy"
         raise NotFound(errors[0].problem, advice="to start afresh, submit the task again")
 
-    async def _find_directory(self, state: Checkpoint, spec: TaskSpec) -> tuple[UsedDirectoryView, LastUse] | None:
-        """Ask the supervisor which of the task's earlier directories are here. Returns the first, with its last use."""
-        if not state.directories:
-            return None
-        query = UseQuery([DirectoryId(spec.owner, spec.origin, directory.fence) for directory in state.directories])
+    async def _find_directory(
+        self, state: Checkpoint, spec: TaskSpec
+    ) -> tuple[UsedDirectoryView | None, LastUse | None]:
+        """Ask the supervisor for the last use of the task's directory on this worker, if there is one.
+
+        Also returns which of the leader's directories it is; None if it is older or newer than those.
+        """
+        fences = [*(directory.fence for directory in state.directories), state.chain]
+        query = UseQuery([DirectoryId(spec.owner, spec.origin, fence) for fence in fences])
         try:
             uses = await asyncio.wait_for(self._supervisor.last_uses(query), STATES_S_MAX)
         except TimeoutError:
             raise Unavailable("the task supervisor does not answer") from None
-        for directory, use in zip(state.directories, uses, strict=True):
+        for directory, use in zip([*state.directories, None], uses, strict=True):
             if use is not None:
                 return directory, use
-        return None
+        return None, None
 
     async def _in_directory(self, state: Checkpoint, directory: UsedDirectoryView, use: LastUse) -> Planned:
         """Plan to continue in a directory that is still on this worker."""
@@ -126,15 +159,35 @@ class ResumePlanner:
         return opened
 
 
-def is_better_replaced(directory: UsedDirectoryView, use: LastUse) -> bool:
-    """Whether to discard the directory: a power cut may have damaged it, and its copy lacks only a little work.
+def may_be_damaged(directory: UsedDirectoryView, use: LastUse) -> bool:
+    """Whether to prefer the newest copy: a power cut may have damaged the directory, and the copy lacks little work."""
+    is_after_power_cut = use.is_before_boot and directory.lost and not use.is_clean
+    return is_after_power_cut and not directory.repaired and use.until_utc - directory.copied <= RECENT_S
 
-    That applies only if the machine has restarted since the last attempt, and nobody has repaired the directory. If the
-    attempt was not lost, the shutdown was probably clean, and only its last WRITEBACK_S are in doubt.
+
+def _has_space_for(copy: CopyView, use: LastUse | None) -> bool:
+    """Whether a copy's packs and its restored files fit next to the directory that it would displace."""
+    return use is None or 2 * copy.bytes < use.free_bytes
+
+
+def _displaced_text(fence: str) -> str:
+    number = attempt_of_fence(fence)
+    command = f"taskd fetch {short_id(task_of_fence(fence))} . --attempt {number} --to attempt-{number}"
+    return f"The displaced directory is kept: `{command}`"
+
+
+async def _is_ahead_of_leader(use: LastUse, state: Checkpoint, owner: str, ask: Answer) -> bool:
+    """Whether the leader has no record of the start of a directory's last attempt, and knows of no later one.
+
+    That happens if a scheduler that was offline for a while is the first to boot. Its copies may then be days old.
     """
-    if not use.is_before_boot or directory.repaired:
+    if not use.fence or any(dispatch_order(it.fence) > dispatch_order(use.fence) for it in state.directories):
         return False
-    return use.until_utc - directory.copied <= (RECENT_S if directory.lost else WRITEBACK_S)
+    try:
+        task = msgspec.json.decode(await _get(id_text(task_of_fence(use.fence)), owner, ask), type=_ListedTask)
+    except NotFound:
+        return all(it.fence != use.fence for it in state.directories)  # Otherwise the task was purged.
+    return not any(attempt.fence == use.fence and attempt.origin for attempt in task.attempts)
 
 
 def _from_beginning(state: Checkpoint, why: str) -> Planned:
@@ -150,12 +203,12 @@ def _missing_from_copy(state: Checkpoint) -> str:
     return "" if is_newest_state and not state.uncopied else ", without the later changes in its last directory"
 
 
-async def _ask_leader(task_id: bytes, owner: str, ask: Answer) -> Checkpoint:
-    """Ask the leader which directories and copies the task can resume from."""
+async def _get(path: str, owner: str, ask: Answer) -> bytes:
+    """Request a path below /v1/tasks/ from the leader."""
     caller = Caller(owner, is_admin=False, may_change=False)
-    response = await ask(ApiRequest("GET", f"/v1/tasks/{id_text(task_id)}/checkpoint", {}, caller))
+    response = await ask(ApiRequest("GET", f"/v1/tasks/{path}", {}, caller))
     if response.status != 200:
         error = error_of(response)
         # Only these two statuses are temporary.
         raise error if response.status in (429, 503) else NotFound(error.message)
-    return msgspec.json.decode(response.body, type=Checkpoint)
+    return response.body

@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import stat
 from collections.abc import Iterable
+from pathlib import PurePath
 
 from taskd.files.archive import OURS
 from taskd.files.left_files import WORK
@@ -25,6 +27,7 @@ class FormerPaths:
     def __init__(self, top: str, tops: Iterable[bytes]) -> None:
         self._work = f"{top}/{WORK}"
         self.paths = [f"{other}/{WORK}" for other in map(os.fsdecode, tops) if _is_former(other, top)]
+        self.moved_aside: dict[str, str] = {}  # the temporary path of what was at a former path
         self._created: list[str] = []  # directories, the outer ones first
         self._lock: int | None = None  # a descriptor of our own directory, locked from `link` until `remove`
 
@@ -33,35 +36,44 @@ class FormerPaths:
         return next(filter(_is_in_use, self.paths), "")
 
     def link(self) -> None:
-        """Make the links. If this machine also has the directory of the earlier attempt, that is moved aside."""
+        """Make the links. If this machine has the directory of an earlier attempt, it is moved aside until `remove`."""
         with contextlib.suppress(OSError):  # Not all file systems can lock a directory.
             self._lock = os.open(os.path.dirname(self._work), os.O_RDONLY | os.O_DIRECTORY)
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         for path in self.paths:
             with contextlib.suppress(OSError):
                 if os.path.lexists(path) and not self.leads_here(path):
-                    os.rename(path, f"{os.path.dirname(path)}/{OURS}replaced-{os.urandom(4).hex()}")
+                    aside = f"{os.path.dirname(path)}/{OURS}replaced-{os.urandom(4).hex()}"
+                    os.rename(path, aside)
+                    self.moved_aside[path] = aside
             self._link(path)
 
     def leads_here(self, path: str) -> bool:
         return os.path.realpath(path) == os.path.realpath(self._work)
 
     def find_stray(self) -> str:
-        """A former path at which the program can write to another directory; empty if there is none. Links that were
-        removed are made again."""
+        """A path through which the program could reach other files than its own; empty if there is none.
+
+        That is a former path that leads elsewhere, or a directory on the way to it that any user could have created.
+        Links that were removed are made again.
+        """
         for path in self.paths:
             if not os.path.lexists(path):
                 self._link(path)
-            if not self.leads_here(path) and os.access(path, os.W_OK):
+            if os.path.lexists(path) and not self.leads_here(path):
                 return path
+            if squatted := _find_squatted(path):
+                return squatted
         return ""
 
     def remove(self) -> None:
-        """Remove the links, and the directories that were made for them."""
+        """Undo `link`."""
         for path in self.paths:
             with contextlib.suppress(OSError):
                 if os.readlink(path) == self._work:
                     os.unlink(path)
+                    if path in self.moved_aside:
+                        os.rename(self.moved_aside[path], path)
         for directory in reversed(self._created):
             with contextlib.suppress(OSError):
                 os.rmdir(directory)
@@ -79,6 +91,18 @@ class FormerPaths:
             self._make_directory(os.path.dirname(path))
             os.mkdir(path, 0o755)
             self._created.append(path)
+
+
+def _find_squatted(path: str) -> str:
+    """The first component of a path that another user owns inside a world-writable directory, such as /var/tmp."""
+    for component in (*reversed(PurePath(path).parents[:-1]), PurePath(path)):
+        try:
+            is_open_to_all = os.stat(component.parent).st_mode & stat.S_IWOTH
+            if is_open_to_all and os.lstat(component).st_uid not in (0, os.geteuid()):
+                return str(component)
+        except OSError:
+            break
+    return ""
 
 
 def _is_in_use(path: str) -> bool:

@@ -28,7 +28,7 @@ from taskd.scheduler.leader.arrays import Arrays
 from taskd.scheduler.leader.avoidance import avoids_for_s, avoids_since_utc
 from taskd.scheduler.leader.leader import Leader
 from taskd.scheduler.leader.memory_needs import MemoryNeeds
-from taskd.scheduler.leader.placement_rules import PlacementRule, PlacementRules
+from taskd.scheduler.leader.placement_rules import REBOOT_S_MAX, PlacementRule, PlacementRules
 from taskd.scheduler.leader.returns import NAMED_MAX
 from taskd.scheduler.leader.stalls import deadlock_of
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
@@ -427,9 +427,14 @@ def _explain_rules(
     awaited_worker = rules.awaited_by(task)
     if awaited_worker is not None and awaited_worker not in rule_by_worker:
         text = f"it waits for {awaited_worker.name}, the only worker with the newest state of its directory"
-        if awaited_worker not in able and awaited_worker.offer.withheld_because:
+        if not awaited_worker.is_connected:
+            text += (
+                f". That worker is offline, and is awaited for up to {REBOOT_S_MAX / 60:g} minutes. "
+                f"To start from the last copy now: taskd node forget {shlex.quote(awaited_worker.name)}"
+            )
+        elif awaited_worker not in able and awaited_worker.offer.withheld_because:
             text += f". Its GPUs are {awaited_worker.offer.withheld_because}"
-            text += ". If that worker is stopped, the task starts from its last copy"
+            text += f". If it goes offline, the task starts from its last copy after {REBOOT_S_MAX / 60:g} minutes"
         return WaitReason(PlacementRule.STATE.value, text, position, fits=fits)
     if full := [worker for worker, rule in rule_by_worker.items() if rule is PlacementRule.MEMORY]:
         return WaitReason("Memory", _memory_text(rules.memory, task, full), position, fits=fits)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from enum import Enum
+from math import inf
 
 from taskd.core.tasks.checkpoints import resume_state
 from taskd.core.tasks.class_queue import History, Restriction
@@ -26,6 +27,8 @@ from taskd.scheduler.leader.returns import Returns
 from taskd.scheduler.leader.start_backoff import StartBackoff
 from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+
+REBOOT_S_MAX = 600.0  # A server can take several minutes to boot.
 
 
 class PlacementRule(Enum):
@@ -57,6 +60,7 @@ class PlacementRules:
         self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity from which a rule kept a task away
         self._to_recall: dict[tuple[int, GroupKey], None] = {}  # node id and group; ordered, for determinism
         self.now_utc = 0.0  # the time of the last round or tick
+        self._now = -inf  # the time of the last tick; monotonic
 
     def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
         """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's scheduling
@@ -88,13 +92,23 @@ class PlacementRules:
         return barred
 
     def awaited_by(self, task: Task) -> KnownWorker | None:
-        """The connected worker that alone has the newest state of a task, if there is one and it could run the task."""
+        """The worker whose directory a task with `resume` waits for, if there is one and it could run the task.
+
+        A worker with the only state is awaited for REBOOT_S_MAX after it has gone offline. A fallback only prefers the
+        worker with the state that it abandons, because that worker then protects the displaced directory.
+        """
         if not task.spec.resumes:
             return None
         assert task.scheduling_class is not None
-        node_id = resume_state(task.id, task.spec, task.record).only_on
+        state = resume_state(task.id, task.spec, task.record)
+        node_id = state.only_on if state.fallback is None else state.displaced_on
         worker = self._registry.get(node_id) if node_id else None
-        if worker is None or not worker.is_connected or not worker.could_run_later(task.scheduling_class):
+        if worker is None or (state.fallback is not None and not worker.may_take):
+            return None
+        if not worker.is_connected:
+            may_run = worker.info is None or worker.could_run_later(task.scheduling_class)  # None: its offer is unknown
+            return worker if may_run and self._now < worker.lost_at + REBOOT_S_MAX else None
+        if not worker.could_run_later(task.scheduling_class):
             return None
         return None if node_id in self.memory.too_small_workers(task, {}) else worker
 
@@ -223,6 +237,7 @@ class PlacementRules:
     def tick(self, now: float, now_utc: float) -> None:
         """Review the rules once a second, because rules also end with time, or when another worker leaves."""
         self.now_utc = now_utc
+        self._now = now
         self.breakers.tick(now)
         self.backoff.tick(now)
         self.memory.tick(now_utc)

@@ -186,6 +186,7 @@ class CommandRunner:
         self._running[key.fence] = capture
         if _prints_result(spec):
             self._fences_with_printed_result.add(key.fence)
+        plan = _resume_plan_of(spec)
         message = structs.replace(
             message,
             descriptors=len(files),
@@ -194,7 +195,8 @@ class CommandRunner:
             timeout_s=spec.timeout_s,
             returns_files=spec.returns_files,
             directory=_directory_of(key, spec),
-            chain=plan.chain if (plan := _resume_plan_of(spec)) is not None else "",
+            chain=plan.chain if plan is not None else "",
+            is_fallback=plan is not None and plan.is_fallback,
             term_delay_s=spec.term_delay_s,
             task=short_id(key.task_id),
             is_exec=spec.exec_of is not None,

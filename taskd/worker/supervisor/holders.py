@@ -1,7 +1,7 @@
 """Records the *holder* of each directory of a task with `resume`: the attempt that ran in it last.
 
 All attempts of such a task share one directory, which belongs to the holder alone. So `fetch`, `exec` and `clean` of
-an earlier attempt find nothing.
+an earlier attempt find nothing, unless a snapshot has displaced its directory.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from taskd.files.directory_query import LastUse
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
-class _Holder(Struct, frozen=True):
+class _Holder(Struct, frozen=True, array_like=True):
     attempt: str  # the name that the directory would have without `resume`
     boot_id: str
+    fence: str = ""
 
 
 class Holders:
@@ -38,7 +39,7 @@ class Holders:
         self._names: dict[str, str] = {}  # the name of the directory, by attempt
         for link in Path(path).glob("*-*"):
             with contextlib.suppress(OSError, ValueError):
-                self._add(link.name, _Holder(*msgspec.json.decode(os.readlink(link), type=tuple[str, str])))
+                self._add(link.name, msgspec.json.decode(os.readlink(link), type=_Holder))
 
     def __contains__(self, name: str) -> bool:
         return name in self._holders
@@ -50,22 +51,26 @@ class Holders:
         """
         return self._names.get(attempt, attempt)
 
+    def holder_of(self, name: str) -> str | None:
+        """The name that a shared directory would have as the holder's own."""
+        return self._holders[name].attempt if name in self._holders else None
+
     def last_use(self, name: str) -> LastUse:
         """When the holder of a directory was last known to run, and whether the machine has rebooted since."""
         holder = self._holders[name]
         until_utc = time.time()
         with contextlib.suppress(OSError):
             until_utc = os.lstat(f"{self._path}/{name}").st_mtime
-        return LastUse(until_utc, holder.boot_id != self._boot_id)
+        return LastUse(until_utc, holder.boot_id != self._boot_id, holder.fence)
 
-    def hold(self, name: str, attempt: str) -> None:
+    def hold(self, name: str, attempt: str, fence: str) -> None:
         """Make an attempt the holder of the directory `name`, because its command has started there."""
         self.forget(name)
-        holder = _Holder(attempt, self._boot_id)
+        holder = _Holder(attempt, self._boot_id, fence)
         self._add(name, holder)
         with contextlib.suppress(OSError):  # Then the task starts from its copy after a restart of the supervisor.
             os.makedirs(self._path, 0o700, exist_ok=True)
-            os.symlink(msgspec.json.encode(msgspec.structs.astuple(holder)), f"{self._path}/{name}")
+            os.symlink(msgspec.json.encode(holder), f"{self._path}/{name}")
 
     def renew(self, name: str) -> None:
         """Record that the directory is still in use, by updating the time of its link."""

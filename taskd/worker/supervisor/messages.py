@@ -23,7 +23,7 @@ from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, CopyStatus, SignalTarget
 from taskd.util.formats.problem import Problem
 
-PROTOCOL = 19
+PROTOCOL = 20
 LISTING_S_MAX = 30.0  # see ListStored
 UMASK_DEFAULT = 0o022
 
@@ -139,6 +139,7 @@ class StartProcess(SupervisorMessage, frozen=True):
     term_delay_s: float = 0.0  # see TaskSpec
     task: str = ""  # for a command: the id of its task, as users type it
     is_exec: bool = False  # a command of `taskd exec`, which also starts on a full disk
+    is_fallback: bool = False  # see ResumePlan
 
     @property
     def reuses_directory(self) -> bool:

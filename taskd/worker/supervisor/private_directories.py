@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import math
 import os
+import re
 import stat
 import time
 from collections import Counter
@@ -19,17 +20,19 @@ from pathlib import Path
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from taskd.files.directory_query import DirectoryId, DirectoryState, LastUse
 from taskd.files.eviction import Rank, StoredItem
-from taskd.files.left_files import WORK, DiskUsage, KnownFiles, survey
+from taskd.files.left_files import CLEAN, WORK, DiskUsage, KnownFiles, survey
 from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 from taskd.worker.supervisor.children import ChildProcesses
 from taskd.worker.supervisor.holders import Holders
 from taskd.worker.supervisor.messages import TaskNeeds
 from taskd.worker.supervisor.users import TaskIdentity
-from taskd.worker.supervisor.workdirs import PRIVATE_NAME, Workdirs, become_owner
+from taskd.worker.supervisor.workdirs import Workdirs, become_owner
 
+PRIVATE_NAME = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")  # see `name_of`
 MEASURE_S_MAX = 60.0
 MEASURED_AT_ONCE = 1000  # The answer of a helper has to fit into a pipe.
 # A worker does not learn that a task has finished elsewhere. After this time, its directory ranks like any other.
@@ -46,6 +49,7 @@ class KeptDirectory(Struct, array_like=True, gc=False):
     kept_utc: float  # when its command ended, or a retry protected it
     is_unsaved: bool = False  # see `Rank.UNSAVED`
     task: str = ""  # the id with which `taskd clean` removes it; empty if a crash has lost the record
+    displaced_from: str = ""  # its earlier name, if a later attempt has needed that
 
 
 class _Index(Struct, forbid_unknown_fields=True):
@@ -106,7 +110,8 @@ class PrivateDirectories:
         """When a directory of a task with `resume` was last used. None if it is gone, or is not such a directory."""
         if name not in self.holders or self.state(name) == "gone":
             return None
-        return self.holders.last_use(name)
+        is_clean = os.path.lexists(f"{self._path_of(name)}/{CLEAN}")
+        return replace(self.holders.last_use(name), is_clean=is_clean, is_unsaved=self.is_unsaved(name))
 
     def is_in_use(self, name: str) -> bool:
         return name in self._in_use
@@ -134,12 +139,14 @@ class PrivateDirectories:
 
     # -- For processes -------------------------------------------------------------------------------------------------
 
-    def make(self, name: str, user: TaskIdentity) -> None:
+    def make(self, name: str, user: TaskIdentity, *, protects_displaced: bool = False) -> None:
         """Make an empty directory that only this user can enter. Raises OSError.
 
-        A directory that the same owner has just given up is reused if it is empty.
+        A kept directory of that name is displaced. One that the same owner has just given up is reused if it is empty.
         """
         # Attempts with `resume` share a name. And a worker that has lost its journal can get the same attempt again.
+        if name in self._kept and os.path.lexists(self._path_of(name)):
+            self.displace(name, protects=protects_displaced)
         if name in self._kept or name in self._names_to_remove or os.path.lexists(self._path_of(name)):
             self.remove(name)
         spare = next((other for other in self._names_to_remove if _owner_in(other) == _owner_in(name)), None)
@@ -149,6 +156,27 @@ class PrivateDirectories:
             return
         os.mkdir(self._path_of(name), 0o700)
         os.chown(self._path_of(name), user.uid, user.gid)
+
+    def displace(self, name: str, *, protects: bool = False) -> None:
+        """Rename a kept directory after its last attempt, so that it can still be fetched. Raises OSError.
+
+        It counts as unsaved work if it did before, or with `protects`. Each task has at most one such directory, so an
+        earlier one becomes an ordinary result.
+        """
+        new_name = self.holders.holder_of(name) or f"{_owner_in(name)}-{os.urandom(8).hex()}"
+        os.rename(self._path_of(name), self._path_of(new_name))
+        self.holders.forget(name)
+        displaced = self._kept.pop(name)
+        if protects or displaced.is_unsaved:
+            for other in self._kept.values():
+                if other.displaced_from == name:
+                    other.is_unsaved = False
+            displaced = replace(displaced, is_unsaved=True, kept_utc=time.time())
+        self._kept[new_name] = replace(displaced, displaced_from=name)
+        if name in self.unmeasured:
+            self.unmeasured.remove(name)
+            self.unmeasured.add(new_name)
+        self._is_index_saved = False
 
     def belongs_to(self, name: str, user: TaskIdentity) -> bool:
         """Whether this user owns the directory. The setting for the task user may have changed since it was made.
@@ -196,7 +224,7 @@ class PrivateDirectories:
         """Record the end of a command in this directory. Without `usage`, a helper measures the directory."""
         self.on_command_started(name)
         before = self._kept[name]
-        self._kept[name] = msgspec.structs.replace(
+        self._kept[name] = replace(
             before, usage=usage or before.usage, ran_s=before.ran_s + ran_s, kept_utc=time.time(), is_unsaved=is_unsaved
         )
         self._is_index_saved = False

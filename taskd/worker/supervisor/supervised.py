@@ -210,7 +210,7 @@ class SupervisedProcess:
                 if self._directory_name:
                     self._directory_path = self._directories.acquire(self._directory_name)
                     if not start.reuses_directory:
-                        self._directories.make(self._directory_name, key.user)
+                        self._directories.make(self._directory_name, key.user, protects_displaced=start.is_fallback)
                 cache_paths = self._acquire_cache_paths(key, cache) if start.cached else _NO_CACHE_PATHS
                 if cgroups is not None and needs_cgroup:
                     self._create_cgroup(key, cgroups)
@@ -223,7 +223,8 @@ class SupervisedProcess:
     def _refuse_directory_of_other_user(self) -> None:
         """Refuse to start, because the directory of the earlier attempt belongs to another system user."""
         if self.start.chain:
-            self._directories.holders.forget(self._directory_name)  # The next attempt starts from a copy.
+            with contextlib.suppress(OSError):
+                self._directories.displace(self._directory_name)  # The next attempt starts from a copy.
             self.refuse(JUST_GONE)
         else:
             self.refuse(OF_OTHER_USER)
@@ -431,7 +432,8 @@ class SupervisedProcess:
                 self._report_progress(self._progress or NO_PROGRESS)
             elif isinstance(message, shim_msg.CopiesChanged):
                 if self._copy_status is None:  # The command has started, and the leader will hear of it.
-                    self._directories.holders.hold(self._directory_name, name_of(self._directory_id(self.start.name)))
+                    fence = self.start.name
+                    self._directories.holders.hold(self._directory_name, name_of(self._directory_id(fence)), fence)
                 self._copy_status = message.status
                 self.report_again()
             elif isinstance(message, shim_msg.MemoryChanged):

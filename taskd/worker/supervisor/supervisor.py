@@ -297,10 +297,9 @@ class Supervisor:
 
     def last_uses(self, query: UseQuery) -> list[LastUse | None]:
         """When each queried directory of a task with `resume` was last used; None for a directory that is gone."""
-        return [
-            self._private_directories.last_use(self._private_directories.find(directory))
-            for directory in query.directories
-        ]
+        free_bytes = self._disk_room.measure().free.size_bytes
+        uses = map(self._private_directories.last_use, map(self._private_directories.find, query.directories))
+        return [None if use is None else replace(use, free_bytes=free_bytes) for use in uses]
 
     def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.RoomMade) -> None:
         """Take part in an eviction, which the worker decides."""

@@ -20,7 +20,7 @@ from tests.support.stage import Stage, until
 
 # What a supervisor needs to start a process. After a change of these types, raise PROTOCOL, and write both here.
 STARTING = msg.Configure | msg.StartProcess, msg.CommandLine, msg.ReadRequest
-STARTING_CHECKSUM = {19: 3614052225}
+STARTING_CHECKSUM = {20: 1494303803}
 
 # The messages about tasks that are running, with their fields in order. Only add names at the ends.
 FIELDS = {

@@ -98,7 +98,7 @@ class ShimAttempt:
         host = ShimSetupHost(supervisor, config, descriptors, ending, terminator, warnings, checks, loop, spawner)
         staging = Staging(config.transfer, directory.work, descriptors.stored.names, host.on_unpacked)
         retention = DirectoryRetention(supervisor, config, processes, staging)
-        self._setup = AttemptSetup(config, descriptors, output, snapshots, loop, host, staging, retention)
+        self._setup = AttemptSetup(config, descriptors, output, warnings, snapshots, loop, host, staging, retention)
         self._launcher = CommandLauncher(
             supervisor, config, descriptors, processes, ending, output, snapshots, sessions, loop, spawner, retention
         )

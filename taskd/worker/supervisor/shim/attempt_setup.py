@@ -14,7 +14,7 @@ from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
 from taskd.worker.supervisor.shim import command, directories
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
-from taskd.worker.supervisor.shim.attempt_output import AttemptOutput
+from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
 from taskd.worker.supervisor.shim.event_loop import ShimEventLoop
 from taskd.worker.supervisor.shim.retention import DirectoryRetention
@@ -31,6 +31,7 @@ class AttemptSetup:
         config: AttemptConfig,
         descriptors: AttemptDescriptors,
         output: AttemptOutput,
+        warnings: AttemptWarnings,
         snapshots: AttemptSnapshots,
         loop: ShimEventLoop,
         host: ShimSetupHost,
@@ -40,6 +41,7 @@ class AttemptSetup:
         self._config = config
         self._descriptors = descriptors
         self._output = output
+        self._warnings = warnings
         self._snapshots = snapshots
         self._loop = loop
         self._host = host
@@ -72,6 +74,8 @@ class AttemptSetup:
                 self._snapshots.restore(self._staging, self._host.on_unpacked)
             elif self._config.command_line.files is not None:
                 self._staging.unpack_sent(self._descriptors.stored)
+            if self._staging.missing_inputs_warning:
+                self._warnings.add(self._staging.missing_inputs_warning)
             if self._config.start.cached:
                 self._set_up_from_cache()
 
@@ -144,7 +148,7 @@ class AttemptSetup:
             worker_variables=self._config.worker_variables(),
             task_variables=self._config.command_line.environment,
         )
-        self.activation_variables = setup.run(self._descriptors.stored, self._snapshots.data_times_ns())
+        self.activation_variables = setup.run(self._descriptors.stored, self._snapshots.resumed)
         self._descriptors.close_unpacked_archives(
             {archive for parts in self._descriptors.stored.data.values() for archive in parts.values()}
         )

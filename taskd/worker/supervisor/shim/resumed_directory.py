@@ -9,30 +9,36 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-import time
 from collections.abc import Mapping, Sequence
+from functools import cache
+from itertools import islice
 
 import msgspec
 
+from taskd.core.tasks.arrays import short_id
+from taskd.core.tasks.checkpoints import task_of_fence
 from taskd.core.tasks.spec import ResumePlan, encodable
 from taskd.errors import ProtocolError, short_list
 from taskd.files.archive import OPEN_REGULAR
+from taskd.files.copies.data_versions import next_version
 from taskd.files.copies.former_paths import FormerPaths
 from taskd.files.copies.index import INDEX_BYTES_MAX, CopyIndex, DataVersion, DirectoryHistory, decode_index
 from taskd.files.copies.restore import restore, restored_bytes
 from taskd.files.copies.sent_files import SentFiles
-from taskd.files.left_files import HISTORY, WORK
+from taskd.files.copies.tree import walk
+from taskd.files.left_files import CLEAN, HISTORY, WORK, KnownFiles
 from taskd.files.patterns import from_root, matches, with_plain_parents
 from taskd.files.results import State, state_of
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.files.tar import Header
-from taskd.files.writing import OnBytes, make_durable, replace_file
+from taskd.files.writing import SYNCED_SINGLY_MAX, OnBytes, make_durable, replace_file
 from taskd.protocol.messages import AttemptOrigin
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 from taskd.worker.supervisor.workdirs import remove_contents
 
 NAMED_MAX = 3
 TOPS_MAX = 32
+_SYNCED_TYPES = (stat.S_IFREG, stat.S_IFDIR)  # Opening a pipe would block.
 
 
 class ResumedDirectory:
@@ -55,6 +61,7 @@ class ResumedDirectory:
             self.index.fence = fence
         if self._plan.directory:
             self._load_history()
+        self._previous_top = os.fsdecode(self.index.history.tops[-1]) if self.index.history.tops else directory.top
         self.former_paths = FormerPaths(directory.top, self.index.history.tops[-TOPS_MAX:])
 
     def fill(self, staging: Staging) -> None:
@@ -80,27 +87,65 @@ class ResumedDirectory:
         if self._plan.kind == "beginning":
             sent.move_all()
         else:
-            sent.overlay(is_result=lambda name: matches(_in_work(name), self._patterns))
+            sent.overlay(
+                is_result=lambda name: matches(_in_work(name), self._patterns),
+                start=os.fsencode(f"{WORK}/{self._transfer.directory}"),
+                provided={os.fsencode(f"{WORK}/{name}") for name in (*KnownFiles.load(top).sent, *self._transfer.data)},
+            )
         remove_contents(unpacked)
         os.makedirs(f"{self._directory.work}/{self._transfer.directory}", exist_ok=True)
         # These names are relative to the top, so a name without a slash is not inside the private directory.
         unchanged = [_in_work(name) for name in sent.unchanged() if b"/" in name]
         staging.set_sent(unchanged, applied=[_in_work(name) for name in history.sent])
-        history.tops = list(dict.fromkeys([*history.tops, os.fsencode(top)]))[-TOPS_MAX:]
+        other_tops = [other for other in history.tops if other != os.fsencode(top)]
+        history.tops = [*other_tops, os.fsencode(top)][-TOPS_MAX:]
         make_durable([f"{top}/{os.fsdecode(name)}" for name in sent.updated])  # The history says that they are there.
-        self._record_data_versions()
         self._save_history()
+        if sent.withheld:
+            task = short_id(task_of_fence(self.index.fence))
+            self._remarks.append(
+                f"Not applied, to protect the task's own files: {self._listed(sent.withheld)}. To apply one, "
+                f"type `tar -cP FILE | taskd exec {task} -- tar -xmP` before the next retry"
+            )
         if sent.updated:
-            self._remarks.append(f"Your changes apply to {_listed(sent.updated)}")
-        if sent.declined:
-            self._remarks.append(f"The task keeps its own {_listed(sent.declined)}")
+            self._remarks.append(f"Your changes apply to {self._listed(sent.updated)}")
 
-    def data_times_ns(self) -> dict[str, int]:
-        """The modification time for each link to data, and for the directories behind it. Call this after `fill`.
+    def data_version(self, link: str, parts: list[str], unpacked: str) -> DataVersion:
+        """The times for one path of `--data`, which is `unpacked` in the cache. Call this after `fill`."""
+        versions = self.index.history.data
+        if link not in versions or versions[link].parts != parts:
+            newest_output_ns = cache(self._newest_output_ns)
+            versions[link] = next_version(versions.get(link), parts, unpacked, newest_output_ns, self._on_bytes)
+            self._save_history()
+        return versions[link]
 
-        Each worker recreates them. If they got a new time, `make` would rebuild everything that depends on them.
+    def _newest_output_ns(self) -> int:
+        """The latest modification time of the files that the task has written."""
+        sent = self.index.history.sent
+        files = (
+            (name, status) for name, status in walk(os.fsencode(self._directory.top)) if stat.S_ISREG(status.st_mode)
+        )
+        written = (status for name, status in files if name not in sent or not sent[name].has_time_of(status))
+        return max((status.st_mtime_ns for status in written), default=0)
+
+    def mark_dirty(self) -> None:
+        """Durably remove the marker of `mark_clean`, because the command is about to start."""
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(marker := f"{self._directory.top}/{CLEAN}")
+            make_durable([marker])
+
+    def mark_clean(self) -> None:
+        """Sync the directory and then create a marker, so that the directory is trusted after a reboot.
+
+        Raises nothing. Without the marker, a recent snapshot may be preferred.
         """
-        return {link: version.laid_ns for link, version in self.index.history.data.items()}
+        top = self._directory.top
+        with contextlib.suppress(OSError):
+            # `make_durable` syncs the whole file system for this many paths.
+            names = (name for name, status in walk(os.fsencode(top)) if stat.S_IFMT(status.st_mode) in _SYNCED_TYPES)
+            make_durable([f"{top}/{os.fsdecode(name)}" for name in islice(names, SYNCED_SINGLY_MAX + 1)])
+            os.close(os.open(f"{top}/{CLEAN}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+            make_durable([f"{top}/{CLEAN}"])
 
     def installed(self, known: Mapping[str, State]) -> dict[bytes, State]:
         """The state of each link to data and each file that the installation has made, by its name below the top.
@@ -122,12 +167,23 @@ class ResumedDirectory:
     def origin(self) -> AttemptOrigin:
         """Describe for the user from which state the attempt starts. Call this after the former paths are linked."""
         remarks = list(self._remarks)
-        for path in self.former_paths.paths[-1:]:  # only the latest, if there is any
-            fate = "leads there" if self.former_paths.leads_here(path) else "cannot be used"
-            remarks.append(f"On this worker its directory is {self._directory.work}, and the old path {fate}")
+        if self._previous_top != self._directory.top:
+            fate = "leads there" if self.former_paths.leads_here(f"{self._previous_top}/{WORK}") else "cannot be used"
+            remarks.append(f"Its real path has changed to {self._directory.work}, and the old path {fate}")
+        remarks += (f"An earlier directory is at {path} meanwhile" for path in self.former_paths.moved_aside.values())
         plan = self._plan
         index = plan.index if plan.kind == "copy" else ""
         return AttemptOrigin(plan.kind, index, ". ".join([plan.text, *remarks]), plan.uncopied_s).bounded()
+
+    def moved_warning(self) -> str:
+        """The warning if the directory has another real path than in the previous attempt; otherwise empty."""
+        if self._previous_top == self._directory.top:
+            return ""
+        return (
+            f"the real path of its directory has changed from {os.path.dirname(self._previous_top)} to "
+            f"{os.path.dirname(self._directory.top)}. A program that compares paths may have reset some state, as "
+            "Lightning does with its best score. Use --constraint to keep such a task on workers with the same path"
+        )
 
     @property
     def is_replaced(self) -> bool:
@@ -142,12 +198,10 @@ class ResumedDirectory:
         packs_by_name = dict(zip(self._plan.packs, pack_descriptors, strict=True))
         restore(self._directory.top, self.index, packs_by_name, sent, self._on_bytes)
 
-    def _record_data_versions(self) -> None:
-        """Note the present time in the history for all data that is new or has changed."""
-        versions = self.index.history.data
-        for link, parts in self._stored.data.items():
-            if link not in versions or versions[link].parts != list(parts):
-                versions[link] = DataVersion(list(parts), time.time_ns())
+    def _listed(self, names: Sequence[bytes]) -> str:
+        """Some of these names, relative to the command's working directory."""
+        start = f"/{self._transfer.directory}"
+        return short_list(sorted(encodable(os.path.relpath(f"/{_in_work(name)}", start)) for name in names), NAMED_MAX)
 
     def _save_history(self) -> None:
         """Write the history into the top, for an attempt that continues there."""
@@ -175,7 +229,3 @@ def _read_whole(descriptor: int) -> bytes:
 def _in_work(name: bytes) -> str:
     """Convert a name relative to the top into one relative to the private directory."""
     return os.fsdecode(name).removeprefix(f"{WORK}/")
-
-
-def _listed(names: Sequence[bytes]) -> str:
-    return short_list(sorted(encodable(_in_work(name)) for name in names), NAMED_MAX)

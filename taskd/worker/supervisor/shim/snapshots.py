@@ -8,7 +8,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from taskd.core.tasks.checkpoints import CopyId
-from taskd.core.tasks.spec import Outcome, error_info
+from taskd.core.tasks.spec import ErrorInfo, Outcome, error_info
 from taskd.errors import TaskdError, describe
 from taskd.files.left_files import KnownFiles
 from taskd.files.staging import Staging
@@ -46,7 +46,7 @@ class AttemptSnapshots:
         self._terminator = terminator
         self._output = output
         self._warnings = warnings
-        self._resumed: ResumedDirectory | None = None
+        self.resumed: ResumedDirectory | None = None
         self._copier: Copier | None = None
         self._copy_status: CopyStatus | None = None  # as last reported
 
@@ -58,38 +58,38 @@ class AttemptSnapshots:
     @property
     def is_directory_replaced(self) -> bool:
         """Whether a later attempt has taken the path of the directory."""
-        return self._resumed is not None and self._resumed.is_replaced
+        return self.resumed is not None and self.resumed.is_replaced
 
     def restore(self, staging: Staging, on_unpacked: Callable[[int], None]) -> None:
         """Fill the directory with the state of the earlier attempt, if any, and with the sent files."""
-        self._resumed = ResumedDirectory(
+        self.resumed = ResumedDirectory(
             self._config.directory,
             self._config.transfer,
             self._descriptors.stored,
             self._config.start.name,
             on_unpacked,
         )
-        self._resumed.fill(staging)
+        self.resumed.fill(staging)
         self._descriptors.close_unpacked_archives(self._descriptors.stored.copy)
-
-    def data_times_ns(self) -> dict[str, int]:
-        return self._resumed.data_times_ns() if self._resumed is not None else {}
 
     def start(self, known_files: KnownFiles) -> None:
         """Link the former paths and start the copier, once the files are in place. Raises OSError, NotStarted."""
-        if self._resumed is None:
+        if self.resumed is None:
             return
-        if path := self._resumed.former_paths.find_in_use():
+        if path := self.resumed.former_paths.find_in_use():
             text = f"an earlier attempt still runs on this machine, in {path}: start its worker again"
             raise command.NotStarted(MACHINE_ERROR, text, command.SETUP_FAILED_STATUS)
-        self._resumed.former_paths.link()
-        self._copier = self._make_copier(self._resumed, known_files)
+        self.resumed.former_paths.link()
+        if error := self._stray_path_error():
+            raise command.NotStarted(error.type, error.message, command.SETUP_FAILED_STATUS)
+        self.resumed.mark_dirty()
+        self._copier = self._make_copier(self.resumed, known_files)
         self._terminator.attach_copier(self._copier)
         self._copier.start()
 
     def on_command_started(self) -> None:
-        if self._resumed is not None and self._copier is not None:
-            self._announce_origin(self._resumed)
+        if self.resumed is not None and self._copier is not None:
+            self._announce_origin(self.resumed)
             self._copier.on_command_started()
 
     def pauses_held_off(self) -> contextlib.AbstractContextManager[object]:
@@ -113,25 +113,33 @@ class AttemptSnapshots:
 
         The program would write its files there, where they would be missed.
         """
-        assert self._resumed is not None
-        if self._resumed.is_replaced:
+        assert self.resumed is not None
+        if self.resumed.is_replaced:
             self._terminator.fail(
                 error_info(MACHINE_ERROR, "a later attempt has taken the path of its directory"), Outcome.LOST
             )
-        elif path := self._resumed.former_paths.find_stray():
-            text = f"its former directory {path} exists here, and files in it would be missed: remove it, and retry"
-            self._terminator.fail(error_info("StrayDirectory", text))
+        elif error := self._stray_path_error():
+            self._terminator.fail(error)
+
+    def _stray_path_error(self) -> ErrorInfo | None:
+        assert self.resumed is not None
+        if not (path := self.resumed.former_paths.find_stray()):
+            return None
+        text = f"its former directory {path} exists here, so stored paths could lead to other files than its own"
+        return error_info("StrayDirectory", f"{text}: remove it, or retry with a --constraint for another machine")
 
     def upload_final(self, outcome: Outcome, on_progress: Callable[[DeliveryProgress], object], wait: Wait) -> None:
         """Stop the copier, and upload a final snapshot for the next attempt. Requires `has_begun`.
 
         No snapshot is needed after a success. If the upload fails, the attempt only gets a warning.
         """
+        assert self.resumed is not None
         assert self._copier is not None
         assert self._copy_status is not None
         self._copier.join()
         if outcome is Outcome.OK or self.is_directory_replaced:
             return
+        self.resumed.mark_clean()  # Before the upload, which never ends if the whole cluster is shutting down.
         self.monitor()  # The leader has to hear of the last copy of the running program too.
         try:
             self._copier.copy_last(on_progress, wait)
@@ -149,8 +157,8 @@ class AttemptSnapshots:
     def close(self) -> None:
         if self._copier is not None:
             self._copier.join()
-        if self._resumed is not None:
-            self._resumed.former_paths.remove()
+        if self.resumed is not None:
+            self.resumed.former_paths.remove()
 
     def _make_copier(self, resumed: ResumedDirectory, known_files: KnownFiles) -> Copier:
         """Create the copier.
@@ -175,3 +183,5 @@ class AttemptSnapshots:
         self._copy_status = CopyStatus(resumed.origin())
         self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
         self._output.write_notice(self._copy_status.origin.text)
+        if warning := resumed.moved_warning():
+            self._warnings.add(warning)
