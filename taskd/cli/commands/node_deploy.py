@@ -53,7 +53,8 @@ def upgrade() -> None:
 def remove(hosts: tuple[str, ...], is_forced: bool) -> None:
     """Remove machines: wait for their tasks, then delete taskd with its key and data from them.
 
-    Only the last 64 KiB of their tasks' output are kept. Save longer output first, with `taskd logs`.
+    The directories of their tasks are deleted, and only the last 64 KiB of output are kept. Save what you need first,
+    with `taskd fetch` and `taskd logs`.
     """
     with fleet_at_terminal() as fleet:
         from taskd.install.deploy.remove import abandon_machines, remove_machines

@@ -36,7 +36,7 @@ def users(*, as_json: bool) -> None:
 Examples:
   sudo taskd node free-user taskd-task-07
 
-This deletes the system user's home directory and temporary files. The next
+This deletes the system user's home, temporary files and task directories. The next
 owner can read any files that this user created elsewhere.""",
 )
 @click.argument("name")

@@ -30,7 +30,9 @@ def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
         """Drain the machine's worker, wait for its tasks, and remove the service with all its data."""
         worker = connected_node(nodes, names[machine.label], "worker")
         if "worker" in machine.roles:
-            fleet.console.warn(f"{machine.label}: only the last lines of its tasks' output will be kept")
+            fleet.console.warn(
+                f"{machine.label}: the directories of its tasks are deleted, and all but the end of their output"
+            )
         if worker is not None:
             if worker["running"]:
                 fleet.console.say(f"{machine.label}: waiting for its tasks to end: {worker['running']}")

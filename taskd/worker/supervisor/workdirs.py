@@ -9,14 +9,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import re
 from collections import defaultdict
 
 from taskd.util.system import linux
 from taskd.worker.supervisor.children import ChildProcesses
 
 REMOVE_S_MAX = 600.0  # Time limit for removing directories. A million files take 20 s.
-PRIVATE_NAME = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")  # These directories belong to private_directories.py.
 _NO_GROUP = 65534
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -37,7 +35,6 @@ class Workdirs:
         for dir_entry in os.scandir(path):
             if dir_entry.name.isdecimal():
                 self._last_number = max(self._last_number, int(dir_entry.name))
-            if not PRIVATE_NAME.fullmatch(dir_entry.name):
                 self.remove(dir_entry.path, dir_entry.stat(follow_symlinks=False).st_uid)
 
     def make(self, uid: int, gid: int) -> str:
