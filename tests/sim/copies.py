@@ -3,6 +3,8 @@
 37. A task never resumes from an older copy than the newest in the commits that its leader has.
 38. A copy of an attempt never replaces one of its successor. An adopted attempt succeeds all others.
 49. Until a retry has a copy of its own, its own row keeps the newest copy of the old task, unless that has succeeded.
+53. A manual retry starts from the newest state.
+54. A task does not start elsewhere while the worker with its only state may be rebooting.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks import checkpoints
 from taskd.core.tasks.archives import archives_of_task
-from taskd.core.tasks.spec import SUCCEEDED, TaskSpec
+from taskd.core.tasks.spec import SUCCEEDED, Record, TaskSpec
 from taskd.protocol.messages import AttemptKey, AttemptOrigin, CheckpointCopy, CommitId, CopyStatus, TaskRow
 from tests.sim.disk import covers
 from tests.sim.rows import is_final, key_of, record_of, spec_of
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 ORIGIN = AttemptOrigin("directory", "", "")
+REBOOT_S = 300.0
 
 
 class TakenCopy(NamedTuple):
@@ -73,7 +76,9 @@ class SimulatedCopies:
         if spec.files is None or not spec.resumes:
             return spec
         self._inherited |= dict.fromkeys(ids, None if old.state == SUCCEEDED else self._newest_index(old))
-        return replace(spec, files=replace(spec.files, inherited=checkpoints.state_for_retry(old)))
+        state = checkpoints.state_for_retry(old)
+        inherited = state and checkpoints.with_chosen_fallback(state, wants_previous=False)
+        return replace(spec, files=replace(spec.files, inherited=inherited))
 
     def _newest_index(self, row: TaskRow) -> str | None:
         own = [copy.index for attempt in record_of(row.record).attempts for copy in attempt.copies]
@@ -92,6 +97,10 @@ class SimulatedCopies:
         newest = state.newest
         if keys and keys[-1].commit_id == commit_id and (start := state.fallback or newest) is not None:
             self.initial_work_s[keys[-1]] = self._work_s[start.copy.index]
+        if state.fallback is not None and all(attempt.outcome is None for attempt in attempts):
+            raise Violation("53", f"{host.name} would start the retry {short(row.id)} from an older snapshot")
+        if keys and keys[-1].commit_id == commit_id:
+            _judge_placement(host, row)
         index = newest.copy.index if newest is not None else None
         is_kept = index is None or index in archives_of_task(row).of_newest
         if index != self._newest_index(row) or not is_kept:
@@ -108,3 +117,15 @@ class SimulatedCopies:
         for attempt in attempts:
             for stored in attempt.copies:
                 confirmed.setdefault(self._taken[stored.index], commit_id)
+
+
+def _judge_placement(host: Host, row: TaskRow) -> None:
+    """The leader has just dispatched the last attempt of this row."""
+    assert host.node.scheduler is not None
+    *earlier, new = record_of(row.record).attempts
+    state = checkpoints.resume_state(row.id, spec_of(row.spec), Record(earlier))
+    holder = host.node.scheduler.registry.get(state.only_on)
+    if holder is None or holder.node_id == new.worker or state.fallback is not None:
+        return
+    if not holder.is_connected and host.monotonic() < holder.lost_at + REBOOT_S:
+        raise Violation("54", f"{host.name} starts {short(row.id)} without its state on {holder.name}")

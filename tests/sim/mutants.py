@@ -1736,6 +1736,18 @@ def passes_on_only_its_own_copies(patch: Patch) -> None:
 
 
 @mutant
+def falls_back_in_a_manual_retry(patch: Patch) -> None:
+    """A manual retry inherits the fallback that an early failure has chosen."""
+    patch.set(checkpoints_module, "with_chosen_fallback", lambda state, wants_previous: state)
+
+
+@mutant
+def does_not_wait_for_a_reboot(patch: Patch) -> None:
+    """A task waits for the worker with its only state only while that worker is connected."""
+    patch.set(rules_module, "REBOOT_S_MAX", 0.0)
+
+
+@mutant
 def gives_way_to_whoever_has_less(patch: Patch) -> None:
     """The shares are compared before the change, and not after it."""
 

@@ -1519,6 +1519,46 @@ def passes_on_only_its_own_copies(world: World) -> None:
     wait_for_state(world, s1, ids[-1:], TaskState.SUCCEEDED)
 
 
+@scripted_case("53")
+def falls_back_in_a_manual_retry(world: World) -> None:
+    """A training fails. So does its retry, soon after it has resumed, and it is retried too."""
+    s1 = world.add(1, "scheduler", settings=settings())
+    s1.start()
+    world.add(11, "worker").start()
+    wait_for_lead(world, s1)
+    failing = Plan((20.0,), (Outcome.EXIT_NONZERO,))
+    ids = submit(world, [s1], [failing], resumes=True)
+    for plan in (failing, Plan()):
+        wait_for_state(world, s1, ids[-1:], TaskState.FAILED)
+        (new,) = new_tasks(world, [plan], resumes=True, retry_of=ids[-1])
+        spec = world.copies.as_retry(new.spec, s1.database.rows[ids[-1]], [new.id])
+        world.clients.submit_as([ev.NewTask(new.id, spec, encode(spec))], s1)
+        ids.append(new.id)
+    wait_for_state(world, s1, ids[-1:], TaskState.SUCCEEDED)
+
+
+@scripted_case("54")
+def does_not_wait_for_a_reboot(world: World) -> None:
+    """A training fails without a final snapshot. It is retried while its worker reboots, and another one is idle."""
+    s1 = world.add(1, "scheduler", settings=settings())
+    first = world.add(11, "worker")
+    s1.start()
+    first.start()
+    wait_for_lead(world, s1)
+    plan = Plan((20.0,), (Outcome.EXIT_NONZERO,), reports=(encode(Report(exit_code=1)),))
+    (old,) = submit(world, [s1], [plan], resumes=True)
+    wait_for_state(world, s1, [old], TaskState.FAILED)
+    first.lose_power()
+    world.add(12, "worker").start()
+    wait(world, 20.0)
+    (new,) = new_tasks(world, [Plan()], resumes=True, retry_of=old)
+    spec = world.copies.as_retry(new.spec, s1.database.rows[old], [new.id])
+    world.clients.submit_as([ev.NewTask(new.id, spec, encode(spec))], s1)
+    wait(world, 20.0)
+    first.start()
+    wait_for_state(world, s1, [new.id], TaskState.SUCCEEDED)
+
+
 @scripted_case("39")
 def gives_way_to_whoever_has_less(world: World) -> None:
     """Two users want all of three slots."""
