@@ -141,6 +141,19 @@ def test_a_program_continues_as_by_hand(name: str, tmp_path: Path, cleanup: Exit
     assert task.attempts() == [("second", "lost"), ("third", "ok")]
 
 
+def test_lightning_keeps_its_best_model_across_rootless_workers(tmp_path: Path, cleanup: ExitStack) -> None:
+    program = LongProgram("python lightning_monitor.py", "best.txt")
+    workers = SeparateWorkers(tmp_path, cleanup)
+    task = task_on_workers(program, workers, tmp_path / "sent", cleanup)
+    workers.boot_rootless("first")
+    workers.boot_rootless("second")
+    options = ("--name", "train", "--resume", "--send", ".", "--fetch", "best.txt", "--constraint", "node=first")
+    task.taskd("submit", *options, "--", *program.command(tmp_path / "slow"))
+    task.type("! taskd wait train")
+    task.taskd("retry", "train", "--constraint", "node=second", "--wait")
+    assert (tmp_path / "sent/best.txt").read_text() == "epoch=2.ckpt"
+
+
 @pytest.mark.weekly
 def test_another_root_gives_the_right_result_or_a_failure(tmp_path: Path, cleanup: ExitStack) -> None:
     program = PROGRAMS["ultralytics"]

@@ -73,6 +73,22 @@ class SeparateWorkers:
         self._cleanup.callback(machine.end)
         return machine
 
+    def boot_rootless(self, name: str) -> ProcessNamespace:
+        """A worker of `nobody` on a host with this name, and with the default directories in its own home."""
+        script = (
+            'hostname "$1" && mount -t tmpfs -o mode=755,uid=65534 disk "$0" && install -o nobody -m 600 "$2" "$0/key" '
+            '&& shift 2 && env -u XDG_STATE_HOME -u XDG_RUNTIME_DIR HOME="$0" '
+            'setpriv --reuid nobody --regid nogroup --clear-groups "$@"; exit'
+        )
+        command = [
+            "unshare", "--uts", "bash", "-c", script, str(self._disk), name, str(self.head.key),
+            sys.executable, "-m", "taskd", "start", "--role", "worker", "--join", self._address,
+            "--key-file", str(self._disk / "key"),
+        ]  # fmt: skip
+        machine = ProcessNamespace(command, ROOT, SETTINGS, self._directory / f"{name}.log")
+        self._cleanup.callback(machine.end)
+        return machine
+
 
 if __name__ == "__main__":
     forked._run(sys.argv[1:], dict(os.environ), Path("/dev/stderr"), "/", namespace=None)
