@@ -1,8 +1,8 @@
 """Defers the failure of a task whose command may still run on the other side of a network partition (decision 0132).
 
 A failure is final, and outranks a running attempt in a merge. So an isolated scheduler must not record one for a
-command that it has only presumed lost. lifecycle.py makes such a task DEFERRED, and this module fails it once there is
-no reason to wait. Without a missing scheduler, that happens in the same commit.
+command that it has only presumed lost. lifecycle.py makes such a task DEFERRED, and this module ends the deferral, with
+a failure or a retry, once there is no reason to wait. Without a missing scheduler, that happens in the same commit.
 """
 
 from __future__ import annotations

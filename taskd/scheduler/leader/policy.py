@@ -174,6 +174,9 @@ class SchedulingPolicy:
             return ("rate", scheduling_class.queue)
         if self.user_max and self.beyond_user_max(scheduling_class):
             return ("user", scheduling_class.owner)
+        return self._exhausted_limit(scheduling_class)
+
+    def _exhausted_limit(self, scheduling_class: SchedulingClass) -> tuple[str, str] | None:
         return next(
             (("limit", name) for name, most in scheduling_class.limits if self.in_use["limit", name] >= most), None
         )
@@ -183,7 +186,7 @@ class SchedulingPolicy:
 
         A queue that was reconfigured after the dispatch is ignored, because a lowered limit only holds back new starts.
         """
-        if any(self.in_use["limit", name] >= most for name, most in scheduling_class.limits):
+        if self._exhausted_limit(scheduling_class) is not None:
             return True
         queue = scheduling_class.queue
         max_concurrent = self.queues.get(queue, NORMAL).max_concurrent
