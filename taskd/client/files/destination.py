@@ -44,6 +44,7 @@ class Destination(NamedTuple):
     start: str | None = "."
     force: bool = False
     submitted_ns: int = 0  # for tasks that have no record on this machine; 0 if unknown
+    protects_since_ns: int = 0  # Later changes are conflicts, even if they precede the latest retry.
     selection: str = ""  # the arguments of `taskd fetch` for these files, unless they are all that were returned
 
     @staticmethod
@@ -308,6 +309,7 @@ class DestinationWriter:
         if path in archive.identical and state_of(archive.identical[path]) == state_of(status):
             return LocalFile(is_identical=True, is_changed=False, is_from_task=False)
         submitted_ns, latest_ns = self._submission_times_ns(archive.result)
+        latest_ns = min(filter(None, [latest_ns, self._destination.protects_since_ns]), default=0)
         # Unlike the mtime, the ctime also shows that an older file was moved or copied here.
         changed_ns = status.st_mtime_ns if IS_WINDOWS else status.st_ctime_ns
         is_changed = 0 < latest_ns < changed_ns and status.st_ino not in self._touched_inodes

@@ -377,11 +377,12 @@ class TaskFiles:
                     fetched.take(result)
         return fetched
 
-    def collect_retries(self, task_ids: Sequence[str]) -> list[FetchedFiles]:
+    def collect_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> list[FetchedFiles]:
         """Write the files of retries that have ended, without the entries that they left out.
 
         Args:
             task_ids: The whole ids of the retries.
+            since_ns: Files that the user has changed after this time are kept, like those changed after the retry.
 
         Returns:
             For each directory what `collect` returns.
@@ -389,13 +390,14 @@ class TaskFiles:
         Raises:
             OSError: A file cannot be written. The errors of `of_retries` and `collect` are raised too.
         """
-        return self.of_retries(task_ids).finish()
+        return self.of_retries(task_ids, since_ns=since_ns).finish()
 
-    def of_retries(self, task_ids: Sequence[str]) -> RetriedFiles:
+    def of_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> RetriedFiles:
         """Prepare to write the files of retries where their submissions asked for them.
 
         Args:
             task_ids: The whole ids of the retries.
+            since_ns: Files that the user has changed after this time are kept, like those changed after the retry.
 
         Returns:
             The writer of their files.
@@ -412,7 +414,7 @@ class TaskFiles:
         for detail in details:
             if record := known.get(detail.id):
                 record.check_owners(record.to, f"To get the files here: taskd fetch {short_id(detail.id)}")
-            destination = _destination(detail, record)
+            destination = _destination(detail, record)._replace(protects_since_ns=since_ns)
             if record:
                 destination = destination._replace(to=os.path.relpath(record.to))
             by_place.setdefault((destination.to, destination.start is None), {})[detail.id] = destination
