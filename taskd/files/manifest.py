@@ -53,7 +53,7 @@ class ManifestFile(Struct, array_like=True, frozen=True, gc=False):
         return stat.S_ISDIR(self.mode)
 
 
-class Manifest(Struct, frozen=True, omit_defaults=True):
+class ResultManifest(Struct, frozen=True, omit_defaults=True):
     """`unchanged` is keyed by the name of the sent archive, or by NO_ARCHIVE for files that cannot be taken from one.
 
     It may be truncated, in which case `unchanged_count` is larger.
@@ -70,10 +70,10 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
         for files in self.unchanged.values():
             yield from files
 
-    def summary(self) -> Manifest:
+    def summary(self) -> ResultManifest:
         """Only the count and a few examples of the unchanged files."""
         examples = list(self.unchanged_files())[:EXAMPLES_MAX]
-        return Manifest(unchanged={NO_ARCHIVE: examples}, unchanged_count=self.unchanged_count)
+        return ResultManifest(unchanged={NO_ARCHIVE: examples}, unchanged_count=self.unchanged_count)
 
     def encode(self) -> bytes:
         """The bytes to append to an archive; empty for an empty manifest. The lists are truncated to fit BYTES_MAX."""
@@ -86,10 +86,10 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
         return data + _FOOTER.pack(len(data), _MAGIC)
 
 
-NO_MANIFEST = Manifest()
+NO_MANIFEST = ResultManifest()
 
 
-def read_manifest(file: BinaryIO, end: int | None = None) -> Manifest:
+def read_manifest(file: BinaryIO, end: int | None = None) -> ResultManifest:
     """Read the manifest of the archive that extends from the file's position to `end`, by default the end of the file.
 
     The position is restored. Raises ProtocolError, OSError.
@@ -111,9 +111,9 @@ def read_manifest(file: BinaryIO, end: int | None = None) -> Manifest:
         file.seek(start)
 
 
-def _decode(data: bytes) -> Manifest:
+def _decode(data: bytes) -> ResultManifest:
     try:
-        manifest = msgspec.msgpack.decode(data, type=Manifest)
+        manifest = msgspec.msgpack.decode(data, type=ResultManifest)
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"the archive is damaged: its manifest cannot be read: {error}") from None
     for file in (*manifest.deleted, *manifest.unchanged_files()):

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from taskd.errors import InvalidRequest
 from taskd.files.archive import BACKUP_NAME, DEPTH_MAX, NAMES_MAX, OURS, ArchiveWriter, Member, Sink
-from taskd.files.manifest import NO_ARCHIVE, NO_MANIFEST, Manifest, ManifestFile
+from taskd.files.manifest import NO_ARCHIVE, NO_MANIFEST, ManifestFile, ResultManifest
 from taskd.files.patterns import from_root, matches, may_contain_match, split_parents, with_plain_parents
 from taskd.files.tar import READ_BY_OTHERS, Header
 
@@ -163,7 +163,7 @@ class ResultSearch:
         members = [member for member in named if member.name]
         return sorted(members, key=lambda member: member.name.count(f"{PARENT}/"))
 
-    def manifest(self, archives: Mapping[str, str]) -> Manifest:
+    def manifest(self, archives: Mapping[str, str]) -> ResultManifest:
         """The sent files that match, and that the command has deleted or left unchanged. Call this after `run`.
 
         `archives` has the name of the sent archive of each file that can be taken from one.
@@ -174,7 +174,7 @@ class ResultSearch:
         present = set(self._unchanged)
         candidates = (name for name in self._sent.states if name not in present and name not in self._sent.links)
         deleted = [self._as_sent(name) for name in candidates if matches(name, self._patterns) and self._is_gone(name)]
-        return Manifest([file for file in deleted if file.result_name], unchanged, len(self._unchanged))
+        return ResultManifest([file for file in deleted if file.result_name], unchanged, len(self._unchanged))
 
     def _as_sent(self, name: str) -> ManifestFile:
         mode, _, size, modified_ns, _ = self._sent.states[name]
@@ -324,7 +324,7 @@ def check_count(count: int) -> None:
         raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one")
 
 
-def pack_results(members: Sequence[Member], file: Sink, warn: Warn, manifest: Manifest = NO_MANIFEST) -> int:
+def pack_results(members: Sequence[Member], file: Sink, warn: Warn, manifest: ResultManifest = NO_MANIFEST) -> int:
     """Write an archive of results, and return how many members it has.
 
     `warn` gets a sentence for each file that cannot be read. Raises InvalidRequest, OSError.

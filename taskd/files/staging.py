@@ -24,7 +24,7 @@ from taskd.errors import InvalidRequest, short_list
 from taskd.files import after_files
 from taskd.files.archive import Member, read_members
 from taskd.files.left_files import KnownFiles
-from taskd.files.manifest import NO_ARCHIVE, NO_MANIFEST, Manifest, ManifestFile, read_manifest
+from taskd.files.manifest import NO_ARCHIVE, NO_MANIFEST, ManifestFile, ResultManifest, read_manifest
 from taskd.files.new_tree import NewTree
 from taskd.files.patterns import split_parents
 from taskd.files.results import ResultSearch, SentTree, State, result_name, state_behind_link, state_of
@@ -172,7 +172,7 @@ class Staging:
             )
 
     def _unpack_results(
-        self, joined: BinaryIO, task: after_files.EarlierTask, manifest: Manifest, target: str
+        self, joined: BinaryIO, task: after_files.EarlierTask, manifest: ResultManifest, target: str
     ) -> set[ManifestFile]:
         """Unpack the results of one earlier task into the new directory `target`, and record them as sent.
 

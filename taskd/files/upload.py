@@ -18,7 +18,7 @@ from taskd.core.tasks.checkpoints import CopyId
 from taskd.core.tasks.spec import ReturnedFiles, encodable
 from taskd.errors import Conflict, DiskFull, NotFound, TaskdError, Unavailable, message_in
 from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, WriteArchive
-from taskd.files.manifest import NO_MANIFEST, Manifest
+from taskd.files.manifest import NO_MANIFEST, ResultManifest
 from taskd.files.results import pack_results, result_name
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import COMPRESSED_BYTES_MAX
@@ -123,7 +123,7 @@ class ResultUpload:
         on_progress: Callable[[DeliveryProgress], object],
         wait: Wait,
         copy: CopyId | None = None,
-        manifest: Manifest = NO_MANIFEST,
+        manifest: ResultManifest = NO_MANIFEST,
     ) -> None:
         self._connection = StoreConnection(transfer, copy)
         self._members = found

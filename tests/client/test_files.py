@@ -24,7 +24,7 @@ from taskd.client.transport import Transport
 from taskd.errors import Forbidden, InvalidRequest, ProtocolError
 from taskd.files import tar
 from taskd.files.archive import BACKUP_NAME
-from taskd.files.manifest import Manifest, ManifestFile
+from taskd.files.manifest import ManifestFile, ResultManifest
 from taskd.schema.tasks import FilesView
 
 
@@ -205,7 +205,7 @@ def test_a_manifest_removes_nothing_outside_the_patterns(name: str) -> None:
     for path in ("victim", "here/victim"):
         Path(path).write_text("mine")
         os.utime(path, (1, 1))
-    manifest = Manifest([ManifestFile.of(name, name, stat.S_IFREG, 4, 10**9)])
+    manifest = ResultManifest([ManifestFile.of(name, name, stat.S_IFREG, 4, 10**9)])
     with suppress(ProtocolError), FetchedFiles(Archives(), Destination(["out"], "here", "here")) as fetched:
         fetched.write(Result("one", "succeeded"), io.BytesIO(tar.END + manifest.encode()))
     assert tree() == {"victim": "mine", "here/victim": "mine"}

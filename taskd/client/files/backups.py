@@ -27,7 +27,7 @@ _FETCH_NAME = re.compile(r"([0-9]{8}-[0-9]{6})-[0-9a-f]{6}")
 _PARENT = "_parent"  # stands for `..`
 
 
-class Backups:
+class FetchBackups:
     """The backups of one fetch into the directory `root`."""
 
     def __init__(self, root: str) -> None:

@@ -20,7 +20,7 @@ from typing import BinaryIO, NamedTuple
 from taskd.client.answers import Result
 from taskd.client.arrays import short_id
 from taskd.client.files import records
-from taskd.client.files.backups import Backups
+from taskd.client.files.backups import FetchBackups
 from taskd.client.files.fetch_directory import directory_for, fixed_part, valid_names
 from taskd.client.files.overwrite import FileAction, LocalFile, WhyAside, decide
 from taskd.client.files.stale_files import matching_files, named_directories
@@ -153,7 +153,7 @@ class DestinationWriter:
         self.written: dict[str, WrittenFile] = {}  # by path, in order
         self.replaced: list[str] = []  # the paths of the user's files that were replaced
         self.removed: list[str] = []  # the paths of the user's files that the task has deleted
-        self.backups = Backups(fixed_part(destination.to))
+        self.backups = FetchBackups(fixed_part(destination.to))
         self.refusal = ""  # about the last file that was not written anywhere
         self._destination = destination
         self._is_resumable = resumes

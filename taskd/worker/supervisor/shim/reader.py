@@ -29,7 +29,7 @@ from taskd.errors import TaskdError
 from taskd.files.archive import GZIP, INLINE_BYTES_MAX, ArchiveWriter, Member, Sink, WriteArchive
 from taskd.files.directory_query import LISTED_MAX, NEWEST_MAX, WARNINGS_MAX, FileQuery, FoundFiles
 from taskd.files.left_files import BYTES_MAX, WORK, KnownFiles, survey
-from taskd.files.manifest import Manifest
+from taskd.files.manifest import ResultManifest
 from taskd.files.patterns import expand_braces, matches, split_parents
 from taskd.files.results import ResultSearch, SentTree, result_name
 from taskd.files.tar import BLOCK_BYTES, Header
@@ -158,7 +158,7 @@ def _inline(pack: WriteArchive) -> bytes | None:
     return zlib.compress(archive.getvalue(), wbits=GZIP) if archive.tell() <= INLINE_BYTES_MAX else None
 
 
-def _pack(members: Sequence[Member], manifest: Manifest, file: Sink) -> None:
+def _pack(members: Sequence[Member], manifest: ResultManifest, file: Sink) -> None:
     """Pack each file as it is when its turn comes, as `cp` would copy it. Raises OSError, TaskdError."""
     writer = ArchiveWriter(file)
     for member in members:
