@@ -160,5 +160,5 @@ async def test_root_runs_tasks_as_the_packages_do_where_their_user_exists(monkey
 def test_only_the_service_runs_tasks_as_their_submitters(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="only the installed service"):
         runners._supervisor_client(
-            WorkerContext(tmp_path, "", "00" * 16), WorkerSection(task_user="@submitter"), 1 << 30
+            WorkerContext(tmp_path, "", "00" * 16), WorkerSection(task_user="@submitter"), 1 << 30, tmp_path
         )
