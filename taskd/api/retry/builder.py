@@ -307,7 +307,7 @@ class RetryBuilder:
         states = (state for spec in self.new.values() for state in inherited_states(spec))
         if self._options.previous_snapshot and self.new and not any(state.fallback for state in states):
             raise Conflict(
-                "there is no previous snapshot: only a task with --resume has one, from while its program was running",
+                "there is no previous snapshot: that needs --resume, and a snapshot from before the program ended",
                 field="previous_snapshot",
             )
 
