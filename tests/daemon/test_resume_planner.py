@@ -45,12 +45,12 @@ class RestartedWorker:
     def _find_uses(self, query: UseQuery) -> list[LastUse | None]:
         return [self.use if directory.fence in (self.use.fence, "chain") else None for directory in query.directories]
 
-    async def resume(self) -> str:
+    async def resume(self, task_id: bytes = bytes(16)) -> str:
         """Plan the next attempt, and return the sentence that the user sees."""
         archives: Any = SimpleNamespace(open=self.open_archive)
         supervisor: Any = SimpleNamespace(last_uses=self.last_uses)
         planner = ResumePlanner(archives, supervisor, lambda *_: None)
-        plan, descriptors = await planner.plan(bytes(16), TaskSpec("command"), self.ask_leader)
+        plan, descriptors = await planner.plan(task_id, TaskSpec("command"), self.ask_leader)
         for descriptor in descriptors:
             os.close(descriptor)
         return plan.text
@@ -108,3 +108,12 @@ async def test_a_busy_leader_does_not_mean_that_the_copies_are_gone(status: int)
     worker.ask_leader.side_effect = [ApiResponse(status)]
     with pytest.raises(Unavailable):
         await worker.resume()
+
+
+async def test_only_the_user_can_abandon_a_state_that_has_no_directory() -> None:
+    worker = RestartedWorker()
+    worker.state = replace(worker.state, fallback=worker.state.copies[0])
+    assert "its previous snapshot. The displaced directory is kept" in await worker.resume()
+    worker.last_uses.side_effect = lambda query: [None] * len(query.directories)
+    assert "previous snapshot is not used" in await worker.resume()
+    assert "its previous snapshot. The newer state is dropped" in await worker.resume(task_id=b"a manual retry..")

@@ -63,20 +63,24 @@ class ResumePlanner:
             # `repaired` asks for a snapshot at once, because the leader has none of this state.
             copied_utc = state.copies[0].taken if state.copies else use.until_utc
             return await self._in_directory(state, UsedDirectoryView(use.fence, copied_utc, True, repaired=True), use)
-        if state.fallback is not None and _has_space_for(state.fallback, use):
-            with contextlib.suppress(NotFound):
-                return await self._from_fallback(state, state.fallback)
-        plan, descriptors = await self._from_newest_state(state, directory, use)
+        why_no_fallback = ""
         if state.fallback is not None:
-            plan = replace(plan, text=f"{plan.text}. Its previous snapshot is gone, or does not fit on this disk")
+            why_no_fallback = _why_no_fallback(task_id, state, directory, use)
+            if not why_no_fallback:
+                with contextlib.suppress(NotFound):
+                    return await self._from_fallback(state, state.fallback, is_here=directory in state.directories[-1:])
+                why_no_fallback = "it is gone"
+        plan, descriptors = await self._from_newest_state(state, directory, use)
+        if why_no_fallback:
+            plan = replace(plan, text=f"{plan.text}. Its previous snapshot is not used, because {why_no_fallback}")
         if plan.kind != "directory" and use is not None and use.is_unsaved and use.fence:
             plan = replace(plan, text=f"{plan.text}. {_displaced_text(use.fence)}")
         return plan, descriptors
 
-    async def _from_fallback(self, state: Checkpoint, fallback: CopyView) -> Planned:
+    async def _from_fallback(self, state: Checkpoint, fallback: CopyView, *, is_here: bool) -> Planned:
         plan, descriptors = await self._from_copy(state, fallback, ", its previous snapshot")
-        text = ". ".join([plan.text, *(_displaced_text(directory.fence) for directory in state.directories[-1:])])
-        return replace(plan, text=text, is_fallback=True), descriptors
+        remarks = (_displaced_text(directory.fence, is_here=is_here) for directory in state.directories[-1:])
+        return replace(plan, text=". ".join([plan.text, *remarks]), is_fallback=True), descriptors
 
     async def _from_newest_state(
         self, state: Checkpoint, directory: UsedDirectoryView | None, use: LastUse | None
@@ -170,10 +174,26 @@ def _has_space_for(copy: CopyView, use: LastUse | None) -> bool:
     return use is None or 2 * copy.bytes < use.free_bytes
 
 
-def _displaced_text(fence: str) -> str:
+def _why_no_fallback(
+    task_id: bytes, state: Checkpoint, directory: UsedDirectoryView | None, use: LastUse | None
+) -> str:
+    """A fallback abandons the newest snapshot. Unless the user has asked for it, that state must be on this worker."""
+    assert state.fallback is not None
+    if not _has_space_for(state.fallback, use):
+        return "it does not fit on this disk"
+    for newest in state.directories[-1:]:
+        is_automatic = task_of_fence(newest.fence) == task_id
+        if is_automatic and directory != newest:
+            return "this worker cannot keep the newer state"
+    return ""
+
+
+def _displaced_text(fence: str, *, is_here: bool = True) -> str:
     number = attempt_of_fence(fence)
     command = f"taskd fetch {short_id(task_of_fence(fence))} . --attempt {number} --to attempt-{number}"
-    return f"The displaced directory is kept: `{command}`"
+    if is_here:
+        return f"The displaced directory is kept: `{command}`"
+    return f"The newer state is dropped, unless another worker still has its directory: `{command}`"
 
 
 async def _is_ahead_of_leader(use: LastUse, state: Checkpoint, owner: str, ask: Answer) -> bool:
