@@ -146,9 +146,10 @@ def test_a_withheld_edit_is_named_with_a_command_that_applies_it(fresh: Cluster)
         task = client.submit_command("cat config; echo rewritten > config; exit 1")
         task.wait()
         Path("config").write_text("edited\n")
-        second = task.retry()
-        origin = end_of(second).origins[0]
-        assert ("own files: config." in origin, second.output()) == (True, b"rewritten\n")
+        for _ in range(2):
+            second = task.retry()
+            origin = end_of(second).origins[0]
+            assert ("own files: config." in origin, second.output()) == (True, b"rewritten\n")
         line = re.findall("`(.*?)`", origin)[0].replace("FILE", "config").replace("taskd", f"{sys.executable} -m taskd")
         subprocess.run(line, shell=True, check=True, timeout=60)
         third = task.retry()

@@ -100,11 +100,12 @@ class SentFiles:
     def _accept_new(self, name: bytes, outputs: _OutputDirectories, is_result: IsResult) -> bool:
         """Whether to add a sent file or empty directory that replaces no earlier version. If not, it is declined."""
         sent = self._files[name]
-        if self._history.declined.get(name) == sent or self._fetched_list.get(name):
+        if self._fetched_list.get(name):
             return False
         if stat.S_ISDIR(sent.mode):
             return not is_result(name) and not outputs.would_receive(name)
-        if name in self._fetched_list or os.path.lexists(self._path_of(name)) or outputs.would_receive(name):
+        stays_out = name in self._fetched_list or self._history.declined.get(name) == sent
+        if stays_out or os.path.lexists(self._path_of(name)) or outputs.would_receive(name):
             self._decline(name)
             return False
         return True

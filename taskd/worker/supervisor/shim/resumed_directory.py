@@ -170,7 +170,9 @@ class ResumedDirectory:
         if self._previous_top != self._directory.top:
             fate = "leads there" if self.former_paths.leads_here(f"{self._previous_top}/{WORK}") else "cannot be used"
             remarks.append(f"Its real path has changed to {self._directory.work}, and the old path {fate}")
-        remarks += (f"An earlier directory is at {path} meanwhile" for path in self.former_paths.moved_aside.values())
+        remarks += (
+            f"An earlier attempt's directory has moved to {path}" for path in self.former_paths.moved_aside.values()
+        )
         plan = self._plan
         index = plan.index if plan.kind == "copy" else ""
         return AttemptOrigin(plan.kind, index, ". ".join([plan.text, *remarks]), plan.uncopied_s).bounded()
