@@ -250,7 +250,7 @@ class ResultSearch:
 
         Raises _NotReturned or OSError if the path cannot be returned.
         """
-        if name.rpartition("/")[2] in (PARENT, BACKUP_NAME):
+        if (basename := name.rpartition("/")[2]) == PARENT or basename.startswith(BACKUP_NAME):
             raise _NotReturned(f"{name!r} is a name that taskd uses itself")
         status = self._tree.status(path)
         if stat.S_ISLNK(status.st_mode):

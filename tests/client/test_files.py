@@ -199,6 +199,26 @@ def test_a_fetch_trims_earlier_backups_by_age_and_then_largest_first(monkeypatch
     assert sorted(backed_up()) == ["small", "x"]
 
 
+def test_a_fetch_warns_if_its_backup_is_the_next_to_go(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backups, "BYTES_MAX", 30_000)
+    for name, size, is_warned in (("a", 15_000, False), ("b", 20_000, True), ("c", 5000, False)):
+        Path(name).write_text("x" * size)
+        assert ("the next fetch deletes" in fetch(task(name)).sentences()[0]) == is_warned
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="it needs root")
+def test_the_backups_of_another_user_are_neither_used_nor_trimmed() -> None:
+    planted = Path(BACKUP_NAME, "20200101-000000-abcdef")
+    planted.mkdir(parents=True)
+    for path in (planted, planted.parent):
+        path.chmod(0o777)
+        os.chown(path, 65534, 65534)
+    Path("a").write_text("mine")
+    fetch(task("a"))
+    assert list(planted.parent.iterdir()) == [planted]
+    assert [path.read_text() for path in Path(f"{BACKUP_NAME}-0").glob("*/a")] == ["mine"]
+
+
 @pytest.mark.parametrize("name", ["../victim", "out/../../victim", "/victim", "victim"])
 def test_a_manifest_removes_nothing_outside_the_patterns(name: str) -> None:
     Path("here/out").mkdir(parents=True)

@@ -1,6 +1,7 @@
 """Keeps the local files that a fetch replaces or removes, like `rsync --backup-dir`.
 
 Each fetch that displaces a file creates `.taskd-backup/TIME-RANDOM/` in its destination, and renames the file into it.
+If `.taskd-backup` belongs to another user, it uses `.taskd-backup-UID`.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import calendar
 import os
 import re
 import shutil
-import stat
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -31,7 +32,7 @@ class FetchBackups:
     """The backups of one fetch into the directory `root`."""
 
     def __init__(self, root: str) -> None:
-        self.size_bytes = 0
+        self.is_short_lived = False  # The next fetch will delete some of these backups. Set by `trim_earlier`.
         self._root = root
         self._name = f"{time.strftime(_TIME_FORMAT, time.gmtime())}-{os.urandom(3).hex()}"
         self._directories: dict[str, str] = {}  # by the directory that contains BACKUP_NAME
@@ -43,17 +44,15 @@ class FetchBackups:
 
     def move(self, path: str) -> None:
         """Move a file or link into the backup. Raises OSError, and leaves the file in place then."""
-        size_bytes = os.lstat(path).st_size
         base = self._base_for(path)
         if base not in self._directories:
-            self._directories[base] = _create(os.path.join(base, BACKUP_NAME), self._name)
+            self._directories[base] = _create(_top_in(base), self._name)
         parts = [_PARENT if part == ".." else part for part in PurePath(os.path.relpath(path, base)).parts]
         target = os.path.join(self._directories[base], *parts)
         while os.path.lexists(target):
             target += "~"
         os.makedirs(os.path.dirname(target), exist_ok=True)
         shutil.move(path, target)
-        self.size_bytes += size_bytes
 
     def _base_for(self, path: str) -> str:
         """The outermost directory from the root to `path` that is on its file system, so that a rename suffices."""
@@ -69,17 +68,59 @@ class FetchBackups:
         """Delete the backups of earlier fetches after AGE_S_MAX, and their largest files beyond BYTES_MAX."""
         for base in {self._root, *self._directories}:
             with suppress(OSError):  # There are none, or a concurrent fetch is trimming them.
-                _trim(Path(base, BACKUP_NAME), keep=self._name)
+                top = _top_in(base)
+                if _is_own(top):
+                    self._trim(Path(top))
+
+    def _trim(self, top: Path) -> None:
+        earlier: dict[Path, int] = {}
+        for directory, created_utc in _fetch_directories(top):
+            if time.time() - created_utc > AGE_S_MAX:
+                shutil.rmtree(directory, ignore_errors=True)
+            elif directory.name != self._name:
+                earlier |= _file_sizes(directory)
+        for path in _beyond_limit(earlier):
+            path.unlink()
+            del earlier[path]
+            with suppress(OSError):
+                os.removedirs(path.parent)  # This stops at `top`, which has a .gitignore.
+        own = _file_sizes(top / self._name)
+        self.is_short_lived |= any(path in own for path in _beyond_limit(earlier | own))
+
+
+def _top_in(base: str) -> str:
+    """The directory for this user's backups in `base`. Raises OSError.
+
+    Another user's directory is never used, because its owner could redirect a move or a deletion through a link.
+    """
+    top = os.path.join(base, BACKUP_NAME)
+    if not IS_WINDOWS and os.path.lexists(top) and not _is_own(top):
+        return f"{top}-{os.geteuid()}"
+    return top
+
+
+def _is_own(path: str) -> bool:
+    """Whether this user owns the path. Raises OSError, also for a link of this user."""
+    status = os.lstat(path)
+    if not IS_WINDOWS and status.st_uid != os.geteuid() and status.st_uid != _mapped_user(os.path.dirname(path)):
+        return False
+    if os.path.islink(path):
+        raise NotADirectoryError(None, "backups are not written through a link: remove it", path)
+    return True
+
+
+def _mapped_user(directory: str) -> int:
+    """The owner of this user's new files, which is another user on file systems such as CIFS and FAT."""
+    with tempfile.TemporaryFile(dir=directory) as probe:
+        return os.fstat(probe.fileno()).st_uid
 
 
 def _create(top: str, name: str) -> str:
     """Create the directory for the backups of one fetch, and return its path. Raises OSError."""
-    if os.path.islink(top):
-        raise NotADirectoryError(None, "backups are not written through a link: remove it", top)
     with suppress(FileExistsError):
-        os.mkdir(top)
-        with suppress(OSError):  # Whoever may fetch into the destination needs backups there.
-            os.chmod(top, stat.S_IMODE(os.stat(os.path.dirname(top)).st_mode))
+        os.mkdir(top, 0o755)
+    if not _is_own(top):
+        raise PermissionError(None, "this directory for backups belongs to another user", top)
     with suppress(FileExistsError), open(os.path.join(top, ".gitignore"), "x") as file:
         file.write("*\n")
     directory = os.path.join(top, name)
@@ -87,40 +128,27 @@ def _create(top: str, name: str) -> str:
     return directory
 
 
-def _trim(top: Path, keep: str) -> None:
-    sizes: dict[Path, int] = {}
-    for directory, created_utc in _own_backups(top):
-        if directory.name == keep:
-            continue
-        if time.time() - created_utc > AGE_S_MAX:
-            shutil.rmtree(directory, ignore_errors=True)
-        else:
-            sizes |= {path: max(path.lstat().st_size, FILE_BYTES_MIN) for path in _files_in(directory)}
-    excess_bytes = sum(sizes.values()) - BYTES_MAX
-    for path in sorted(sizes, key=lambda path: (-sizes[path], path)):
-        if excess_bytes <= 0:
-            break
-        path.unlink()
-        excess_bytes -= sizes[path]
-        with suppress(OSError):
-            os.removedirs(path.parent)  # This stops at `top`, which has a .gitignore.
-
-
-def _own_backups(top: Path) -> Iterator[tuple[Path, float]]:
-    """Yield the directories that this user's fetches have created, each with its time of creation."""
-    if top.is_symlink():
-        return
+def _fetch_directories(top: Path) -> Iterator[tuple[Path, float]]:
+    """Yield the directory of each fetch, with its time of creation."""
     for directory in top.iterdir():
         found = _FETCH_NAME.fullmatch(directory.name)
-        status = directory.lstat()
-        # Some file systems give all files to another user.
-        is_own = IS_WINDOWS or status.st_uid == os.geteuid() or bool(status.st_mode & stat.S_IRWXO)
-        if found and is_own and stat.S_ISDIR(status.st_mode):
+        if found and not directory.is_symlink():
             with suppress(ValueError):
                 yield directory, calendar.timegm(time.strptime(found[1], _TIME_FORMAT))
 
 
-def _files_in(directory: Path) -> Iterator[Path]:
-    for parent, _, names in os.walk(directory):
-        for name in names:
-            yield Path(parent, name)
+def _file_sizes(directory: Path) -> dict[Path, int]:
+    paths = (Path(parent, name) for parent, _, names in os.walk(directory) for name in names)
+    return {path: max(path.lstat().st_size, FILE_BYTES_MIN) for path in paths}
+
+
+def _beyond_limit(sizes: dict[Path, int]) -> list[Path]:
+    """The files to delete so that the others fit into BYTES_MAX: the largest first, and among equals the oldest."""
+    excess_bytes = sum(sizes.values()) - BYTES_MAX
+    chosen = []
+    for path in sorted(sizes, key=lambda path: (-sizes[path], path)):
+        if excess_bytes <= 0:
+            break
+        chosen.append(path)
+        excess_bytes -= sizes[path]
+    return chosen

@@ -140,8 +140,8 @@ class FetchedFiles:
         """Describe the local files that were moved to the backup, and the stale ones that remain next to them."""
         replaced = self._writer.replaced
         backup = f"backup in {_listed(self._writer.backups.directories)}"
-        if self._writer.backups.size_bytes > backups.BYTES_MAX:
-            backup += f" (over {format_size(backups.BYTES_MAX)}, so the next fetch deletes its largest files)"
+        if self._writer.backups.is_short_lived:
+            backup += f" (backups exceed {format_size(backups.BYTES_MAX)}, so the next fetch deletes its largest files)"
         sentences = []
         if replaced:
             sentences.append(f"replaced {_count(replaced)}: {_listed(replaced)}; {backup}")

@@ -96,7 +96,7 @@ class FileSet:
             kind = stat.S_IFMT(member.mode)
             if kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK) or member.name in skipped:
                 continue
-            if basename == BACKUP_NAME:
+            if basename.startswith(BACKUP_NAME):
                 continue
             if rules is not None:
                 if is_never_sent(member.path, may_be_directory=kind != stat.S_IFREG):
