@@ -165,6 +165,14 @@ def test_an_older_file_that_was_moved_here_after_the_submission_is_a_conflict() 
     assert (tree(), bool(fetched.problem)) == ({"a": "mine", "task-one/a": "a"}, True)
 
 
+def test_an_interrupted_fetch_names_what_it_has_replaced(caplog: pytest.LogCaptureFixture) -> None:
+    Path("1.mp4").write_text("mine")
+    with suppress(KeyboardInterrupt), FetchedFiles(Archives(), Destination(["{#}.mp4"])) as fetched:
+        fetched.take(entry(1, "1.mp4"))
+        raise KeyboardInterrupt
+    assert f"replaced 1 file: 1.mp4; backup in {BACKUP_NAME}/" in caplog.text
+
+
 def test_a_file_in_the_way_of_a_directory_is_backed_up() -> None:
     Path("a").write_text("mine")
     fetch(task("a/x"))

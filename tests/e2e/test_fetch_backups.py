@@ -74,7 +74,7 @@ def test_a_later_fetch_removes_what_the_task_deleted_unless_it_was_edited(taskd:
     code, messages = taskd(f"fetch last {pattern}")
     assert (code, backed_up("table/part-02"), Path("table/3").exists()) == (0, ["7\n8\n9\n"], False)
     assert "removed 2 files that the task deleted: table/3/size, table/part-02; backup in" in messages
-    assert "table/ also has files that the task did not return: table/part-03\n" in messages
+    assert "table/ also has files that the task did not return, which may be stale: table/part-03\n" in messages
 
 
 @pytest.mark.parametrize("options", ["--shell 'rm shards.sh; false'", "--array 1 --shell 'rm shards.sh'"])

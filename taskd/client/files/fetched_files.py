@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import io
+import logging
 import os
 import re
 import shlex
@@ -94,6 +95,7 @@ class FetchedFiles:
         self._compared_entries: set[str] = set()  # the ids of the entries that have succeeded, and have files
         self._spool_offsets: dict[IncomingArchive, int] = {}  # each with its position in `_spool`
         self._spool: BinaryIO | None = None
+        self._is_aborted = False
 
     def __enter__(self) -> FetchedFiles:
         return self
@@ -101,8 +103,16 @@ class FetchedFiles:
     def __exit__(self, error_type: object, *_: object) -> None:
         if error_type is None:
             self.close()
-        elif self._spool is not None:
+        else:
+            self.abort()
+
+    def abort(self) -> None:
+        """Drop the archives that were held back, and log what was displaced so far. No later fetch would report it."""
+        if self._spool is not None:
             self._spool.close()
+        for sentence in self._describe_backups():
+            logging.getLogger("taskd").warning("%s", sentence)
+        self._is_aborted = True
 
     def close(self) -> None:
         """Write the archives that were held back. The end of a `with` block calls this, unless the block has failed."""
@@ -138,6 +148,14 @@ class FetchedFiles:
 
     def displacements(self) -> list[str]:
         """Describe the local files that were moved to the backup, and the stale ones that remain next to them."""
+        sentences = [] if self._is_aborted else self._describe_backups()
+        if stale := [os.path.normpath(path) for path in islice(self._writer.stale_files(), STALE_NAMED_MAX + 1)]:
+            directory = os.path.commonpath(list(map(os.path.dirname, stale))) or "."
+            names = short_list(stale, STALE_NAMED_MAX)
+            sentences.append(f"{directory}/ also has files that the task did not return, which may be stale: {names}")
+        return sentences
+
+    def _describe_backups(self) -> list[str]:
         replaced = self._writer.replaced
         backup = f"backup in {_listed(self._writer.backups.directories)}"
         if self._writer.backups.is_short_lived:
@@ -148,11 +166,6 @@ class FetchedFiles:
         if self.removed:
             removed = sorted(self.removed)
             sentences.append(f"removed {_count(removed)} that the task deleted: {_listed(removed)}; {backup}")
-        if stale := [os.path.normpath(path) for path in islice(self._writer.stale_files(), STALE_NAMED_MAX + 1)]:
-            directory = os.path.commonpath(list(map(os.path.dirname, stale))) or "."
-            sentences.append(
-                f"{directory}/ also has files that the task did not return: {short_list(stale, STALE_NAMED_MAX)}"
-            )
         return sentences
 
     def _describe_copies(self) -> list[str]:
