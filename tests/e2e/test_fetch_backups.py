@@ -83,6 +83,14 @@ def test_neither_a_failed_task_nor_a_sweep_removes_a_file(taskd: Taskd, options:
     assert Path("shards.sh").exists()
 
 
+def test_nothing_is_removed_through_a_link(taskd: Taskd, tmp_path: Path) -> None:
+    (tmp_path / "scratch").mkdir()
+    (tmp_path / "scratch/old").touch()
+    Path("out").symlink_to(tmp_path / "scratch")
+    assert taskd("run -n --send out --fetch out --shell 'rm -r out; mkdir out; touch out/new'")[0] == 0
+    assert (tmp_path / "scratch/old").exists()
+
+
 def test_stale_files_that_were_not_sent_are_named(taskd: Taskd) -> None:
     taskd("run -n --send shards.sh --fetch table/ -- sh shards.sh 2")
     _, messages = taskd("run -n --send shards.sh --fetch table/ -- sh shards.sh 6")

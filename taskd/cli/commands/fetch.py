@@ -35,8 +35,8 @@ to download any files in the task's directory, even while the task runs.
 `taskd show` lists the files, and `.` selects all new files.
 
 \b
-Files that a fetch replaces, or that the task deleted, move to .taskd-backup.
-Later fetches trim it to 30 days and 1 GiB.
+Replaced files move to .taskd-backup, as do --fetch files that a successful
+single task deleted. Later fetches trim it to 30 days and 1 GiB.
 
 \b
 To protect your files, results go into a new directory task-ID unless you

@@ -15,6 +15,7 @@ import stat
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
+from pathlib import PurePosixPath
 from typing import BinaryIO, NamedTuple
 
 from taskd.client.answers import Result
@@ -248,6 +249,9 @@ class DestinationWriter:
             member = Header(file.name, stat.S_IFDIR if file.is_directory else stat.S_IFREG)
             if archive.why_unsafe(member) or self._guard_of_patterns(member, archive) is not None:
                 continue
+            parents = list(PurePosixPath(file.name).parents)[:-1]
+            if any(os.path.islink(archive.path_of(str(parent))) for parent in parents):
+                continue  # By hand, the command might have removed only the link.
             path = archive.path_of(member.name)
             if file.is_directory:
                 with suppress(OSError):  # It has other files.
