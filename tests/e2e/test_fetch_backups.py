@@ -83,6 +83,15 @@ def test_neither_a_failed_task_nor_a_sweep_removes_a_file(taskd: Taskd, options:
     assert Path("shards.sh").exists()
 
 
+def test_a_directory_that_is_fetched_in_part_names_what_it_lacks(taskd: Taskd) -> None:
+    Path("table").mkdir()
+    for name in ("old", ".gitkeep"):
+        Path("table", name).touch()
+    command = "run -n --send . --fetch table --shell 'touch table/new'"
+    assert "did not change these sent files: elsewhere/table/old\n" in taskd(f"{command} --to elsewhere")[1]
+    assert "not fetched" not in taskd(command)[1]
+
+
 def test_nothing_is_removed_through_a_link(taskd: Taskd, tmp_path: Path) -> None:
     (tmp_path / "scratch").mkdir()
     (tmp_path / "scratch/old").touch()
@@ -94,7 +103,7 @@ def test_nothing_is_removed_through_a_link(taskd: Taskd, tmp_path: Path) -> None
 def test_stale_files_that_were_not_sent_are_named(taskd: Taskd) -> None:
     taskd("run -n --send shards.sh --fetch table/ -- sh shards.sh 2")
     _, messages = taskd("run -n --send shards.sh --fetch table/ -- sh shards.sh 6")
-    assert "did not return: table/2/size, table/part-02, table/part-03, …" in messages
+    assert "may be stale: table/2/size, table/part-02, table/part-03, …" in messages
 
 
 def test_an_edit_counts_until_the_next_retry(taskd: Taskd) -> None:

@@ -154,6 +154,7 @@ class DestinationWriter:
         self.written: dict[str, WrittenFile] = {}  # by path, in order
         self.replaced: list[str] = []  # the paths of the user's files that were replaced
         self.removed: list[str] = []  # the paths of the user's files that the task has deleted
+        self.missing: list[str] = []  # the paths at which a fetched directory lacks a file that was sent
         self.backups = FetchBackups(fixed_part(destination.to))
         self.refusal = ""  # about the last file that was not written anywhere
         self._destination = destination
@@ -242,6 +243,8 @@ class DestinationWriter:
                 overwritten.add(posixpath.dirname(member.name))
             self._write_member(member, content, archive, action)
         self._note_overlaid(archive, overwritten)
+        if why_all_aside is None:
+            self._note_missing(archive)
 
     def _remove_deleted(self, archive: IncomingArchive) -> None:
         """Move the sent files that the task has deleted to the backup, if they are unchanged here."""
@@ -270,6 +273,16 @@ class DestinationWriter:
         for directory in named_directories(archive.allowed):
             if any(f"{name}/".startswith(f"{directory}/") for name in overwritten):
                 self._overlaid.setdefault(archive.path_of(directory), (archive, directory))
+
+    def _note_missing(self, archive: IncomingArchive) -> None:
+        """Record the unchanged files that a fetched directory lacks here, as it does with `--to`."""
+        directories = [f"{directory}/" for directory in named_directories(archive.allowed)]
+        fetched = tuple(name for name in directories if any(it.name.startswith(name) for it in archive.files.values()))
+        for file in archive.manifest.unchanged_files():
+            if file.name.startswith(fetched) and not posixpath.basename(file.name).startswith(".git"):
+                path = archive.path_of(file.name)
+                if not os.path.lexists(path):
+                    self.missing.append(path)
 
     def take_back(self, archive: IncomingArchive, paths: Collection[str]) -> None:
         """Move files of a task from their places into its directory, because a later task has the same name."""

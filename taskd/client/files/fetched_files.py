@@ -147,12 +147,14 @@ class FetchedFiles:
         return [*self._describe_copies(), *sentences, *self._describe_not_stored(), *gaps]
 
     def displacements(self) -> list[str]:
-        """Describe the local files that were moved to the backup, and the stale ones that remain next to them."""
+        """Describe the local files that were moved to the backup, and stale or missing files next to the results."""
         sentences = [] if self._is_aborted else self._describe_backups()
         if stale := [os.path.normpath(path) for path in islice(self._writer.stale_files(), STALE_NAMED_MAX + 1)]:
             directory = os.path.commonpath(list(map(os.path.dirname, stale))) or "."
             names = short_list(stale, STALE_NAMED_MAX)
             sentences.append(f"{directory}/ also has files that the task did not return, which may be stale: {names}")
+        if missing := self._writer.missing:
+            sentences.append(f"not fetched, because the task did not change these sent files: {_listed(missing)}")
         return sentences
 
     def _describe_backups(self) -> list[str]:
