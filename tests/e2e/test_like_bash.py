@@ -203,6 +203,8 @@ def snapshot(directory: Path) -> dict[str, tuple[int, bytes]]:
     """The files that a command has made or changed."""
     found = {}
     for path in directory.rglob("*"):
+        if ".taskd-backup" in path.parts:
+            continue
         name, mode = str(path.relative_to(directory)), path.stat().st_mode  # A link returns as its content.
         if stat.S_ISREG(mode) and (name not in FILES or path.read_text() != FILES[name]):
             found[name] = mode, path.read_bytes()

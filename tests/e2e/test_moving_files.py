@@ -152,6 +152,7 @@ def test_each_disk_is_replaced_in_turn(made: Replicas) -> None:
         for task, times in ((finished, 2), (waiting, 1)):
             task.fetch()
             assert Path("twice").read_bytes() == times * Path("data").read_bytes()
+            Path("twice").unlink()
 
 
 def test_files_with_one_copy_are_not_called_replicated(made: Replicas) -> None:
