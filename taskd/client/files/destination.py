@@ -276,6 +276,8 @@ class DestinationWriter:
 
     def _note_missing(self, archive: IncomingArchive) -> None:
         """Record the unchanged files that a fetched directory lacks here, as it does with `--to`."""
+        if not archive.manifest.unchanged:
+            return
         directories = [f"{directory}/" for directory in named_directories(archive.allowed)]
         fetched = tuple(name for name in directories if any(it.name.startswith(name) for it in archive.files.values()))
         for file in archive.manifest.unchanged_files():
