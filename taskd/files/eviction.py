@@ -22,7 +22,7 @@ FREE_INODES_MAX = 500_000
 PRESSURE_PERCENT = 5
 PRESSURE_BYTES_MAX = 1 << 30
 PRESSURE_MARGIN = 1.2  # Disk pressure ends at this multiple of its limit, so that a worker does not flap.
-# A disk with less free room is full. This is more than the checks in machine_check.py need.
+# A disk with less free space is full. This is more than the checks in machine_check.py need.
 FULL_BYTES = 4 << 20
 FULL_INODES = 64
 PART_OF_DISK = 32  # On a small disk, its size divided by this number replaces FULL_BYTES.

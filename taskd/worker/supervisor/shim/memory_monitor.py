@@ -64,7 +64,7 @@ class MemoryMonitor:
             has_reservation = time.monotonic() < self._reserved_call_until
             self._oom.score.update(self._meter.process_bytes, self._meter.growth_bytes, has_reservation=has_reservation)
         if self._meter.has_lost_large_process and self._config.start.is_command and not self._has_written_notice:
-            self._has_written_notice = True  # Warn now: a process pool may wait for its lost member for ever.
+            self._has_written_notice = True  # Warn now: a process pool may wait for its killed worker forever.
             self._output.write_notice(PERHAPS_KILLED)
         size_bytes = max(1, self._meter.recent_peak_bytes)
         is_notable = self._config.start.is_command and max(size_bytes, self._reported_bytes) >= NOTABLE_MEMORY_BYTES
