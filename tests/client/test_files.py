@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import io
 import itertools
@@ -11,7 +12,7 @@ import tarfile
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import pytest
 
@@ -25,6 +26,7 @@ from taskd.errors import Forbidden, InvalidRequest, ProtocolError
 from taskd.files import tar
 from taskd.files.archive import BACKUP_NAME
 from taskd.files.manifest import ManifestFile, ResultManifest
+from taskd.files.writing import replace_file
 from taskd.schema.tasks import FilesView
 
 
@@ -171,6 +173,22 @@ def test_an_interrupted_fetch_names_what_it_has_replaced(caplog: pytest.LogCaptu
         fetched.take(entry(1, "1.mp4"))
         raise KeyboardInterrupt
     assert f"replaced 1 file: 1.mp4; backup in {BACKUP_NAME}/" in caplog.text
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), OSError(errno.ENOSPC, "full")])
+def test_a_fetch_that_fails_at_its_end_names_its_backup_once(
+    error: BaseException, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_for_b(path: str, *arguments: Any, **options: Any) -> None:
+        if os.path.basename(path) == "b":
+            raise error
+        replace_file(path, *arguments, **options)
+
+    monkeypatch.setattr("taskd.client.files.destination.replace_file", fail_for_b)
+    Path("a").write_text("mine")
+    with pytest.raises(type(error)) as raised:
+        fetch(entry(1, "a b"))
+    assert f"{caplog.text}{raised.value}".count("replaced 1 file: a; backup in") == 1
 
 
 def test_a_file_in_the_way_of_a_directory_is_backed_up() -> None:

@@ -147,15 +147,11 @@ def _wait(session: Session, ids: list[str], *, is_partial: bool, as_json: bool, 
     has_result = len(awaited) == 1 and session.read(endpoints.task(ids[0]), TaskView).type != "command"
     work = PreparedWork(())
     retried = TaskFiles(session.transport, show_bytes).of_retries(ids)
-    try:
+    with retried.aborting_on_error():
         code = wait_and_print(
             session, awaited, work, as_json=as_json, quiet=quiet, has_result=has_result, retried=retried
         )
         finished = retried.finish()
-    except BaseException:
-        for writer in set(retried.writers.values()):
-            writer.abort()
-        raise
     for returned in finished:
         report_fetched(returned)
         code = code or (OUTPUT_MISSING if returned.problem else 0)

@@ -101,10 +101,14 @@ class FetchedFiles:
         return self
 
     def __exit__(self, error_type: object, *_: object) -> None:
-        if error_type is None:
-            self.close()
-        else:
+        if error_type is not None:
             self.abort()
+            return
+        try:
+            self.close()
+        except BaseException:
+            self.abort()
+            raise
 
     def abort(self) -> None:
         """Drop the archives that were held back, and log what was displaced so far. No later fetch would report it."""
@@ -422,7 +426,6 @@ class FetchedFiles:
             again = f"{error.strerror or error}. To try again: {command}"
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 again += "\nWhile files are unpacked, they need twice their size. With --to, you can use another disk"
-            again = "\n".join([again, *self.displacements()])
             raise OSError(error.errno, again, error.filename or directory) from None
 
     def _count_task_without_files(self, result: Result) -> None:

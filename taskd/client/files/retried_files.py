@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 
 from taskd.client.answers import Result
 from taskd.client.arrays import is_array
@@ -47,3 +48,13 @@ class RetriedFiles:
         for writer in finished:
             writer.close()
         return finished
+
+    @contextmanager
+    def aborting_on_error(self) -> Iterator[None]:
+        """If the block raises, each writer logs what it has displaced so far."""
+        try:
+            yield
+        except BaseException:
+            for writer in dict.fromkeys(self.writers.values()):
+                writer.abort()
+            raise

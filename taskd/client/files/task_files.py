@@ -390,7 +390,9 @@ class TaskFiles:
         Raises:
             OSError: A file cannot be written. The errors of `of_retries` and `collect` are raised too.
         """
-        return self.of_retries(task_ids, since_ns=since_ns).finish()
+        retried = self.of_retries(task_ids, since_ns=since_ns)
+        with retried.aborting_on_error():
+            return retried.finish()
 
     def of_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> RetriedFiles:
         """Prepare to write the files of retries where their submissions asked for them.
