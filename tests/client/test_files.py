@@ -257,6 +257,17 @@ def test_a_manifest_removes_nothing_outside_the_patterns(name: str) -> None:
     assert tree() == {"victim": "mine", "here/victim": "mine"}
 
 
+def test_windows_does_not_look_up_a_network_path_from_a_manifest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("taskd.client.files.destination.IS_WINDOWS", True)
+    files = [ManifestFile.of(name, name, stat.S_IFREG, 1, 1) for name in ("out/old", r"out/\\host\share\x")]
+    archive = io.BytesIO()
+    Archives().get("out/new", 0, archive)
+    manifest = ResultManifest(unchanged={"sent": files}, unchanged_count=len(files))
+    with FetchedFiles(Archives(), Destination(["out"])) as fetched:
+        fetched.write(Result("one", "succeeded"), io.BytesIO(archive.getvalue() + manifest.encode()))
+    assert fetched.sentences() == ["not fetched, because the task did not change these sent files: out/old"]
+
+
 @pytest.mark.parametrize("state", ["failed", "cancelled", "timed_out", "retrying"])
 def test_no_file_of_a_failed_task_gets_the_name_of_a_result(state: str) -> None:
     assert not fetch(task("out/a", state)).problem

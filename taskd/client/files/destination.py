@@ -281,7 +281,8 @@ class DestinationWriter:
         directories = [f"{directory}/" for directory in named_directories(archive.allowed)]
         fetched = tuple(name for name in directories if any(it.name.startswith(name) for it in archive.files.values()))
         for file in archive.manifest.unchanged_files():
-            if file.name.startswith(fetched) and not posixpath.basename(file.name).startswith(".git"):
+            is_expected = file.name.startswith(fetched) and not posixpath.basename(file.name).startswith(".git")
+            if is_expected and not archive.why_unsafe(Header(file.name, stat.S_IFREG)):
                 path = archive.path_of(file.name)
                 if not os.path.lexists(path):
                     self.missing.append(path)
