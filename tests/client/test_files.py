@@ -232,6 +232,17 @@ def test_a_fetch_warns_if_its_backup_is_the_next_to_go(monkeypatch: pytest.Monke
         assert ("the next fetch deletes" in fetch(task(name)).sentences()[0]) == is_warned
 
 
+def test_an_interrupted_fetch_warns_if_its_backup_is_the_next_to_go(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(backups, "BYTES_MAX", 30_000)
+    Path("a").write_text("x" * 40_000)
+    with suppress(KeyboardInterrupt), FetchedFiles(Archives(), Destination(["a"]), is_single=True) as fetched:
+        fetched.take(task("a"))
+        raise KeyboardInterrupt
+    assert "the next fetch deletes its largest files" in caplog.text
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="it needs root")
 def test_the_backups_of_another_user_are_neither_used_nor_trimmed() -> None:
     planted = Path(BACKUP_NAME, "20200101-000000-abcdef")

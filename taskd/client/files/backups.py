@@ -32,7 +32,6 @@ class FetchBackups:
     """The backups of one fetch into the directory `root`."""
 
     def __init__(self, root: str) -> None:
-        self.is_short_lived = False  # The next fetch will delete some of these backups. Set by `trim_earlier`.
         self._root = root
         self._name = f"{time.strftime(_TIME_FORMAT, time.gmtime())}-{os.urandom(3).hex()}"
         self._directories: dict[str, str] = {}  # by the directory that contains BACKUP_NAME
@@ -84,8 +83,18 @@ class FetchBackups:
             del earlier[path]
             with suppress(OSError):
                 os.removedirs(path.parent)  # This stops at `top`, which has a .gitignore.
-        own = _file_sizes(top / self._name)
-        self.is_short_lived |= any(path in own for path in _beyond_limit(earlier | own))
+
+    def is_short_lived(self) -> bool:
+        """Whether the next fetch will delete some of these backups."""
+        for own in map(Path, self.directories):
+            with suppress(OSError):  # A concurrent fetch is trimming them.
+                sizes: dict[Path, int] = {}
+                for directory, created_utc in _fetch_directories(own.parent):
+                    if time.time() - created_utc <= AGE_S_MAX:
+                        sizes |= _file_sizes(directory)
+                if any(path.is_relative_to(own) for path in _beyond_limit(sizes)):
+                    return True
+        return False
 
 
 def _top_in(base: str) -> str:

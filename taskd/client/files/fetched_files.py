@@ -112,11 +112,11 @@ class FetchedFiles:
 
     def abort(self) -> None:
         """Drop the archives that were held back, and log what was displaced so far. No later fetch would report it."""
-        if self._spool is not None:
-            self._spool.close()
         for sentence in self._describe_backups():
             logging.getLogger("taskd").warning("%s", sentence)
         self._is_aborted = True
+        if self._spool is not None:
+            self._spool.close()  # This raises OSError if the disk is full.
 
     def close(self) -> None:
         """Write the archives that were held back. The end of a `with` block calls this, unless the block has failed."""
@@ -164,7 +164,7 @@ class FetchedFiles:
     def _describe_backups(self) -> list[str]:
         replaced = self._writer.replaced
         backup = f"backup in {_listed(self._writer.backups.directories)}"
-        if self._writer.backups.is_short_lived:
+        if self._writer.backups.is_short_lived():
             backup += f" (backups exceed {format_size(backups.BYTES_MAX)}, so the next fetch deletes its largest files)"
         sentences = []
         if replaced:
