@@ -60,9 +60,9 @@ class PreparedWork(NamedTuple):
         """A writer for the files of --fetch; None without that option."""
         if self.files is None or self.destination is None:
             return None
-        from taskd.client.files.fetched_files import FetchedFiles, remove_partial_files_on_signals
+        from taskd.client.files.fetched_files import FetchedFiles, unwind_on_signals
 
-        remove_partial_files_on_signals()
+        unwind_on_signals()
         return FetchedFiles(self.files, self.destination, is_single=is_single)
 
 

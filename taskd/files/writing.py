@@ -16,8 +16,6 @@ SYNCED_SINGLY_MAX = 100  # For more files, it is quicker to write all changes of
 
 OnBytes = Callable[[int], object]
 
-_partial_files: set[str] = set()  # the temporary paths that this process is writing
-
 
 def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) -> None:
     """Write to an open file, and call `on_bytes` with the size of each piece. Raises ProtocolError, OSError."""
@@ -103,13 +101,6 @@ def _type_and_owners(status: os.stat_result) -> tuple[int, int, int]:
     return stat.S_IFMT(status.st_mode), status.st_uid, status.st_gid
 
 
-def remove_partial_files() -> None:
-    """Delete the files that `replace_file` has not finished, because a signal is about to end this process."""
-    for path in list(_partial_files):
-        with contextlib.suppress(OSError):
-            os.unlink(path)
-
-
 def make_durable(paths: Collection[str]) -> None:
     """Wait until these files and their names are on their disks. Raises OSError if a disk has not taken them."""
     directories = set() if sys.platform == "win32" else {os.path.dirname(os.path.abspath(path)) for path in paths}
@@ -142,7 +133,6 @@ def _renamed_to(path: str) -> Iterator[str]:
     """Yield a temporary path in the same directory. If the block succeeds, that file replaces `path`."""
     parent = os.path.dirname(path)
     temporary = os.path.join(parent, f"{OURS}{os.urandom(8).hex()}")
-    _partial_files.add(temporary)
     try:
         if not os.path.isdir(parent):
             os.makedirs(parent, exist_ok=True)
@@ -155,5 +145,3 @@ def _renamed_to(path: str) -> Iterator[str]:
             error.filename = path
             error.filename2 = None
         raise
-    finally:
-        _partial_files.discard(temporary)

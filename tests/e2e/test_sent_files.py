@@ -79,8 +79,31 @@ main()
     submit = ["submit", "--name", name, "--wait", "--fetch", "model", "--shell", "echo 1 >model"]
     for arguments in (submit, ["fetch", name]):
         command = [sys.executable, "-c", signalled_while_writing, *arguments, "--to", "out"]
-        assert subprocess.run(command, env=environment, check=False).returncode == -number
+        assert subprocess.run(command, env=environment, check=False).returncode == 128 + number
         assert os.listdir("out") == []
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_a_signalled_fetch_names_what_it_has_replaced(shared: Cluster, here: Path, number: int) -> None:
+    signalled_after_writing = f"""
+import signal
+from taskd.cli.main import main
+from taskd.client.files import fetched_files
+
+signal.signal({number}, signal.SIG_DFL)
+fetched_files.make_durable = lambda paths: signal.raise_signal({number})
+main()
+"""
+    Path("model").write_text("mine")
+    arguments = ["submit", "--wait", "--fetch", "model", "--shell", "echo 1 >model"]
+    done = subprocess.run(
+        [sys.executable, "-c", signalled_after_writing, *arguments],
+        env={**os.environ, "TASKD_SOCKET": str(shared.daemons[1].socket)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert "replaced 1 file: model; backup in" in done.stderr
 
 
 def test_only_requested_files_are_written(shared: Cluster, here: Path) -> None:

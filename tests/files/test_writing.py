@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from taskd.files.tar import Header
-from taskd.files.writing import make_durable, remove_partial_files, replace_file
+from taskd.files.writing import make_durable, replace_file
 
 
 def test_a_link_to_a_file_for_all_does_not_lift_the_umask(tmp_path: Path) -> None:
@@ -55,14 +55,13 @@ def test_a_full_disk_leaves_the_older_file_as_it_was(tmp_path: Path) -> None:
 def test_only_the_unfinished_file_is_removed_before_a_signal_ends_the_process(tmp_path: Path) -> None:
     def content() -> Iterator[bytes]:
         yield b"new"
-        remove_partial_files()
-        assert list(tmp_path.iterdir()) == [model]
         raise SystemExit
 
     model = tmp_path / "model"
     replace_file(str(model), Header("model", 0o644), [b"old"])
     with pytest.raises(SystemExit):
         replace_file(str(model), Header("model", 0o644), content())
+    assert list(tmp_path.iterdir()) == [model]
     assert model.read_bytes() == b"old"
 
 

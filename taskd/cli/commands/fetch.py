@@ -64,11 +64,11 @@ def fetch(
     as_json: bool,
 ) -> int:
     """Download the files of a task or a sweep, and print their names."""
-    from taskd.client.files.fetched_files import remove_partial_files_on_signals
+    from taskd.client.files.fetched_files import unwind_on_signals
     from taskd.client.files.task_files import TaskFiles
 
     task_id, patterns = _with_choices(session, task_id, patterns)
-    remove_partial_files_on_signals()
+    unwind_on_signals()
     returned = TaskFiles(session.transport, show_bytes).collect(task_id, to, patterns, force=force, attempt=attempt)
     paths = [os.path.normpath(path) for path in returned.written]
     if as_json:

@@ -137,10 +137,10 @@ def _wait(session: Session, ids: list[str], *, is_partial: bool, as_json: bool, 
     from taskd.cli.commands.submit import wait_and_print
     from taskd.cli.files import report_fetched, show_bytes
     from taskd.cli.prepared_work import PreparedWork
-    from taskd.client.files.fetched_files import remove_partial_files_on_signals
+    from taskd.client.files.fetched_files import unwind_on_signals
     from taskd.client.files.task_files import TaskFiles
 
-    remove_partial_files_on_signals()
+    unwind_on_signals()
     sweeps = [session.read(endpoints.task(new), TaskDetail) for new in filter(is_array, ids)]
     is_partial |= any(set(sweep.unfinished_arrays).difference(ids) for sweep in sweeps)
     awaited = _new_tasks(session, ids) if is_partial else session.whole_ids(ids)

@@ -39,7 +39,7 @@ from taskd.client.left_files import has_left_files
 from taskd.errors import FilesDeleted, Forbidden, NotFound, TaskdError, short_list
 from taskd.files.archive import decompress
 from taskd.files.tar import BLOCK_BYTES
-from taskd.files.writing import make_durable, remove_partial_files
+from taskd.files.writing import make_durable
 from taskd.schema.tasks import UNFINISHED, FilesView
 from taskd.util.formats.sizes import format_size
 from taskd.util.formats.values import format_duration
@@ -449,22 +449,23 @@ class FetchedFiles:
             yield f"wrote {_count(paths)} to a new directory, because {why.value}: {_listed(sorted(paths))}{advice}"
 
 
-def remove_partial_files_on_signals() -> None:
-    """Let TERM and HUP delete a half-written result before they end this command, as Ctrl-C does.
+def unwind_on_signals() -> None:
+    """Make TERM and HUP raise SystemExit, so that a fetch removes its partial file and reports its backups.
 
-    The file is hidden and may be huge, and nothing else would ever delete it. Only the command line calls this,
-    because a library must leave signals to its program.
+    Only the command line calls this, because a library must leave signals to its program.
     """
+    if sys.platform == "win32" or current_thread() is not main_thread():
+        return
+    # nohup ignores HUP, and `taskd run` handles both.
+    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]
 
-    def on_signal(number: int, frame: object) -> None:
-        remove_partial_files()
-        signal.signal(number, signal.SIG_DFL)
-        signal.raise_signal(number)
+    def on_signal(received: int, frame: object) -> None:
+        for number in numbers:  # `timeout` and a closed terminal each send their signal twice.
+            signal.signal(number, signal.SIG_IGN)
+        sys.exit(128 + received)
 
-    if sys.platform != "win32" and current_thread() is main_thread():
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) == signal.SIG_DFL:  # nohup ignores HUP, and `taskd run` handles both.
-                signal.signal(number, on_signal)
+    for number in numbers:
+        signal.signal(number, on_signal)
 
 
 def _has_unique_paths(result: Result, destination: Destination) -> bool:
