@@ -162,7 +162,7 @@ class Chain:
         self.record = Record([])
 
     def run(
-        self, ran_s: float, outcome: Outcome, copied_utc: float = 0, origin: msg.AttemptOrigin = IN_DIRECTORY
+        self, ran_s: float, outcome: Outcome, copied_utc: float = 0, origin: msg.AttemptOrigin | None = IN_DIRECTORY
     ) -> ResumeState:
         number = len(self.record.attempts) + 1
         copies = (copy_of(number, 1, copied_utc),) if copied_utc else ()
@@ -184,6 +184,14 @@ def test_an_early_failure_falls_back_on_the_last_copy_of_the_running_program_onc
     assert chain.run(100, Outcome.EXIT_NONZERO, 60).fallback is None
     chain.run(700, Outcome.TIMEOUT, 660)
     assert chain.run(10, Outcome.SIGNAL).fallback is not None
+
+
+def test_an_attempt_that_is_lost_before_its_start_leaves_the_fallback_as_it_was() -> None:
+    chain = Chain()
+    chain.run(5000, Outcome.EXIT_NONZERO, copied_utc=4950)
+    state = chain.run(10, Outcome.EXIT_NONZERO)
+    assert state.fallback is not None
+    assert chain.run(0, Outcome.LOST, origin=None) == state
 
 
 @pytest.mark.parametrize(

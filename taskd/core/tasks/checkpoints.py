@@ -187,9 +187,12 @@ def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_can
     If the directory holds much work that no copy has, the next attempt is tied to the same worker (`only_on`).
     """
     is_lost = attempt.outcome is Outcome.LOST
-    if attempt.origin is None:  # No start was reported. A lost attempt may still have started, and left a directory.
-        directory = UsedDirectory(fence, attempt.dispatched_utc, is_lost, worker=attempt.worker)
-        return _with_directory(before, directory) if is_lost else before
+    if attempt.origin is None:
+        # No start was reported, but a lost attempt may have left a directory. While a fallback is pending, the last
+        # directory must remain the one that it displaces. A worker recognizes an unreported directory by itself.
+        if not is_lost or before.fallback is not None:
+            return before
+        return _with_directory(before, UsedDirectory(fence, attempt.dispatched_utc, is_lost, worker=attempt.worker))
     start = _at_start(before, attempt.origin)
     new_copies = [KeptCopy(copy, start.work_s + copy.ran_s) for copy in reversed(attempt.copies)]
     state = replace(start, work_s=start.work_s + _run_time_s(attempt))
