@@ -59,6 +59,15 @@ def test_one_retry_runs_the_failed_third_of_a_sweep_with_the_fixed_code(
     assert [Path(f"{number}.out").read_text() for number in range(1, 7)] == ["old\n", "old\n", "new\n"] * 2
 
 
+def test_a_file_that_was_fetched_before_the_submission_is_no_change(
+    here: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert taskd(["run", "-n", "--fetch", "input", "--shell", "echo 1 >input"]) == 0
+    assert taskd(["run", "-n", "--resume", "--send", ".", "--", "false"]) == 1
+    assert taskd(["retry", "last", "--wait"]) == 1
+    assert "no file has changed since it was sent" in capfd.readouterr().err
+
+
 def test_each_task_of_a_selection_gets_its_own_files_or_is_named(
     here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -14,7 +14,7 @@ import os
 import time
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -32,6 +32,11 @@ NAMED_MAX = 8
 DEPENDENTS_NAMED_MAX = 50
 
 _log = logging.getLogger("taskd")
+
+
+class _CurrentFiles(NamedTuple):
+    fields: dict[str, Any]  # of the API, which name the archives
+    key: str  # the `archives_key` of the user's files, without the list of fetched files
 
 
 class Retry:
@@ -60,7 +65,7 @@ class Retry:
         self._without_state_count = 0  # new tasks with `resume` that start from the beginning
         self._lacks_upstream = False
         self._gone_paths: list[str] = []  # paths of entries that do not exist any more
-        self._archive_fields_by_record: dict[SubmissionRecord, dict[str, Any]] = {}  # the present archives
+        self._files_by_record: dict[SubmissionRecord, _CurrentFiles] = {}
 
     def run(self, selection: Mapping[str, Any], *, same_files: bool) -> None:
         """Retry the tasks, with as many requests as needed.
@@ -166,10 +171,11 @@ class Retry:
         present = records.recall(plan)
         replacements: dict[str, dict[str, Any]] = {}  # by `archives_key`
         for task_id, record in present.items():
-            # There are no fields if the task had only a directory for its results, which is gone here.
-            if record.archives and (fields := self._current_archive_fields(record, task_id)):
-                archives = archives_key(fields)
-                replacements.setdefault(archives, {"ids": [], **fields})["ids"].append(task_id)
+            if not record.archives:
+                continue
+            fields, archives = self._current_files(record, task_id)
+            if fields:  # There are none if the task had only a directory for its results, which is gone here.
+                replacements.setdefault(archives_key(fields), {"ids": [], **fields})["ids"].append(task_id)
                 present[task_id] = replace(record, archives=archives)
                 self._has_replaced_files = True
                 self._has_changed_files |= archives != record.archives
@@ -186,16 +192,16 @@ class Retry:
             self._ids_with_old_files += answer["old_files"]
         return answer
 
-    def _current_archive_fields(self, record: SubmissionRecord, task_id: str) -> dict[str, Any]:
-        """Gather the files of a record as they are now, and return the fields of the API that name their archives.
+    def _current_files(self, record: SubmissionRecord, task_id: str) -> _CurrentFiles:
+        """Gather the files of a record as they are now.
 
         Raises InvalidRequest, Forbidden.
         """
         # Clear what differs between submissions of the same paths, so that they share their archive fields.
         # With `resume` the time stays, because each submission has fetched other files.
         record = replace(record, submitted_ns=record.submitted_ns if record.resume else 0, archives="", retried_ns=0)
-        if record in self._archive_fields_by_record:
-            return self._archive_fields_by_record[record]
+        if record in self._files_by_record:
+            return self._files_by_record[record]
         advice = f"To retry with the files that were sent before, add {self._same_files_option}"
         record.check_owners(record.directory, advice)
         try:
@@ -205,13 +211,13 @@ class Retry:
             fetched_among = partial(records.fetched_among, record.submitted_ns) if record.resume else None
             retry = RetryInputs(self._existing_entry_paths(record), fetched_among)
             inputs = self._files.packer.gather(task, record.directory, record.words, record.choice, retry)
-            self._archive_fields_by_record[record] = inputs.fields
+            self._files_by_record[record] = _CurrentFiles(inputs.retry_fields, archives_key(inputs.fields))
         except (OSError, InvalidRequest) as error:
             problem = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else error.message
             raise InvalidRequest(
                 f"the files of task {short_id(task_id)} cannot be sent again: {problem}. {advice}"
             ) from None
-        return self._archive_fields_by_record[record]
+        return self._files_by_record[record]
 
     def _existing_entry_paths(self, record: SubmissionRecord) -> EntryPaths:
         """The recorded paths of entries that still exist. Missing paths are noted for a warning.

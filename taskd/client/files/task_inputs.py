@@ -44,6 +44,14 @@ class TaskInputs(NamedTuple):
     entries: EntryFiles  # the files that only some entries of an array get
     notes: ProjectNotes  # for the user: what the project has here, and will not have on a worker
     warning: str = ""  # for the user, at each submission
+    fetched_list: str = ""  # for a retry with `resume`: the archive that lists the sent files that a fetch wrote
+
+    @property
+    def retry_fields(self) -> dict[str, Any]:
+        """`fields`, with `fetched_list` as the last archive of `send`."""
+        if not self.fetched_list:
+            return self.fields
+        return self.fields | {"send": [*self.fields.get("send", ()), self.fetched_list]}
 
     def as_typed(self, name: str) -> str:
         """Convert a name in the task's directory to a path relative to the command's working directory."""
@@ -165,9 +173,6 @@ def gather(
     if sent_parts:
         what = " ".join(source.path for source in sources)
         fields["send"] = [archives.name_files(what, part) for part in sent_parts]
-    fetched_among = None if retry is None else retry.fetched_among
-    if fetched_among is not None and (fetched := fetched_among([*sent.files, *entries.files])):
-        fields.setdefault("send", []).append(_name_fetched_list(fetched, archives))
     if data_sets:
         parts_by_link = zip(data_sets, data_parts, strict=True)
         fields["data"] = {link: [archives.name_files(link, part) for part in parts] for link, parts in parts_by_link}
@@ -177,6 +182,9 @@ def gather(
         name = archives.name("the list of packages", partial(write_contents, environment.contents))
         fields["project"] |= environment.fields(name, data_sets)
     inputs = TaskInputs(fields, sent, data_sets, layout.root, layout.start, environment, entries, notes)
+    fetched_among = None if retry is None else retry.fetched_among
+    if fetched_among is not None and (fetched := fetched_among([*sent.files, *entries.files])):
+        inputs = inputs._replace(fetched_list=_name_fetched_list(fetched, archives))
     return inputs._replace(warning=_shared_checkpoint_warning(inputs, task)) if task.resume and task.array else inputs
 
 
