@@ -86,7 +86,9 @@ def test_a_state_goes_before_an_older_result_and_its_retry_finds_the_directory(s
     taskd("run --name training --resume --retries 0 --shell", COUNTING, code=1)
     wait_until_all_is_old(cluster.head)
     returning("large", "6M")
-    assert (statuses("model"), statuses("training")) == ({"returned": "stored"}, {"state": "evicted"})
+    # The evictor polls for retired archives, so it may see these only after the upload.
+    eventually(lambda: statuses("training") == {"state": "evicted"}, WAIT_S)
+    assert statuses("model") == {"returned": "stored"}
     taskd("clean large")
     assert "from the beginning" not in taskd("retry training --wait", code=1).stderr
     assert taskd("logs training").stdout == "2\n"
@@ -217,7 +219,8 @@ def test_an_eviction_is_not_final_while_a_scheduler_is_away(start: Start, comes_
     (state,) = cluster.workers[0].home.glob("**/work/state")
     shutil.rmtree(state.parent.parent)
     returning("large", "6500K")
-    assert (statuses("model"), statuses("training")) == ({"returned": "evicted"}, {"state": "evicted"})
+    eventually(lambda: statuses("model") == {"returned": "evicted"}, WAIT_S)
+    assert statuses("training") == {"state": "evicted"}
     taskd("clean large")
     assert "taskd clean" in taskd("submit --after large --after-files -- true", code=1).stderr
 
