@@ -74,11 +74,15 @@ class SeparateWorkers:
         return machine
 
     def boot_rootless(self, name: str) -> ProcessNamespace:
-        """A worker of `nobody` on a host with this name, and with the default directories in its own home."""
+        """A worker of `nobody` on a host with this name, and with the default directories in its own home.
+
+        It keeps CAP_DAC_READ_SEARCH, because the interpreter or the checkout may be in a private home directory.
+        """
         script = (
             'hostname "$1" && mount -t tmpfs -o mode=755,uid=65534 disk "$0" && install -o nobody -m 600 "$2" "$0/key" '
             '&& shift 2 && env -u XDG_STATE_HOME -u XDG_RUNTIME_DIR HOME="$0" '
-            'setpriv --reuid nobody --regid nogroup --clear-groups "$@"; exit'
+            "setpriv --reuid nobody --regid nogroup --clear-groups "
+            '--inh-caps +dac_read_search --ambient-caps +dac_read_search "$@"; exit'
         )
         command = [
             "unshare", "--uts", "bash", "-c", script, str(self._disk), name, str(self.head.key),
