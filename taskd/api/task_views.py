@@ -389,12 +389,20 @@ def change_of(row: TaskRow) -> Change:
         name=row.name,
         owner=row.owner,
         reason_code=record.reason_code,
+        run_s=last.ended_utc - last.started_utc if row.finished_s and last.started_utc else None,
     )
 
 
 def result_of_row(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
     """The result of a task, or its current state, from its row."""
     return _result(change_of(row), row, service.tasks.is_provisional, caller)
+
+
+def result_with_worker(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
+    """As `result_of_row`, with the worker of the last attempt."""
+    change = change_of(row)
+    worker_name = service.cluster.node_name(change.worker) if change.attempt else None
+    return _result(change, row, service.tasks.is_provisional, caller, worker_name)
 
 
 def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
@@ -425,6 +433,7 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
     in_rows = _ids_that_need_rows(changes)
     rows = {row.id: row for row in await service.tasks.rows(in_rows)} if in_rows else {}
     is_provisional = cache(service.tasks.is_provisional)  # Hundreds of tasks end in one commit.
+    node_name = cache(service.cluster.node_name)
 
     def result_of(change: Change) -> TaskResult:
         """The result for one change. If a large report was left out of the change, it is taken from the row."""
@@ -433,7 +442,7 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
             if row is None:
                 raise NotFound(f"the task {id_text(change.id)} no longer exists")
             change = change_of(row)
-        return _result(change, row, is_provisional, caller)
+        return _result(change, row, is_provisional, caller, node_name(change.worker) if change.attempt else None)
 
     return await service.time_slicer.each(result_of, changes)
 
@@ -454,7 +463,11 @@ def _ids_that_need_rows(changes: list[Change]) -> list[bytes]:
 
 
 def _result(
-    change: Change, row: TaskRow | None, is_provisional: Callable[[CommitId], bool], caller: Caller
+    change: Change,
+    row: TaskRow | None,
+    is_provisional: Callable[[CommitId], bool],
+    caller: Caller,
+    worker_name: str | None = None,
 ) -> TaskResult:
     """A task's result, as this caller may see it. Entries of arrays and tasks with files need their `row`."""
     report = decode_report(change.report)
@@ -462,7 +475,7 @@ def _result(
     entry = Entry(b"", number_of(change.id)) if is_entry(change.id) else None
     files = report.files
     parameters: dict[str, str] = {}
-    seconds = None
+    seconds = None if change.run_s is None else round(max(0.0, change.run_s), 3)
     origins: tuple[str, ...] = ()
     copy = None
     warnings = report.warnings
@@ -507,6 +520,7 @@ def _result(
         report.memory_peak_bytes or None,
         change.reason_code,
         _left_files_view(report.left),
+        worker_name=worker_name,
         origins=origins,
         copy=copy,
     )

@@ -50,7 +50,7 @@ def row_of(result: Result, metric_prefix: str = FROM_OUTPUT) -> Row:
         if name not in result.parameters or not _is_same(result.parameters[name], value):
             prefix = FROM_OUTPUT if name in row or name in OWN_COLUMNS else metric_prefix
             row[prefix + name] = float(value)
-    if result.worker_name is not None:
+    if result.worker_name is not None and result.state in UNFINISHED:
         row["worker_name"] = result.worker_name
     if result.state != "succeeded":
         reason = reason_of(result) or result.note

@@ -169,6 +169,7 @@ class Change(Struct, frozen=True, gc=False):
     owner: str = ""
     omitted_bytes: int = 0  # the size of a report that was left out to save memory. It is in the task's row.
     reason_code: ReasonCode = ""
+    run_s: float | None = None  # in a final state: how long the deciding attempt ran, if it did
 
     @property
     def report_bytes(self) -> int:

@@ -26,8 +26,8 @@ def ended(task: str, **fields: Any) -> dict[str, Any]:
         "id": task, "state": "succeeded", "result": None, "exit_code": None, "signal": None, "error": None,
         "reason": "", "attempts": 1, "provisional": False, "name": "", "index": None, "array": None,
         "files": None, "retried_as": None, "warnings": [], "parameters": {}, "seconds": ANY, "memory_peak": None,
-        "reason_code": "", "left": None, "metrics": {}, "worker_name": None, "note": "", "origins": [], "copy": None,
-        **fields,
+        "reason_code": "", "left": None, "metrics": {}, "worker_name": "worker-a", "note": "", "origins": [],
+        "copy": None, **fields,
     }  # fmt: skip
 
 
@@ -52,7 +52,10 @@ async def test_the_result_of_a_failed_task(service: FakeService) -> None:
 
 async def test_an_unfinished_task_returns_its_current_state(service: FakeService) -> None:
     task = await service.add()
-    assert await service.ask("GET", f"/v1/tasks/{task}/result") == (200, ended(task, state="queued", attempts=0))
+    assert await service.ask("GET", f"/v1/tasks/{task}/result") == (
+        200,
+        ended(task, state="queued", attempts=0, worker_name=None),
+    )
     service.start(task)
     status, answer = await service.ask("GET", f"/v1/tasks/{task}/result?wait=0.01")
     assert (status, answer) == (200, ended(task, state="running"))

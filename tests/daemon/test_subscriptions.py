@@ -233,7 +233,9 @@ async def test_a_watch_receives_rows_that_a_standby_stored() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2)
     subscriptions.announce_rows([row(1), row(2, TaskState.RUNNING), row(3)])
-    assert await watch.next(0) == [Change(id_of(1), TaskState.SUCCEEDED, 5.0, 1, 7, b"report", "so", row(1).commit_id)]
+    assert await watch.next(0) == [
+        Change(id_of(1), TaskState.SUCCEEDED, 5.0, 1, 7, b"report", "so", row(1).commit_id, run_s=1.0)
+    ]
     assert watch.open == 1
 
 

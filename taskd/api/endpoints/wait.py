@@ -19,7 +19,7 @@ from taskd.api.selection import ROWS_AT_ONCE, find_ids, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, Watch
 from taskd.api.sweep_watch import watch_all
 from taskd.api.sweeps import Sweeps
-from taskd.api.task_views import result_of_row, results_of
+from taskd.api.task_views import result_with_worker, results_of
 from taskd.api.unwritten_entries import rows_of
 from taskd.core.batches import batches
 from taskd.core.effects import Change
@@ -53,7 +53,7 @@ async def result(request: ApiRequest, service: Service) -> ApiResponse:
     wait_s = WAIT.read(request.query) or 0.0
     row = await Sweeps(service).with_sweep_state(await find_row(request, service))
     if TaskState(row.state).is_final or not wait_s:
-        return ApiResponse(body=encode(result_of_row(row, service, request.caller)))
+        return ApiResponse(body=encode(result_with_worker(row, service, request.caller)))
     return await now_or_later(_later_result(row.id, wait_s, service, request.caller), wait_s)
 
 
@@ -67,7 +67,7 @@ async def _later_result(task_id: bytes, wait_s: float, service: Service, caller:
     rows = await rows_of([task_id], service)
     if not rows:
         raise NotFound(f"the task {id_text(task_id)} no longer exists")
-    yield encode(result_of_row(await Sweeps(service).with_sweep_state(rows[0]), service, caller))
+    yield encode(result_with_worker(await Sweeps(service).with_sweep_state(rows[0]), service, caller))
 
 
 async def wait(request: ApiRequest, service: Service) -> ApiResponse:

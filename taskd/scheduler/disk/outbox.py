@@ -484,4 +484,5 @@ def change_of(task: Task, commit_id: CommitId) -> Change:
         spec.owner,
         0,
         record.reason_code,
+        attempt.ended_utc - attempt.started_utc if task.finished_s and attempt.started_utc else None,
     )
