@@ -16,6 +16,7 @@ from typing import cast
 from msgspec.structs import replace
 
 from taskd.api.ids import parse_id
+from taskd.api.parameters import parsed
 from taskd.api.service import ApiRequest, Service, TaskService
 from taskd.api.submit.arrays import read_range
 from taskd.api.sweeps import Sweeps
@@ -31,6 +32,7 @@ from taskd.store.base import Query, Store
 from taskd.util.formats.limits import IDS_MAX
 from taskd.util.formats.placeholders import NAMES_MAX
 from taskd.util.formats.value_lists import NEXT_CHOICE, NUMBER_CHOICE, ListedValue, as_listed, read_choices
+from taskd.util.formats.values import duration_s
 
 ENDINGS_MAX = 100  # Shortened ids (only the last digits) in one request. Few, because each needs a search.
 CHOICES_CHARS_MAX = 1000  # in a text such as `lr=0.1,0.2 seed=3`, with which each entry is compared
@@ -341,10 +343,11 @@ async def selected(
     own tasks unless they name owners. Raises the same as find_ids, and Forbidden for the tasks of others."""
     wanted_states = set(find_states(selection.states, "states")) or {int(state) for state in TaskState}
     wanted_states &= {int(state) for state in states}
+    ended_after_utc = _ended_after_utc(selection, service)
     if selection.ids:
         selection = replace(selection, owners=find_owners(selection.owners, request))
         async for rows in _selected_by_ids(selection, wanted_states, request, service):
-            yield rows
+            yield [row for row in rows if not 0 < row.finished_s < ended_after_utc]
         return
     if not _has_filter(selection):
         raise InvalidRequest("nothing is selected: give ids, states, queues, types, names, labels, owners or in")
@@ -367,10 +370,18 @@ async def selected(
         limit=ROWS_AT_ONCE,
         skips_retried=skips_retried(selection.states),
         array=array,
+        ended_after_utc=ended_after_utc,
     )
     async for rows in scan_pages(query, Sweeps(service)):
         if rows:
             yield rows
+
+
+def _ended_after_utc(selection: Selection, service: Service) -> float:
+    within = selection.ended_within
+    if within is None:
+        return 0.0
+    return service.node.now_utc() - (parsed(duration_s, within, "ended_within") if isinstance(within, str) else within)
 
 
 def _has_filter(selection: Selection) -> bool:
@@ -383,7 +394,7 @@ def _has_filter(selection: Selection) -> bool:
         selection.owners,
         selection.within,
     )
-    return any(filters)
+    return any(filters) or selection.ended_within is not None
 
 
 async def _check_own_array(array: bytes, request: ApiRequest, service: Service) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from taskd.cli.output import short
-from taskd.cli.parameters import PAIR, without_conflicts
+from taskd.cli.parameters import DURATION, PAIR, without_conflicts
 from taskd.cli.session import Session, completion
 from taskd.client.arrays import SHORT_ID_CHARS, may_name_several
 from taskd.util.formats.value_lists import CHOICE, NEXT_CHOICE, NUMBER_CHOICE
@@ -102,6 +102,21 @@ def filters(function: Function) -> Function:
     ):
         wrapped = option(wrapped)
     return wrapped
+
+
+def ended_within_filter(function: Function) -> Function:
+    """Add --ended-within to the `filters` of a command. Apply it below `@filters`."""
+
+    @click.option(
+        "--ended-within", type=DURATION, metavar="TIME", help="Tasks that ended in the last TIME, such as 15m or 2h."
+    )
+    @functools.wraps(function)
+    def command(*args: Any, ended_within: float | None, filters: dict[str, Any], **options: Any) -> Any:
+        if ended_within is not None:
+            filters = filters | {"ended_within": f"{ended_within:f}"}
+        return function(*args, filters=filters, **options)
+
+    return command
 
 
 def _task_id(text: str) -> str:

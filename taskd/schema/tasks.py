@@ -228,6 +228,7 @@ class Selection(RequestBody, frozen=True):
     labels: Annotated[dict[Name, Name], Meta(min_length=1, max_length=64)] = {}
     # A sweep: selects its current entries, which are left out otherwise.
     within: Annotated[Name, Meta(min_length=1)] = msgspec.field(default="", name="in")
+    ended_within: Duration | None = None  # omits tasks that ended longer ago; not for cancelling
     cursor: Annotated[str, Meta(max_length=36)] = ""  # where an earlier call stopped
 
 
@@ -371,7 +372,7 @@ class TaskResult(Answer, frozen=True):
     warnings: tuple[str, ...] = ()  # the warnings of the last attempt
     # For an entry of an array: its named parameters, its line as `item`, or the params of its handler as text.
     parameters: dict[str, str] = {}
-    # How long the last attempt has run, with those that it resumes. In the answers of `wait`, only for entries.
+    # How long the last attempt has run, with those that it resumes.
     seconds: float | None = None
     memory_peak: int | None = None  # bytes; null if unknown
     # `dependency`: a task that it waited for has ended otherwise than it had to. `broken_workers`: all failed entries
@@ -381,7 +382,7 @@ class TaskResult(Answer, frozen=True):
     left: LeftFilesView | None = None  # of the last attempt
     # Only in `results`, and only without a `result`: the newest numbers in the output of a command.
     metrics: dict[str, float | str] = {}
-    worker_name: str | None = None  # Only in `results`: where the task runs now.
+    worker_name: str | None = None  # the worker of the last attempt. In `results`, only while the task runs.
     # Only in `results`: why the command of a running task may not be at work, such as "installs 41 packages".
     note: str = ""
     origins: tuple[str, ...] = ()  # with `resume`: a line for each attempt, which says what it has started from

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from taskd.cli.output import clean, duration_text, name_of, note, print_lines, print_table, short, state_text, warn
 from taskd.cli.progress import progress_text
-from taskd.cli.selection import filters
+from taskd.cli.selection import ended_within_filter, filters
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
@@ -36,9 +36,11 @@ REASON_CHARS_MAX = 80  # A longer reason is cut off. `taskd show` prints the who
 Examples:
   taskd list
   taskd list --state unfinished --queue bulk
+  taskd list --state failed --type shop.mail --ended-within 15m
   taskd list --all --state failed --json | jq -r .id""",
 )
 @filters
+@ended_within_filter
 @click.option(
     "-n",
     "--count",
@@ -55,6 +57,8 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
 
     Finished test tasks from `taskd doctor` and `taskd node add` are hidden, unless you use --name or --json.
     """
+    if "ended_within" in filters:
+        filters.setdefault("states", ["finished"])
     shown_max = None if is_all else count
     # One more task than is shown reveals whether the list is complete.
     found = session.tasks(filters, PAGE_TASKS_MAX if is_all else count + 1)

@@ -11,7 +11,7 @@ from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING
 from taskd.cli.output import clean, note, plural, print_json, warn
 from taskd.cli.parameters import DURATION, SIZE
-from taskd.cli.selection import filters, ids_argument, of_yours, selection
+from taskd.cli.selection import ended_within_filter, filters, ids_argument, of_yours, selection
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import entry_ids, is_array, is_entry
@@ -31,6 +31,7 @@ Examples:
   taskd retry last.1-20     # these tasks of a sweep, even if they succeeded
   taskd retry grid lr=0.1   # the same, by their values
   taskd retry --state failed --label project=x
+  taskd retry --type shop.mail --owner www-data --ended-within 30m
 
 \b
 By default, filters select your own tasks that failed, timed out or expired.
@@ -38,6 +39,7 @@ Use --owner or --state to select others.""",
 )
 @ids_argument
 @filters
+@ended_within_filter
 @click.option("--wait", is_flag=True, help="Wait for the new tasks, and download their --fetch files.")
 @click.option("--memory", type=SIZE, metavar="SIZE", help="Reserve this much memory instead, such as 8GiB.")
 @click.option("--timeout", type=DURATION, metavar="TIME", help="Allow this much time instead, such as 2h; 0: no limit.")
