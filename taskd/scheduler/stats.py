@@ -26,6 +26,10 @@ class Histogram:
         self.counts[bisect_left(SECONDS_BOUNDS, value)] += 1
         self.sum += value
 
+    def merge(self, other: Histogram) -> None:
+        self.counts = [own + added for own, added in zip(self.counts, other.counts, strict=True)]
+        self.sum += other.sum
+
 
 class Stats:
     """Counters since the start of the process."""
@@ -40,13 +44,19 @@ class Stats:
         self.late_results = 0
         self.leader_changes = 0
         self.wait = Histogram()  # the time from submission to the first dispatch
-        self.duration = Histogram()  # the durations of attempts, as the workers measured them
+        self.durations: dict[str, Histogram] = {}  # of attempts, as the workers measured them; by type
 
     def count_submitted(self, type: str, queue: str) -> None:
         self.submitted[self._counter_key(type, queue)] += 1
 
     def count_finished(self, type: str, queue: str, state: TaskState, outcome: Outcome | None) -> None:
         self.finished[(*self._counter_key(type, queue), state, outcome)] += 1
+
+    def observe_duration(self, type: str, duration_s: float) -> None:
+        histogram = self.durations.get(type)
+        if histogram is None:
+            histogram = self.durations.setdefault(type if len(self.durations) < NAMES_MAX else OTHER, Histogram())
+        histogram.observe(duration_s)
 
     def _counter_key(self, type: str, queue: str) -> tuple[str, str]:
         """The key under which to count a task: its type and queue, or OTHER once NAMES_MAX such keys exist."""

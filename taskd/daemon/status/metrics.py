@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import TypeVar
@@ -99,7 +99,7 @@ class NodeCollector(Collector):
         )
         yield CounterMetricFamily("taskd_leader_changes", "Times this node took over.", value=stats.leader_changes)
         yield _histogram("taskd_task_wait_seconds", "From submission to the first dispatch.", stats.wait)
-        yield _histogram("taskd_task_duration_seconds", "How long attempts ran.", stats.duration)
+        yield self._durations_by_type(stats.durations)
         yield _histogram("taskd_commit_seconds", "How long commits took.", shell.commit_seconds)
         if shell.store is not None and not shell.store.is_shared:
             yield GaugeMetricFamily("taskd_store_bytes", "Size of the database.", value=shell.store.size_bytes())
@@ -116,6 +116,15 @@ class NodeCollector(Collector):
         for (type, *others), count in counts:
             sums["" if self._hides_types else type, *others] += count
         return _with_samples(family, sums.items())
+
+    def _durations_by_type(self, durations: dict[str, Histogram]) -> Metric:
+        merged = defaultdict[str, Histogram](Histogram)
+        for type, histogram in durations.items():
+            merged["" if self._hides_types else type].merge(histogram)
+        family = HistogramMetricFamily("taskd_task_duration_seconds", "How long attempts ran.", labels=["type"])
+        for type, histogram in merged.items():
+            family.add_metric([type], _buckets(histogram), histogram.sum)
+        return family
 
     def _machine_metrics(self, scheduler: Scheduler) -> Iterator[Metric]:
         text = "The measured load of a worker's whole machine, from 0 to 1."
@@ -197,6 +206,9 @@ def _with_samples(family: _Family, values: Iterable[tuple[Sequence[str], float]]
 
 
 def _histogram(name: str, text: str, histogram: Histogram) -> HistogramMetricFamily:
+    return HistogramMetricFamily(name, text, buckets=_buckets(histogram), sum_value=histogram.sum)
+
+
+def _buckets(histogram: Histogram) -> list[tuple[str, int]]:
     bounds = [*map(str, SECONDS_BOUNDS), "+Inf"]
-    buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
-    return HistogramMetricFamily(name, text, buckets=buckets, sum_value=histogram.sum)
+    return list(zip(bounds, accumulate(histogram.counts), strict=True))

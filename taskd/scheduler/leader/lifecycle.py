@@ -267,7 +267,7 @@ class TaskLifecycle:
             record_copies(attempt, decode_report(ended.report).copies)
         if ended.started_utc and outcome not in (_PREEMPTED, _RETURNED, _UNAVAILABLE):
             duration_s = ended.ended_utc - ended.started_utc if ended.ended_utc > ended.started_utc else 0.0
-            self._stats.duration.observe(duration_s)
+            self._stats.observe_duration(task.spec.type, duration_s)
             assert task.scheduling_class is not None
             if not task.record.cancel_wanted:  # Otherwise this is not how long such a task takes.
                 task.scheduling_class.record_duration(duration_s)
