@@ -240,6 +240,8 @@ def limits_page() -> Iterator[str]:
             ),
             ("nodes that are connected to one node", mesh.PEERS_MAX),
             ("tasks on one worker at the same time", messages.ATTEMPTS_MAX),
+            ("services of one worker, in its settings and again as registrations", limits.SERVICES_MAX),
+            ("types of these services together", limits.SERVICE_TYPES_MAX),
             ("tokens for HTTPS", tokens.TOKENS_MAX),
         ],
         "The HTTP API": [

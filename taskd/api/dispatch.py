@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.bodies import error_body, read_error
+from taskd.api.restrictions import denied, with_restrictions
 from taskd.api.route import Route
 from taskd.api.routes import find_route
 from taskd.api.selection import ROWS_AT_ONCE
@@ -40,6 +41,8 @@ async def dispatch(request: ApiRequest, service: Service, *, is_relayed: bool = 
         request = replace(request, argument=argument) if argument else request
     except TaskdError as error:
         return error_response(error)
+    if request.caller.user in service.restricted_users:
+        request = replace(request, caller=with_restrictions(request.caller, service))
     response = await _answer_or_relay(route, request, service, is_relayed=is_relayed)
     if route.changes or route.gives_all:
         service.node.audit(request, response)
@@ -159,6 +162,8 @@ def _check_request(route: Route, request: ApiRequest, *, is_relayed: bool) -> No
     if is_relayed and not (route.by_leader or route.by_node_for_nodes):
         # A correct node never relays this request, so the sender is trying to exceed the rights of its key.
         raise Forbidden(f"{route.path} is only for clients of this node: use its own socket")
+    if request.caller.allowlists and not route.allows_restricted:
+        raise denied(request.caller, f"use {route.method} {route.path}")
     if route.changes and not request.caller.may_change:
         role = "admin" if route.needs_admin else "user"
         raise Forbidden(

@@ -32,6 +32,7 @@ _ERROR_TEXTS = {
 _ID = {
     "tasks": "A task's id, at least the last 4 characters of it, or `last` for the caller's newest",
     "nodes": "A node's id or name",
+    "node": "The name of a service",
     "schedules": "The name of a schedule",
     "queues": "A queue's name",
     "executors": "The id in the params of the Executor's tasks: 32 hexadecimal digits",

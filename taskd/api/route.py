@@ -44,6 +44,7 @@ class Route(Struct, frozen=True):
     # continue from that moment.
     resumes: Literal["", "results", "events"] = ""
     needs_admin: bool = False
+    allows_restricted: bool = False  # The users in [api.restricted_users] may use this route (restrictions.py).
     # The request leaves something that runs as long as the caller has access. A task may not send it, because nobody
     # knows which token or account has submitted that task.
     refuses_tasks: bool = False

@@ -1,6 +1,6 @@
 """All routes of the API in one table, for requests and for the OpenAPI description.
 
-A path has at most one variable, `{id}`, always as its third part. A fixed word in that place has priority.
+A path has at most one variable, `{id}`, as its third or fourth part. A fixed word in that place has priority.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from taskd.api.endpoints import (
     results,
     retry,
     schedules,
+    services,
     streams,
     tasks,
     usage,
@@ -43,6 +44,7 @@ from taskd.schema import live as lt
 from taskd.schema import schedules as st
 from taskd.schema import tasks as t
 from taskd.schema.curves import TaskCurves
+from taskd.schema.services import DeregisteredService, RegisteredService, ServiceList, ServiceRequest
 from taskd.schema.usage import UsageReport
 
 JSON = "application/json"
@@ -69,13 +71,13 @@ ROUTES: tuple[Route, ...] = (
         "POST", "/v1/tasks", tasks.submit, "Submit one task or a list of them: if one is refused, all are",
         {JSON: (t.Accepted, t.AcceptedResults), LINES: (t.Accepted, t.TaskResult)},
         (tasks.WAIT, tasks.STREAM, tasks.KEY), t.Submission | list[t.Submission], errors=_SUBMIT_ERRORS,
-        makes_tasks=True, resumes="results", changes=True,
+        makes_tasks=True, resumes="results", changes=True, allows_restricted=True,
     ),
     Route(
         "GET", "/v1/tasks", tasks.list_tasks, "List tasks, newest first", {JSON: (t.TaskPage,)},
         (tasks.STATE, tasks.QUEUE, tasks.TYPE, tasks.LABEL, tasks.OWNER, tasks.NAME, tasks.IN, tasks.CURSOR,
          tasks.LIMIT, tasks.SEARCH_TIME, tasks.TICK, tasks.ENDED_WITHIN, tasks.ARRAYS),
-        reads=selection.unnamed,
+        reads=selection.unnamed, allows_restricted=True,
     ),
     Route(
         "POST", "/v1/tasks/plan", tasks.plan, "Check a submission and show the resulting task, without submitting it",
@@ -84,42 +86,43 @@ ROUTES: tuple[Route, ...] = (
     Route(
         "POST", wait.WAIT_PATH, wait.wait, "Wait until tasks have ended",
         {JSON: (t.Waited,), LINES: (t.TaskResult,)}, body=t.WaitRequest, errors=(404, 409, 413),
-        reads=wait.awaited_ids, resumes="results",
+        reads=wait.awaited_ids, resumes="results", allows_restricted=True,
     ),
     Route(
         "POST", "/v1/tasks/cancel", tasks.cancel_selected, "Cancel the unfinished tasks of a selection",
-        {JSON: (t.AffectedTasks,)}, body=t.Selection, errors=(404, 409, 413), changes=True,
+        {JSON: (t.AffectedTasks,)}, body=t.Selection, errors=(404, 409, 413), changes=True, allows_restricted=True,
     ),
     Route(
         "POST", "/v1/tasks/retry", retry.retry_selected, "Run the finished tasks of a selection again, as new tasks",
         {JSON: (t.RetriedTasks,)}, body=t.RetryRequest, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
+        allows_restricted=True,
     ),
     Route(
         "POST", "/v1/tasks/retry-plan", retry.plan_retry, "The tasks of a retry whose files can be replaced",
-        {JSON: (t.RetryPlan,)}, body=t.Selection, errors=(404, 409, 413), makes_tasks=True,
+        {JSON: (t.RetryPlan,)}, body=t.Selection, errors=(404, 409, 413), makes_tasks=True, allows_restricted=True,
     ),
     Route(
         "GET", "/v1/tasks/{id}", tasks.show, "Show a task in full", {JSON: (t.TaskDetail,)},
-        (tasks.WITH_STORED,), errors=_TASK_ERRORS, reads=selection.named_ids,
+        (tasks.WITH_STORED,), errors=_TASK_ERRORS, reads=selection.named_ids, allows_restricted=True,
     ),
     Route(
         "GET", "/v1/tasks/{id}/attempts", tasks.attempts, "All attempts of a task", {JSON: (t.Attempts,)},
-        errors=_TASK_ERRORS, reads=selection.named_ids,
+        errors=_TASK_ERRORS, reads=selection.named_ids, allows_restricted=True,
     ),
     Route(
         "GET", "/v1/tasks/{id}/output", output.output, "What a task wrote to its standard streams",
         {TEXT: (), LINES: (t.OutputPart,)},
         (output.STREAM, output.AS_LINES, output.FOLLOW, output.OFFSET, output.ATTEMPT),
-        errors=_TASK_ERRORS, reads=selection.named_ids,
+        errors=_TASK_ERRORS, reads=selection.named_ids, allows_restricted=True,
     ),
     Route(
         "GET", "/v1/tasks/{id}/result", wait.result, "The result of a task, or its state", {JSON: (t.TaskResult,)},
-        (wait.WAIT,), errors=_TASK_ERRORS, reads=selection.named_ids,
+        (wait.WAIT,), errors=_TASK_ERRORS, reads=selection.named_ids, allows_restricted=True,
     ),
     Route(
         "GET", "/v1/tasks/{id}/results", results.results, "The results of an array, a line for each of its tasks",
         {LINES: (t.TaskResult,)}, (results.WITH_ARRAY, results.WITHOUT_METRICS, results.NUMBERS, results.PREFER),
-        errors=_TASK_ERRORS, reads=selection.named_ids,
+        errors=_TASK_ERRORS, reads=selection.named_ids, allows_restricted=True,
     ),
     Route(
         "GET", "/v1/tasks/{id}/curves", curves.curves,
@@ -132,11 +135,12 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "POST", "/v1/tasks/{id}/cancel", tasks.cancel, "Cancel a task", {JSON: (t.AffectedTasks,)}, errors=_TASK_ERRORS,
-        changes=True,
+        changes=True, allows_restricted=True,
     ),
     Route(
         "POST", "/v1/tasks/{id}/retry", retry.retry, "Run a finished task again, with its original files",
         {JSON: (t.RetriedTasks,)}, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
+        allows_restricted=True,
     ),
     Route(
         "GET", "/v1/tasks/{id}/checkpoint", checkpoint.checkpoint, "The state from which the next attempt resumes",
@@ -236,6 +240,23 @@ ROUTES: tuple[Route, ...] = (
         errors=(409,), changes=True,
     ),
     Route(
+        "PUT", "/v1/node/services/{id}", services.register,
+        "Register a service at this machine's worker. For administrators and [api.restricted_users]",
+        {JSON: (RegisteredService,)}, (services.OWNER,), ServiceRequest, by_leader=False, errors=(409, 503),
+        changes=True, allows_restricted=True,
+    ),
+    Route(
+        "DELETE", "/v1/node/services/{id}", services.deregister,
+        "Deregister a service, and wait for its open calls. The status is 409 if some are still open after `wait`",
+        {JSON: (DeregisteredService,)}, (services.URL, services.WAIT, services.OWNER), by_leader=False,
+        errors=(409, 503), changes=True, allows_restricted=True,
+    ),
+    Route(
+        "GET", "/v1/services", services.list_services,
+        "The instances and types of services and Python handlers, with the statistics of their calls",
+        {JSON: (ServiceList,)}, allows_restricted=True,
+    ),
+    Route(
         "DELETE", "/v1/executors/{id}", cluster.end_executor,
         "End the processes that workers keep for a `taskd.Executor`. Its `shutdown` does this",
         {JSON: (ct.NoContent,)}, errors=(404,), changes=True,
@@ -286,12 +307,18 @@ ROUTES: tuple[Route, ...] = (
         {EVENTS_TYPE: (lt.Live,)}, resumes="events",
     ),
     Route("GET", "/v1/failures", live.failures, "The newest failures, by cause", {JSON: (lt.Failures,)}),
-    Route("GET", "/v1/me", live.me, "The caller's identity and permissions", {JSON: (lt.Me,)}, by_leader=False),
+    Route(
+        "GET", "/v1/me", live.me, "The caller's identity and permissions", {JSON: (lt.Me,)}, by_leader=False,
+        allows_restricted=True,
+    ),
     Route(
         "GET", "/v1/cluster", cluster.cluster, "The cluster: health, leader, and which schedulers have a copy",
         {JSON: (ct.ClusterView,)}, (cluster.OWN,), by_leader=False, by_node_for_nodes=True,
     ),
-    Route("GET", "/healthz", cluster.health, "Whether this daemon answers", {JSON: (ct.Health,)}, by_leader=False),
+    Route(
+        "GET", "/healthz", cluster.health, "Whether this daemon answers", {JSON: (ct.Health,)}, by_leader=False,
+        allows_restricted=True,
+    ),
     Route(
         "GET", "/readyz", cluster.ready, "Whether this node can serve requests", {JSON: (ct.Ready,)}, (cluster.OWN,),
         by_leader=False, otherwise={503: ct.Ready},
@@ -301,7 +328,10 @@ ROUTES: tuple[Route, ...] = (
         {TAR: ()}, by_leader=False, needs_admin=True, gives_all=True, errors=(409, 507),
     ),
     Route("GET", "/metrics", cluster.metrics, "Metrics for Prometheus", {TEXT: ()}, by_leader=False),
-    Route("GET", "/openapi.json", openapi, "This description", {JSON: (dict[str, Any],)}, by_leader=False),
+    Route(
+        "GET", "/openapi.json", openapi, "This description", {JSON: (dict[str, Any],)}, by_leader=False,
+        allows_restricted=True,
+    ),
     Route("GET", "/", cluster.root, "Where to look", {JSON: (ct.ApiIndex,)}, by_leader=False),
 )  # fmt: skip
 
@@ -333,12 +363,12 @@ def _find_methods(path: str) -> tuple[dict[str, Route], str]:
     methods = _FIXED.get(path)
     if methods is not None:
         return methods, ""
-    parts = path.split("/", 4)
-    if len(parts) < 4 or not parts[3]:
-        return {}, ""
-    argument = unquote(parts[3])
-    parts[3] = "{id}"
-    return _VARIABLE.get("/".join(parts), {}), argument
+    parts = path.split("/", 5)
+    for index in range(3, min(len(parts), 5)):
+        methods = _VARIABLE.get("/".join([*parts[:index], "{id}", *parts[index + 1 :]]))
+        if methods is not None and parts[index]:
+            return methods, unquote(parts[index])
+    return {}, ""
 
 
 _FIXED: dict[str, dict[str, Route]] = {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from enum import Enum
 from typing import Literal, Protocol
@@ -11,6 +11,7 @@ from msgspec import Struct, field
 
 from taskd.api.failed_requests import FailedRequests
 from taskd.api.time_slicing import TimeSlicer
+from taskd.config.services import ServiceDeclaration
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.archives import AbsentArchives
@@ -42,6 +43,7 @@ from taskd.schema.cluster import (
     Ready,
     Reloaded,
 )
+from taskd.schema.services import DeregisteredService, RegisteredService, ServiceList
 from taskd.schema.tasks import Explanation, ProgressView
 from taskd.store.base import Query
 from taskd.store.usage import UsageQuery, UsageSlice, WorkerSize
@@ -59,6 +61,8 @@ class Caller(Struct, frozen=True):
     token: str = ""  # the id of a remote caller's token
     may_pause: bool = False  # may pause this node's worker, as a local member of [worker] pause_group
     is_task: bool = False  # a user of this machine's pool, which acts for the owner of its tasks. Not relayed.
+    # For a restricted user: the type patterns from each node's table. A type must match all lists (restrictions.py).
+    allowlists: tuple[tuple[str, ...], ...] = ()
 
 
 class StreamedBody(Struct, frozen=True):
@@ -114,6 +118,7 @@ class HandlerDefaults(Struct, frozen=True):
     timeout_s: float = 0.0  # 0: none
     queue: str = "default"
     backoff: Backoff | None = None
+    is_declared: bool = True  # False: the leader knows no handler or service of this type.
 
 
 ParamsCheck = Callable[[bytes], None]
@@ -145,6 +150,7 @@ class Service(Struct):
     time_slicer: TimeSlicer
     reads_own: bool  # Users see only their own tasks ([api] read).
     failures: FailedRequests = field(default_factory=FailedRequests)
+    restricted_users: Mapping[str, tuple[str, ...]] = {}  # [api.restricted_users]; replaced by a reload
 
 
 class CleanOrder(Struct, frozen=True):
@@ -226,6 +232,13 @@ class NodeService(Protocol):
     def set_pause(self, user: str, wanted: PauseRequest | None, /) -> Awaitable[OwnWorker]:
         """Pause this node's worker for a while, or end the pause (None). Raises Conflict if this node has no worker."""
 
+    @property
+    def registrations(self) -> ServiceRegistry | None:
+        """The registered services of this node's worker; None if it has none."""
+
+    async def ask_local_worker(self, request: ApiRequest, wait_s: float, /) -> ApiResponse:
+        """Forward a request that may wait for `wait_s` to the worker daemon on this machine. Raises Unavailable."""
+
     async def put_archive(self, caller: Caller, name: str, upload: StreamedBody, /) -> ApiResponse:
         """Store files of tasks. `upload` is read only if the store accepts the archive and lacks it. Raises
         Unavailable, and the errors of `upload`."""
@@ -251,6 +264,16 @@ class NodeService(Protocol):
 
     async def file_store(self) -> FileStore:
         """What each owner has in the file store of this scheduler. Raises Unavailable."""
+
+
+class ServiceRegistry(Protocol):
+    """Implemented by daemon/worker/registrations.py, which documents the arguments and errors."""
+
+    async def register(self, name: str, declaration: ServiceDeclaration, owner: str) -> RegisteredService:
+        """Add or replace a registration."""
+
+    async def deregister(self, name: str, url: str, owner: str, wait_s: float) -> DeregisteredService:
+        """Remove a registration, and wait until its instance has no open calls."""
 
 
 class ClusterService(Protocol):
@@ -283,6 +306,12 @@ class ClusterService(Protocol):
         If workers differ, the most generous defaults apply. The check raises InvalidRequest(field="params...") if no
         handler accepts the params. It is None if nothing can be checked, for example because no such handler is known.
         """
+
+    async def wait_for_offers(self) -> bool:
+        """Wait briefly for connected workers that have not registered with the leader yet. False if there are none."""
+
+    async def services(self) -> ServiceList:
+        """All services and handlers, with the statistics of their calls. Raises NoLeader."""
 
     def queues(self) -> list[QueueView]:
         """All queues that have settings or unfinished tasks."""

@@ -15,6 +15,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from taskd.api.restrictions import restricted_tasks
 from taskd.api.service import Caller, Service, TaskService, Watch
 from taskd.core.effects import Change
 from taskd.core.tasks.spec import ArraySpec, Attempt, Entry, Record, TaskSpec, decode_record, decode_spec, encode
@@ -139,9 +140,11 @@ def viewer(caller: Caller, service: Service) -> str | None:
 
 def seen_by(caller: Caller, service: Service) -> Service:
     """The service as this caller may use it."""
-    if viewer(caller, service) is None:
-        return service
-    return replace(service, tasks=_OwnTasks(service.tasks, caller.user))
+    if viewer(caller, service) is not None:
+        service = replace(service, tasks=_OwnTasks(service.tasks, caller.user))
+    if caller.allowlists:
+        service = replace(service, tasks=restricted_tasks(caller, service.tasks))
+    return service
 
 
 class _OwnTasks:

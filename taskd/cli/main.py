@@ -61,6 +61,7 @@ SECTIONS: dict[str, dict[str, LazyCommand]] = {
         "reload": LazyCommand("reload", "reload", "Reload the settings and the Python handlers."),
         "cluster": LazyCommand("cluster", "cluster", "Show the leader and its standbys."),
         "node": LazyCommand("node", "node", "List, add, upgrade, drain and remove machines."),
+        "service": LazyCommand("service", "service", "Register, deregister and list HTTP services."),
         "queue": LazyCommand("queue", "queue", "List, limit, pause and resume queues."),
         "pause": LazyCommand("pause", "pause", "Start no new tasks on this machine for a few hours."),
         "resume": LazyCommand("pause", "resume", "End a pause of this machine."),
@@ -80,7 +81,7 @@ SECTIONS: dict[str, dict[str, LazyCommand]] = {
 DAILY = (
     *("run", "submit", "exec", "cancel", "retry", "fetch"),
     *("status", "dashboard", "list", "results", "logs", "explain"),
-    *("start", "reload", "node", "key", "install", "uninstall", "doctor"),
+    *("start", "reload", "node", "service", "key", "install", "uninstall", "doctor"),
 )
 # In these commands, a value that is dropped would select or submit other tasks than the user means.
 ABOUT_TASKS = ("run", "submit", "cancel", "retry", "wait", "list")
@@ -108,6 +109,7 @@ ALIASES = {
     "ps": "list",
     "nodes": "node",
     "queues": "queue",
+    "services": "service",
     "limits": "queue",
     "schedules": "schedule",
     "kill": "cancel",

@@ -14,6 +14,7 @@ from taskd.schema.cluster import ClusterView, Handlers, Nodes, Queues, QueueView
 from taskd.schema.curves import TaskCurves
 from taskd.schema.directories import Cleaned, DirectoryListing
 from taskd.schema.schedules import ScheduleView
+from taskd.schema.services import ServiceList
 from taskd.schema.tasks import AffectedTasks, ErrorView, Explanation, OutputPart, TaskDetail, TaskPage, TaskResult
 from taskd.schema.usage import UsageReport
 
@@ -46,7 +47,7 @@ class Result(TaskResult, frozen=True):
         memory_peak: The most memory that the last attempt used, in bytes; None if that is not known.
         metrics: Only from `Handle.results`, and only for a command without a result: the newest numbers in its output.
             "NaN", "Infinity" and "-Infinity" are text.
-        worker_name: Only from `Handle.results`: the machine on which the task is running.
+        worker_name: The machine of the last attempt. From `Handle.results`, only while the task is running.
         origins: With `resume`: a line for each attempt, which says what it has started from.
         copy: With `resume`, unless the task has succeeded: the newest copy of its directory, and when it was `taken`.
     """
@@ -147,6 +148,7 @@ decode_curves = msgspec.json.Decoder(TaskCurves).decode
 decode_detail = msgspec.json.Decoder(TaskDetail).decode
 decode_explanation = msgspec.json.Decoder(Explanation).decode
 decode_listing = msgspec.json.Decoder(DirectoryListing).decode
+decode_services = msgspec.json.Decoder(ServiceList).decode
 decode_handlers = msgspec.json.Decoder(Handlers).decode
 decode_nodes = msgspec.json.Decoder(Nodes).decode
 decode_output = msgspec.json.Decoder(OutputPart).decode

@@ -31,6 +31,7 @@ from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_o
 from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueRequest, QueueView
 from taskd.schema.curves import TaskCurves
 from taskd.schema.schedules import ScheduleView
+from taskd.schema.services import ServiceList
 from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
 from taskd.schema.usage import UsageReport
 from taskd.util.formats.values import rate_per_s
@@ -506,6 +507,10 @@ class AsyncClient(AnyClient[AsyncTransport]):
     async def handlers(self) -> list[HandlerView]:
         """See `Client.handlers`."""
         return answers.decode_handlers(await self.transport.request(endpoints.handlers())).handlers
+
+    async def services(self) -> ServiceList:
+        """See `Client.services`."""
+        return answers.decode_services(await self.transport.request(endpoints.services()))
 
 
 def _copy_docstrings(blocking: type, asynchronous: type) -> None:

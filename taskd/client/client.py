@@ -31,6 +31,7 @@ from taskd.client.transport import Transport
 from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueRequest, QueueView
 from taskd.schema.curves import TaskCurves
 from taskd.schema.schedules import ScheduleView
+from taskd.schema.services import ServiceList
 from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
 from taskd.schema.usage import UsageReport
 from taskd.util.formats.values import rate_per_s
@@ -912,6 +913,18 @@ class Client(AnyClient[Transport]):
             NoDaemon: No daemon answers.
         """
         return answers.decode_handlers(self.transport.request(endpoints.handlers())).handlers
+
+    def services(self) -> ServiceList:
+        """List the services and Python handlers of the cluster.
+
+        Returns:
+            Their types and instances, with health, open calls, backlog, and the calls of the last 15 minutes.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
+        return answers.decode_services(self.transport.request(endpoints.services()))
 
 
 def _values(multiplexer: ResultMultiplexer, return_exceptions: bool) -> Iterator[Any]:

@@ -80,6 +80,7 @@ limits = partial(HttpRequest, "GET", "/v1/limits")  # the limits that unfinished
 file_store = partial(HttpRequest, "GET", "/v1/files")  # the space that each owner uses
 me = partial(HttpRequest, "GET", "/v1/me")  # the caller's name and rights
 handlers = partial(HttpRequest, "GET", "/v1/handlers")  # all types of tasks that have a handler
+services = partial(HttpRequest, "GET", "/v1/services")  # instances and types, with their statistics
 schedules = partial(HttpRequest, "GET", "/v1/schedules")  # this user's schedules; for administrators, all
 failures = partial(HttpRequest, "GET", "/v1/failures")  # the newest failures that were not retried, by cause
 # Server-sent events: a summary of the cluster about once a second, as long as something changes.
@@ -330,6 +331,17 @@ def set_queue(name: str, changes: Mapping[str, object]) -> HttpRequest:
 def remove_queue(name: str) -> HttpRequest:
     """Forget the settings of a queue."""
     return HttpRequest("DELETE", f"/v1/queues/{quote(name)}")
+
+
+def register_service(name: str, declaration: Mapping[str, object]) -> HttpRequest:
+    """Register a service at the worker on this machine."""
+    return HttpRequest("PUT", f"/v1/node/services/{quote(name)}", encode(declaration))
+
+
+def deregister_service(name: str, url: str | None, wait_s: float) -> HttpRequest:
+    """Deregister a service, if it has this URL, and wait for its open calls."""
+    target = f"/v1/node/services/{quote(name)}" + query(url=url, wait=f"{wait_s:g}")
+    return HttpRequest("DELETE", target, timeout_s=wait_s + TIMEOUT_S)
 
 
 def reload() -> HttpRequest:

@@ -155,8 +155,6 @@ def http_url() -> Rule:
     """The URL of an HTTP service."""
 
     def read(value: object) -> str:
-        if isinstance(value, dict):
-            raise ValueError("write a name with a dot in quotes")
         if not isinstance(value, str) or not is_http_url(value):
             raise ValueError
         return value

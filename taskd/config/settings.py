@@ -16,8 +16,8 @@ from msgspec import Struct
 
 from taskd.config import rules
 from taskd.config.hours import HOURS
+from taskd.config.services import SERVICES, TYPE_PATTERNS, ServiceDeclaration
 from taskd.config.sources import Sources
-from taskd.util.formats.limits import BUILT_IN_TYPES
 from taskd.util.formats.urls import DATABASE_URL_PATTERN, STORE_URL_EXAMPLE
 from taskd.util.system import paths
 
@@ -48,10 +48,6 @@ _VARIABLE = rules.text(
 _GROUP = rules.text(r"|[A-Za-z_][A-Za-z0-9_.-]{0,31}", "the name of a group")
 _INHERITED = ("PATH", "HOME", "LANG", "LC_*", "TZ", "USER", "LOGNAME", "SHELL")
 _MODULE = rules.text(r"[^\W\d]\w*(\.[^\W\d]\w*)*", "the name of a Python module such as myapp.tasks")
-_SERVICE_TYPE = rules.text(
-    rf"(?!(?:{'|'.join(BUILT_IN_TYPES)})$)[\w.:/\\-]{{1,255}}",
-    f"letters, digits and _.:/\\-, but none of {', '.join(BUILT_IN_TYPES)}",
-)
 
 
 class NodeSection(Struct, frozen=True):
@@ -139,7 +135,7 @@ class WorkerSection(Struct, frozen=True):
     handler_processes: Annotated[int, rules.whole(0, 10_000)] = 0
     handler_calls_max: Annotated[int, rules.whole(1, 1_000_000_000)] = 100_000
     handler_memory_max: Annotated[int, rules.size(0, _PIB)] = 1 << 30
-    services: Annotated[dict[str, str], rules.table_of(rules.http_url(), _SERVICE_TYPE)] = {}
+    services: Annotated[dict[str, ServiceDeclaration], SERVICES] = {}
     environment: Annotated[tuple[str, ...], rules.list_of(_VARIABLE)] = _INHERITED
     cpu_limit: Annotated[str, rules.word("quota", "share")] = "quota"
     task_user: Annotated[
@@ -159,6 +155,7 @@ class ApiSection(Struct, frozen=True):
     socket_mode: Annotated[int, rules.file_mode()] = 0o660
     socket_group: Annotated[str, _GROUP] = "taskd"
     read: Annotated[str, rules.word("all", "own")] = "all"
+    restricted_users: Annotated[dict[str, tuple[str, ...]], rules.table_of(TYPE_PATTERNS, rules.printable(255))] = {}
     body_bytes_max: Annotated[int, rules.size(1 << 16, 64 << 20)] = 16 << 20
     requests_per_s_max: Annotated[int, rules.whole(0, 1_000_000)] = 1000
     audit_bytes_max: Annotated[int, rules.size(0, 1 << 40)] = 64 << 20
@@ -194,7 +191,7 @@ RELOADABLE = frozenset({
     "scheduler.finished_age_max", "scheduler.fair_share", "scheduler.preemption", "scheduler.user_max",
     "worker.slots", "worker.cpus", "worker.memory", "worker.gpus", "worker.resources", "worker.labels", "worker.types",
     "worker.hours", "worker.software", "worker.handlers", "worker.handler_path", "worker.allow_exec",
-    "worker.services",
+    "worker.services", "api.restricted_users",
 })  # fmt: skip
 """The keys that SIGHUP can change. Changes of other keys need a restart."""
 

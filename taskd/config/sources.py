@@ -19,6 +19,7 @@ FILE_BYTES_MAX = 1 << 20  # A larger file is probably not a configuration file.
 # Dots in one line. The TOML parser's memory grows with the square of the number of a key's dotted parts. A valid list
 # of 256 addresses has 768 dots.
 LINE_DOTS_MAX = 2000
+REASON_CHARS_MAX = 300
 SHOWN_CHARS_MAX = 80  # Characters of a wrong value that an error shows.
 # Variables of clients, tasks and tests. They are not settings, but a daemon may inherit them.
 OTHER_VARIABLES = frozenset({
@@ -140,7 +141,7 @@ class Sources:
             self._values[key] = rule.read(rule.from_text(str(value)) if is_text else value)
             self._origins[key] = origin
         except ValueError as error:
-            more = f"; {_printable(str(error))}" if str(error) else ""
+            more = f"; {_printable(str(error), REASON_CHARS_MAX)}" if str(error) else ""
             # In a URL that cannot be parsed, any part may be the password.
             shown = "(not shown)" if key == "store.url" else _shown(value)
             self._add_problem(key, f"{origin}: {written} = {shown}: must be {rule.allowed}{more}")
@@ -206,7 +207,7 @@ def _without_passwords(value: object) -> object:
     return without_password(value) if isinstance(value, str) else value
 
 
-def _printable(text: str) -> str:
+def _printable(text: str, chars_max: int = SHOWN_CHARS_MAX) -> str:
     """Text from outside, safe to print."""
     shown = "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in text)
-    return shown if len(shown) <= SHOWN_CHARS_MAX else shown[: SHOWN_CHARS_MAX - 1] + "…"
+    return shown if len(shown) <= chars_max else shown[: chars_max - 1] + "…"

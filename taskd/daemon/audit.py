@@ -21,6 +21,7 @@ from taskd.api.service import ApiRequest, ApiResponse
 from taskd.core.effects import Forged
 from taskd.daemon.logs import log
 from taskd.transport.refusal_log import RefusalLog
+from taskd.util.formats.urls import public_url
 
 TEXT_CHARS_MAX = 1000  # Length limit for the path or the query in one record.
 _SUBMISSION = "/v1/tasks"
@@ -66,6 +67,8 @@ class AuditLog:
         """Log an answered request, and append it to the audit file. Never raises: errors of the file are logged."""
         at = datetime.fromtimestamp(now_utc, UTC).isoformat(timespec="milliseconds")
         query = {name: text[:TEXT_CHARS_MAX] for name, text in request.query.items()}
+        if "url" in query:
+            query["url"] = public_url(request.query["url"])[:TEXT_CHARS_MAX]
         caller = request.caller
         record = AuditRecord(
             at=at,

@@ -17,10 +17,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.unix_listener import close_listener
-from taskd.config.settings import Config
+from taskd.config.settings import Config, WorkerSection
 from taskd.daemon.file_port import PORT_DEFAULT, LeaderProbe, files_port_of, open_port
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell, monotonic
@@ -251,7 +252,8 @@ class FileProcessMonitor:
             loop.remove_reader(each)
         daemon_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         self._control = daemon_end
-        self._send(Setup(self.node, mesh.ring.keys.text, str(self.directory), self.config, self.secret))
+        config = replace(self.config, worker=WorkerSection())  # Its services may not fit into one message.
+        self._send(Setup(self.node, mesh.ring.keys.text, str(self.directory), config, self.secret))
         self._send(self.cluster)
         descriptors = [each.fileno() for each in (child_end, *self._listeners)]
         try:

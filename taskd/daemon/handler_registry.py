@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from functools import lru_cache
 
 from msgspec.structs import astuple
@@ -11,7 +10,7 @@ from taskd.api.service import HandlerDefaults, ParamsCheck
 from taskd.core.tasks.spec import Backoff
 from taskd.errors import InvalidRequest
 from taskd.protocol.messages import HandlerInfo
-from taskd.scheduler.leader.worker_registry import KnownWorker
+from taskd.scheduler.leader.worker_registry import WorkerRegistry
 from taskd.util.formats.param_schema import SCHEMA_BYTES_MAX, Checker
 
 SCHEMAS_MAX = 8  # Schemas checked for one task type. Preparing the check for 64 KiB of schemas takes up to 30 ms.
@@ -20,15 +19,17 @@ CHECKERS_MAX = 1000
 _checker = lru_cache(CHECKERS_MAX)(Checker)
 
 
-def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDefaults, ParamsCheck | None]:
+def find_handler(type: str, registry: WorkerRegistry) -> tuple[HandlerDefaults, ParamsCheck | None]:
     """Return the defaults for tasks of a handler type, and a function that checks their params.
 
     If workers declare the handler differently, the most generous defaults apply. The check is None if no worker
-    declares the handler, or if its schemas are too many or too large.
+    declares the handler, or if its schemas are too many or too large. A type that has only services gets the
+    retries of its last declaration; the worker applies a service's timeout.
     """
     declarations = _declarations(type, registry)
     if not declarations:
-        return HandlerDefaults(), None
+        service = registry.declarations.get(type)
+        return HandlerDefaults(is_declared=False) if service is None else HandlerDefaults(retries=service.retries), None
     timeouts_s = [handler.timeout_s for handler in declarations]
     backoff = next((handler.backoff for handler in declarations if handler.backoff is not None), None)
     defaults = HandlerDefaults(
@@ -52,13 +53,11 @@ def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDef
     return defaults, check
 
 
-def _declarations(type: str, registry: Iterable[KnownWorker]) -> list[HandlerInfo]:
+def _declarations(type: str, registry: WorkerRegistry) -> list[HandlerInfo]:
     """How each connected worker declares the handler of this type."""
     found = []
     for worker in registry:
-        if not worker.is_connected or type not in worker.types:
-            continue
-        if type in worker.offer.types:  # Services declare nothing.
+        if not worker.is_connected or type not in worker.types or type in worker.services:
             continue
         for handler in worker.offer.handlers:
             if handler.type == type:

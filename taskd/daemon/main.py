@@ -411,10 +411,11 @@ class Daemon:
         waiting = self._settings_check.needs_restart
         logs.set_level(config.node.log_level)
         parts.resources.files.process.config = config
+        parts.service.api.restricted_users = config.api.restricted_users
         if parts.shell.node.scheduler is not None:
             parts.shell.post_event(ev.SettingsChanged(scheduler_settings(config)))
         if (work := parts.resources.work) is not None:
-            work.change(config.worker)
+            work.change(config.worker, config.api.restricted_users)
             work.supervisor.limit_data(parts.resources.files.access.store.bytes_max)
             work.report_offer()
         log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(waiting))

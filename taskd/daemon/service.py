@@ -10,6 +10,7 @@ from functools import cached_property
 from msgspec.structs import replace
 
 from taskd.api.dispatch import dispatch
+from taskd.api.restrictions import RestrictedUsers
 from taskd.api.service import (
     ApiRequest,
     ApiResponse,
@@ -30,6 +31,7 @@ from taskd.daemon.audit import AuditLog
 from taskd.daemon.curves import CurveProcess
 from taskd.daemon.files import Files
 from taskd.daemon.ids import IdSource
+from taskd.daemon.local_worker import ask_local_worker
 from taskd.daemon.lost_state import LOST_STATE
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
@@ -72,7 +74,9 @@ class DaemonService:
         *,
         cluster: str,
         state_dir: str,
+        socket: str,
         reads_own: bool,
+        restricted_users: RestrictedUsers,
         free_disk_min_bytes: int,
         audit_log: AuditLog,
         access: AccessCheck,
@@ -94,6 +98,8 @@ class DaemonService:
         self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)
         self._relay = Relay(shell, calls, lambda request: dispatch(request, self.api, is_relayed=True))
         self._runners = work
+        self.registrations = work.registrations if work is not None else None
+        self._socket = socket
         self.reload: Callable[[], Awaitable[Reloaded]] = _refuse_reload  # replaced once the daemon has started
         self._access = access
         self._backups = backups
@@ -104,7 +110,7 @@ class DaemonService:
         tasks = DaemonTasks(
             shell, calls, files, self._views, time_slicer, executor_ends=executor_ends, curves=curves, work=work
         )
-        self.api = Service(self, self._views, tasks, time_slicer, reads_own)
+        self.api = Service(self, self._views, tasks, time_slicer, reads_own, restricted_users=restricted_users)
         self.problems.add_checks(self.api.failures.problems)
         self.feed = LiveFeed(shell, self.status, reads_own=reads_own)
 
@@ -211,6 +217,9 @@ class DaemonService:
                 "worker, or `taskd node drain NAME` here"
             )
         return await self._runners.availability.set_pause(self._shell, self._runners.offer, user, wanted)
+
+    async def ask_local_worker(self, request: ApiRequest, wait_s: float, /) -> ApiResponse:
+        return await ask_local_worker(self._socket, request, wait_s)
 
     async def put_archive(self, caller: Caller, name: str, upload: StreamedBody, /) -> ApiResponse:
         return await self._files.transfers.put(caller, name, upload)

@@ -247,6 +247,7 @@ async def start_worker(
         name=name,
         holds_scheduler_key=isinstance(keys.current, SchedulerKey),
         scheduler_directory=state.of("scheduler"),  # The services of both roles share one state directory.
+        restricted_users=config.api.restricted_users,
     )
     await work.runner.open()
     stack.push_async_callback(work.runner.close)
@@ -378,7 +379,9 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
         resources.files,
         cluster=config.node.cluster,
         state_dir=str(resources.state.path.absolute()),
+        socket=resources.socket,
         reads_own=config.api.read == "own",
+        restricted_users=config.api.restricted_users,
         free_disk_min_bytes=free_min_bytes,
         audit_log=audit,
         access=access,
@@ -522,7 +525,7 @@ def start_background_work(parts: Parts) -> None:
         start(work.services.watch())
         start(work.availability.watch(shell, work.offer))
         # Handlers are loaded in the background: a module may hang, and the service manager would give up on the daemon.
-        start(work.pool.load(work.report_offer))
+        start(work.pool.load(work.on_handlers_changed))
     start(parts.service.problems.run(parts.mesh.report_problems))
     if store is None:
         start(files.deletion.keep_pruning_cache())

@@ -178,7 +178,10 @@ class FilesConnection(HttpConnection):
         """Set `caller`, if the peer is a user of this machine who may use the API. Raises DirectoryHangs, OSError."""
         if self._unknown_peer is not None:
             with contextlib.suppress(Forbidden):  # The peer may still show the key of a task.
-                self.caller = await self._file_process.authenticator.admit(self._unknown_peer)
+                caller = await self._file_process.authenticator.admit(self._unknown_peer)
+                is_daemon = int(self.source) == os.geteuid()
+                if is_daemon or caller.user not in self._file_process.restricted_users:
+                    self.caller = caller
             self._unknown_peer = None
 
     def has_valid_key(self) -> bool:
@@ -215,6 +218,7 @@ class FileProcess:
         self._users = UserDirectory()
         api = setup.config.api
         self.authenticator = unix_auth.UnixAuthenticator(self._users, api.socket_group, api.socket_mode)
+        self.restricted_users = api.restricted_users  # Their tasks have no files.
         self.failures = FailedRequests("the process that moves files")
         self.connections: Counter[str] = Counter()  # by source
         self.worker_connections: set[FilesConnection] = set()  # the connections with a worker key

@@ -15,15 +15,20 @@ from msgspec import Meta, Struct, json, structs
 
 from taskd.util.formats.limits import (
     CONCURRENCY_MAX,
+    DURATION_S_MAX,
     METRIC_NAME_CHARS_MAX,
     METRICS_MAX,
     MOMENT_MAX,
     RETRIES_MAX,
+    SERVICE_CONCURRENCY_MAX,
+    SERVICE_TYPES_MAX,
+    SERVICES_MAX,
     SIGNAL_MAX,
+    TYPE_PATTERNS_MAX,
 )
 from taskd.util.formats.problem import Problem, one_line
 
-PROTOCOL_VERSION = 23  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 24  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -270,7 +275,7 @@ class HandlerBackoff(Part, frozen=True):
 
 
 class HandlerInfo(Part, frozen=True):
-    """A Python handler or a service that a worker offers. `schema` is the JSON Schema of its params, `{}` for any.
+    """A Python handler that a worker offers. `schema` is the JSON Schema of its params, `{}` for any.
     `retries`, `timeout_s` (0: none), `queue` and `backoff` apply to tasks that do not set their own. `concurrency`
     calls share a slot."""
 
@@ -285,6 +290,22 @@ class HandlerInfo(Part, frozen=True):
     concurrency: Annotated[int, Meta(ge=1, le=CONCURRENCY_MAX)] = 1
 
 
+class ServiceInfo(Part, frozen=True):
+    """An instance of a service. Its worker accepts calls of `types` only while `state` is "up".
+
+    `max_concurrent` (0: no limit) caps the open calls of all its types together. `timeout_s` (0: none) and `retries`
+    apply to tasks that do not set their own. `url` is for display, and has no secrets.
+    """
+
+    name: PrintableName
+    types: Annotated[tuple[PrintableName, ...], Meta(max_length=SERVICE_TYPES_MAX)]
+    state: Literal["up", "down", "draining"] = "up"
+    max_concurrent: Annotated[int, Meta(ge=0, le=SERVICE_CONCURRENCY_MAX)] = 0
+    timeout_s: Annotated[float, Meta(ge=0, le=DURATION_S_MAX)] = 0.0
+    retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] = 0
+    url: PrintableName = ""
+
+
 # The cause of `Offer.closed`, for programs. A worker that is closed by "disk" still takes the tasks of `taskd exec`.
 ClosedBy = Literal["", "pause", "fault", "disk", "hours", "restart"]
 
@@ -295,8 +316,7 @@ class Offer(Part, frozen=True):
     slots: Annotated[int, Meta(ge=0, le=1_000_000)]
     capacity: Annotated[dict[PrintableName, Unsigned], Meta(max_length=1000)]
     labels: Annotated[dict[PrintableName, PrintableName], Meta(max_length=1000)]
-    # The types that need no handler process: built-in types, and services. A service is in `handlers` too.
-    types: Annotated[tuple[PrintableName, ...], Meta(max_length=100)]
+    types: Annotated[tuple[PrintableName, ...], Meta(max_length=100)]  # only built-in types
     handlers: Annotated[tuple[HandlerInfo, ...], Meta(max_length=HANDLERS_MAX)] = ()
     # Why the worker takes no tasks now, such as "paused by alice until 17:30". The text follows the word "is" in
     # messages. While it is set, `slots` is 0.
@@ -309,6 +329,12 @@ class Offer(Part, frozen=True):
     withheld_because: Text = ""  # Follows the words "GPUs are", such as "in use outside taskd by python".
     draining_gpus: Unsigned = 0  # GPUs in `capacity` that running tasks have, and that are withheld when they end.
     devices: DeviceNames = {}  # The devices that new tasks can get. Withheld GPUs are not listed.
+    # Configured, registered and draining services. No type belongs to two that are not draining.
+    services: Annotated[tuple[ServiceInfo, ...], Meta(max_length=3 * SERVICES_MAX)] = ()
+
+    def services_by_type(self) -> dict[str, ServiceInfo]:
+        """The service of each type that can be called now."""
+        return {type: service for service in self.services if service.state == "up" for type in service.types}
 
     @property
     def usable_gpus(self) -> int:
@@ -524,6 +550,8 @@ class Request(Message, frozen=True):
     first_id: Annotated[bytes, Meta(max_length=16)] = b""
     token: Annotated[str, Meta(max_length=16)] = ""  # The id of the user's token, if the request came over HTTPS.
     has_worker_origin: bool = False  # treat the request as a worker's, even if the sender has the scheduler key
+    # The type patterns to which the sender's settings restrict the user; None if they do not.
+    type_patterns: Annotated[tuple[Name, ...], Meta(max_length=TYPE_PATTERNS_MAX)] | None = None
 
 
 class RequestPart(Message, frozen=True):

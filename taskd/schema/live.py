@@ -115,8 +115,10 @@ class Failures(Answer, frozen=True):
 
 
 class Me(Answer, frozen=True):
-    """The caller's user name and rights. `may_change` is false if the caller may only read."""
+    """The caller's user name and rights. `may_change` is false if the caller may only read. `restricted_to` has the
+    caller's type patterns if [api.restricted_users] of this node lists the caller, and is null otherwise."""
 
     user: str
     is_admin: bool
     may_change: bool
+    restricted_to: list[str] | None = None

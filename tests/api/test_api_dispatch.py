@@ -78,8 +78,10 @@ async def test_leader_only_requests_are_relayed_unchanged(route: Any) -> None:
 async def test_local_requests_are_not_relayed(route: Any) -> None:
     follower = FakeService(leads=False)
     target = route.path + ("?own=1" if any(parameter.name == "own" for parameter in route.parameters) else "")
-    caller = ROOT if route.needs_admin else Caller("alice", False, may_pause=True)
-    status, _ = await follower.ask(route.method, target, caller=caller)
+    is_registration = route.path.startswith("/v1/node/services/")
+    caller = ROOT if route.needs_admin or is_registration else Caller("alice", False, may_pause=True)
+    body = {"url": "http://127.0.0.1/"} if is_registration and route.method == "PUT" else None
+    status, _ = await follower.ask(route.method, target.replace("{id}", "shop"), body, caller)
     assert status == 200
     assert follower.relayed == []
 

@@ -14,7 +14,7 @@ OOM = Report(exit_code=1, stderr_tail=b"starting\nCUDA out of memory at 0x7f31\n
 
 async def test_me_returns_the_user_and_its_rights() -> None:
     _, found = await FakeService().ask("GET", "/v1/me", caller=ROOT)
-    assert found == {"user": "root", "is_admin": True, "may_change": True}
+    assert found == {"user": "root", "is_admin": True, "may_change": True, "restricted_to": None}
 
 
 async def test_the_digest_is_a_stream_of_ticks() -> None:

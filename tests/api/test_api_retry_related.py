@@ -259,9 +259,9 @@ async def test_a_retry_can_disable_the_default_timeout_of_a_call(service: FakeSe
     call = fail(service, await service.add({"http": {"url": "http://localhost/"}}))
     unlimited = await retry(service, call, timeout=0)
     fail(service, unlimited["ids"][0])
-    assert decode_spec(service.stored[raw_id(call)].spec).service_timeout_s == 600
+    assert decode_spec(service.stored[raw_id(call)].spec).call_timeout_s() == 600
     again = await retry(service, call)
-    assert [spec.service_timeout_s for spec in specs(service, unlimited) + specs(service, again)] == [0, 0]
+    assert [spec.call_timeout_s() for spec in specs(service, unlimited) + specs(service, again)] == [0, 0]
 
 
 @pytest.mark.parametrize("by", ["path", "ids", "filter"])

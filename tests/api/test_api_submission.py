@@ -184,9 +184,9 @@ async def test_zero_values_are_not_stored(service: FakeService) -> None:
 
 
 async def test_only_an_explicit_zero_disables_the_default_timeout_of_a_call(service: FakeService) -> None:
-    assert (await spec_of(service, type="resize")).service_timeout_s == 600
-    assert (await spec_of(service, type="resize", timeout="1h")).service_timeout_s == 3600
-    assert (await spec_of(service, type="resize", timeout="0")).service_timeout_s == 0
+    assert (await spec_of(service, type="resize")).call_timeout_s() == 600
+    assert (await spec_of(service, type="resize", timeout="1h")).call_timeout_s() == 3600
+    assert (await spec_of(service, type="resize", timeout="0")).call_timeout_s() == 0
 
 
 async def test_thousands_in_one_request_keep_their_order(service: FakeService) -> None:

@@ -59,6 +59,7 @@ BODIES: dict[str, tuple[Any, ...]] = {
     "POST /v1/tasks/{id}/directory/archive": ({"patterns": ["."]},),
     "POST /v1/tasks/{id}/exec": ({"argv": ["true"]},),
     "PUT /v1/schedules/{id}": ({"every": 60, "tasks": {"argv": ["true"], "after": ["{id}"]}},),
+    "PUT /v1/node/services/{id}": ({"url": "http://127.0.0.1/"},),
     "PUT /v1/queues/{id}": ({"paused": True},),
 }
 # Where Alice finds her words. If she did not, the test would show nothing.

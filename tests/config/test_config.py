@@ -177,8 +177,8 @@ def test_the_first_wrong_key_is_named_for_programs(write):
         ("[node]\nslots = 3", "[node] slots: there is no such key; it belongs in [worker]"),
         (
             "[api]\nzzz = 3",
-            "[api] zzz: there is no such key; there are socket_mode, socket_group, read, body_bytes_max, "
-            "requests_per_s_max, audit_bytes_max, listen, certificate, certificate_key, tokens_file",
+            "[api] zzz: there is no such key; there are socket_mode, socket_group, read, restricted_users, "
+            "body_bytes_max, requests_per_s_max, audit_bytes_max, listen, certificate, certificate_key, tokens_file",
         ),
         ("[worker]\nslots = true", "slots = true: must be a whole number from 0 to 2_000"),
         ("[worker]\nslots = 2.0", "slots = 2.0: must be a whole number from 0 to 2_000"),

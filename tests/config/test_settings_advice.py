@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from taskd.config.services import ServiceDeclaration
 from taskd.config.settings import SETTINGS, Config, load, value_of
 from taskd.errors import ConfigError
 from taskd.util.formats.urls import STORE_URL_EXAMPLE
@@ -31,13 +32,13 @@ IN_THE_FILE = {
         "[worker.services]\na.b = 'http://h'",
         "a name with a dot in quotes",
         "[worker.services]\n'a.b' = 'http://h'",
-        [{"worker.services": {"a.b": "http://h"}}],
+        [{"worker.services": {"a.b": ServiceDeclaration("http://h", ("a.b",))}}],
     ),
     "a service": Remedy(
         "worker.services.a = 'h'",
         'such as (".*?")',
         "worker.services.a = ADVICE",
-        [{"worker.services": {"a": "http://127.0.0.1:8765/execute"}}],
+        [{"worker.services": {"a": ServiceDeclaration("http://127.0.0.1:8765/execute", ("a",))}}],
     ),
     "the default mode": Remedy("api.socket_mode = 660", r"such as (\S+),", "api.socket_mode = ADVICE", [{}]),
     "a module": Remedy(

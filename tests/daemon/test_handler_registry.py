@@ -2,26 +2,40 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Any
-
 import pytest
 
 from taskd.daemon.handler_registry import find_handler
 from taskd.errors import InvalidRequest
-from taskd.protocol.messages import HandlerInfo, Offer
+from taskd.protocol.messages import HandlerInfo, Offer, ServiceInfo
+from taskd.scheduler.leader.worker_registry import WorkerRegistry
 
 
-def worker_with(handler: HandlerInfo, *services: str) -> Any:
-    return SimpleNamespace(is_connected=True, types={handler.type}, offer=Offer(1, {}, {}, services, (handler,)))
+def offer(registry: WorkerRegistry, node_id: int, *services: ServiceInfo, handler: HandlerInfo | None = None) -> None:
+    worker = registry.get_or_add(node_id)
+    worker.is_connected = True
+    worker.set_offer(Offer(1, {}, {}, (), () if handler is None else (handler,), services=services))
 
 
 def test_a_service_of_the_same_type_does_not_remove_what_a_handler_declares() -> None:
     schema = b'{"type": "object", "properties": {"path": {}}, "required": ["path"]}'
-    handler = worker_with(HandlerInfo("resize", schema, timeout_s=60.0))
-    service = worker_with(HandlerInfo("resize", b"{}"), "resize")
-    defaults, check = find_handler("resize", [service, handler])
-    assert (defaults.timeout_s, find_handler("resize", [service])[1]) == (60.0, None)
+    registry = WorkerRegistry()
+    offer(registry, 1, ServiceInfo("resize", ("resize",)))
+    assert find_handler("resize", registry)[1] is None
+    offer(registry, 2, handler=HandlerInfo("resize", schema, timeout_s=60.0))
+    defaults, check = find_handler("resize", registry)
+    assert defaults.timeout_s == 60.0
     assert check is not None
     with pytest.raises(InvalidRequest, match="path"):
         check(b"{}")
+
+
+def test_default_retries_come_from_the_last_declaration_even_after_its_instance_is_gone() -> None:
+    registry = WorkerRegistry()
+    assert not find_handler("mail", registry)[0].is_declared
+    offer(registry, 1, ServiceInfo("shop", ("mail",), retries=5))
+    offer(registry, 2, ServiceInfo("shop", ("mail",), "down", retries=2))
+    offer(registry, 1, ServiceInfo("shop", ("mail",), "down", retries=5), ServiceInfo("other", ("other",)))
+    assert find_handler("mail", registry)[0].retries == 2
+    offer(registry, 1)
+    offer(registry, 2)
+    assert find_handler("mail", registry)[0].retries == 2

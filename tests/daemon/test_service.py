@@ -158,7 +158,9 @@ class Stage:
             files,
             cluster="lan",
             state_dir="/state",
+            socket="/run/taskd/taskd.sock",
             reads_own=False,
+            restricted_users={},
             free_disk_min_bytes=1 << 20,
             audit_log=unused,
             access=unused,
@@ -200,7 +202,8 @@ class Stage:
     def hire(self) -> None:
         worker = SimpleNamespace(
             node_id=WORKER, name="w", info=info(WORKER, "worker"), is_connected=True, drain_reason=None, assigned={},
-            offer=SimpleNamespace(slots=4, full_capacity={}, labels={}, closed="", closed_by=""), used={}, usage=None,
+            offer=SimpleNamespace(slots=4, full_capacity={}, labels={}, closed="", closed_by="", services_by_type=dict),
+            used={}, usage=None, services={},
             types=frozenset(), seen_utc=1.0, has_stopped=False, deliveries={}, without_deliveries=list,
         )  # fmt: skip
         self.scheduler.registry.append(worker)

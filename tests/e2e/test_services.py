@@ -6,9 +6,8 @@ import json
 import re
 import shutil
 import subprocess
-import threading
+import sys
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -18,57 +17,8 @@ from taskd.cli.exit_codes import text_of
 from taskd.client.answers import decode_result
 from taskd.worker.runner.http import FINISHED_LATE
 from tests.support.cluster import HANDLERS, Cluster, Daemon, cluster, eventually, free_port
+from tests.support.echo_service import EchoService
 from tests.support.markdown import fences
-
-
-class Service:
-    """Answers with its params and with `status`. A status of 0 closes the connection instead."""
-
-    def __init__(self) -> None:
-        self.port = free_port()
-        self.url = f"http://127.0.0.1:{self.port}/execute"
-        self.status = 200
-        self.calls = 0
-        self.may_answer = threading.Event()
-        self.may_answer.set()
-        self.most_at_once = 0
-        self.running = 0
-        self._lock = threading.Lock()
-        self._server: ThreadingHTTPServer | None = None
-
-    def start(self) -> None:
-        answer = self._answer
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_POST(self) -> None:
-                answer(self)
-
-            def log_message(self, format: str, *args: object) -> None:
-                pass
-
-        self._server = ThreadingHTTPServer(("127.0.0.1", self.port), Handler)
-        threading.Thread(target=self._server.serve_forever, args=(0.01,)).start()
-
-    def stop(self) -> None:
-        self.may_answer.set()
-        if self._server is not None:
-            self._server.shutdown()
-            self._server.server_close()
-        self._server = None
-
-    def _answer(self, request: BaseHTTPRequestHandler) -> None:
-        with self._lock:
-            self.calls += 1
-            self.running += 1
-            self.most_at_once = max(self.most_at_once, self.running)
-        body = request.rfile.read(int(request.headers["Content-Length"]))
-        self.may_answer.wait()
-        with self._lock:
-            self.running -= 1
-        if self.status:
-            request.send_response(self.status)
-            request.end_headers()
-            request.wfile.write(body)
 
 
 @pytest.fixture(scope="module")
@@ -80,9 +30,9 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def service(made: Cluster) -> Iterator[Service]:
+def service(made: Cluster) -> Iterator[EchoService]:
     """The service of the type `resize`, which the worker offers."""
-    running = Service()
+    running = EchoService()
     running.start()
     configure(made, resize=running.url)
     eventually(lambda: "resize" in types_of(made.head))
@@ -109,21 +59,21 @@ def run(made: Cluster, **task: Any) -> Any:
     return result
 
 
-def test_short_calls_get_their_params_and_never_exceed_the_slots(made: Cluster, service: Service) -> None:
+def test_short_calls_get_their_params_and_never_exceed_the_slots(made: Cluster, service: EchoService) -> None:
     ids = made.head.submit(*({"type": "resize", "params": {"number": number}} for number in range(300)))
     results = made.head.wait(ids)
     assert [results[task]["result"] for task in ids] == [{"number": number} for number in range(300)]
     assert (service.calls, service.most_at_once <= 2) == (300, True)
 
 
-def test_an_array_and_a_task_that_waits_for_it(made: Cluster, service: Service) -> None:
+def test_an_array_and_a_task_that_waits_for_it(made: Cluster, service: EchoService) -> None:
     array = {"type": "resize", "name": "all", "params": {"a": 1}, "array": {"items": [{"b": 1}, {"b": 2}]}}
     first, last = made.head.submit(array, {"type": "resize", "after": ["@all"]})
     assert made.head.wait([last])[last]["result"] == {}
     assert made.head.ok("GET", f"/v1/tasks/{first}.2/result")["result"] == {"a": 1, "b": 2}
 
 
-def test_a_task_waits_without_a_retry_while_the_service_is_down(made: Cluster, service: Service) -> None:
+def test_a_task_waits_without_a_retry_while_the_service_is_down(made: Cluster, service: EchoService) -> None:
     service.stop()
     (task,) = made.head.submit({"type": "resize"})
     eventually(lambda: problems_of(made.head) == [("service", "the service 'resize' accepts no connections")])
@@ -135,7 +85,7 @@ def test_a_task_waits_without_a_retry_while_the_service_is_down(made: Cluster, s
 
 @pytest.mark.parametrize(("status", "on_lost"), [(502, "retry"), (503, "fail"), (0, "retry")])
 def test_an_unavailable_service_costs_a_retry_and_is_a_problem_until_a_call_works(
-    made: Cluster, service: Service, status: int, on_lost: str
+    made: Cluster, service: EchoService, status: int, on_lost: str
 ) -> None:
     service.status = status
     assert run(made, on_lost=on_lost)["state"] == "failed"
@@ -145,7 +95,7 @@ def test_an_unavailable_service_costs_a_retry_and_is_a_problem_until_a_call_work
     eventually(lambda: not problems_of(made.head))
 
 
-def test_a_503_uses_no_retry(made: Cluster, service: Service) -> None:
+def test_a_503_uses_no_retry(made: Cluster, service: EchoService) -> None:
     service.status = 503
     (task,) = made.head.submit({"type": "resize"})
     eventually(lambda: problems_of(made.head))
@@ -157,7 +107,9 @@ def test_a_503_uses_no_retry(made: Cluster, service: Service) -> None:
 
 
 @pytest.mark.parametrize(("status", "calls"), [(400, 1), (422, 1), (404, 2), (429, 2), (503, 2)])
-def test_which_answers_to_a_call_by_url_are_retried(made: Cluster, service: Service, status: int, calls: int) -> None:
+def test_which_answers_to_a_call_by_url_are_retried(
+    made: Cluster, service: EchoService, status: int, calls: int
+) -> None:
     service.status = status
     result = run(made, type="http", http={"url": service.url}, retries=1, backoff={"initial": 0.01})
     assert (result["state"], service.calls) == ("failed", calls)
@@ -165,7 +117,7 @@ def test_which_answers_to_a_call_by_url_are_retried(made: Cluster, service: Serv
 
 @pytest.mark.parametrize(("status", "outcomes"), [(200, ["ok"]), (500, ["timeout", "exception"])])
 def test_a_call_that_times_out_keeps_its_limit_until_the_answer_comes(
-    made: Cluster, service: Service, status: int, outcomes: list[str]
+    made: Cluster, service: EchoService, status: int, outcomes: list[str]
 ) -> None:
     service.status = status
     service.may_answer.clear()
@@ -182,7 +134,7 @@ def test_a_call_that_times_out_keeps_its_limit_until_the_answer_comes(
     assert attempts[0]["warnings"] == ([FINISHED_LATE.message] if status == 200 else [])
 
 
-def test_a_cancelled_call_that_its_service_finishes_starts_no_later_task(made: Cluster, service: Service) -> None:
+def test_a_cancelled_call_that_its_service_finishes_starts_no_later_task(made: Cluster, service: EchoService) -> None:
     service.may_answer.clear()
     call, later = made.head.submit(
         {"type": "resize", "name": "call", "grace": 600}, {"type": "noop", "after": ["@call"]}
@@ -196,7 +148,9 @@ def test_a_cancelled_call_that_its_service_finishes_starts_no_later_task(made: C
     assert results[call]["error"]["message"] == FINISHED_LATE.message
 
 
-def test_a_call_without_an_answer_says_that_the_service_may_still_be_working(made: Cluster, service: Service) -> None:
+def test_a_call_without_an_answer_says_that_the_service_may_still_be_working(
+    made: Cluster, service: EchoService
+) -> None:
     service.may_answer.clear()
     service.status = 0
     result = run(made, timeout=0.1, grace=0.1)
@@ -205,7 +159,7 @@ def test_a_call_without_an_answer_says_that_the_service_may_still_be_working(mad
     assert "the service may still be working" in str(decode_result(json.dumps(result).encode()).exception())
 
 
-def test_a_service_whose_calls_time_out_is_a_problem_until_it_responds(made: Cluster, service: Service) -> None:
+def test_a_service_whose_calls_time_out_is_a_problem_until_it_responds(made: Cluster, service: EchoService) -> None:
     service.may_answer.clear()
     service.status = 0
     assert run(made, timeout=0.1, grace=0.5)["state"] == "timed_out"
@@ -217,25 +171,25 @@ def test_a_service_whose_calls_time_out_is_a_problem_until_it_responds(made: Clu
     eventually(lambda: not problems_of(made.head))
 
 
-def test_an_error_of_the_application_is_only_the_task_s_own(made: Cluster, service: Service) -> None:
+def test_an_error_of_the_application_is_only_the_task_s_own(made: Cluster, service: EchoService) -> None:
     service.status = 500
     assert run(made)["error"]["type"] == "HttpStatus"
     assert ("resize" in types_of(made.head), problems_of(made.head)) == (True, [])
 
 
 @pytest.mark.parametrize("option", [{"env": {"A": "b"}}, {"cwd": "/"}, {"many": True, "params": [{}]}])
-def test_what_a_service_cannot_get_is_not_ignored(made: Cluster, service: Service, option: dict[str, Any]) -> None:
+def test_what_a_service_cannot_get_is_not_ignored(made: Cluster, service: EchoService, option: dict[str, Any]) -> None:
     assert (run(made, **option)["error"]["type"], service.calls) == ("UnsupportedOption", 0)
 
 
-def test_a_call_can_reserve_a_named_device(made: Cluster, service: Service) -> None:
+def test_a_call_can_reserve_a_named_device(made: Cluster, service: EchoService) -> None:
     configure(made, "[worker.resources]", 'fpga = ["left"]', resize=service.url)
     ids = made.head.submit(*[{"type": "resize", "resources": {"fpga": 1}}] * 4)
     assert {result["state"] for result in made.head.wait(ids).values()} == {"succeeded"}
     assert service.most_at_once == 1
 
 
-def test_a_reload_changes_the_types_and_names_one_that_a_handler_has_too(made: Cluster, service: Service) -> None:
+def test_a_reload_changes_the_types_and_names_one_that_a_handler_has_too(made: Cluster, service: EchoService) -> None:
     handler = next(type for type in types_of(made.head) if type != "resize")
     assert "[worker.services] has the same type" in str(configure(made, **{handler: service.url}))
     eventually(lambda: "resize" not in types_of(made.head))
@@ -245,7 +199,7 @@ def test_a_reload_changes_the_types_and_names_one_that_a_handler_has_too(made: C
     eventually(lambda: not problems_of(made.head))
 
 
-def test_a_call_by_url_needs_no_type(made: Cluster, service: Service) -> None:
+def test_a_call_by_url_needs_no_type(made: Cluster, service: EchoService) -> None:
     (result,) = made.head.ok("POST", "/v1/tasks?wait=30", {"http": {"url": service.url}, "params": [1]})["results"]
     assert result["result"] == [1]
 
@@ -257,11 +211,13 @@ def test_the_php_service_of_the_readme_greets(made: Cluster, tmp_path: Path) -> 
     (serve,) = re.findall(r"`(php\s-S[^`]+)`", readme)
     (task,) = re.findall(r"""-d '({"type": "greet".*)'""", readme)
     (tmp_path / "greet.php").write_text(blocks["php"])
-    Path(made.directory, "taskd.toml").write_text(blocks["toml"])
+    (register,) = re.findall(r"^taskd (service register .*)", readme, re.MULTILINE)
 
     with subprocess.Popen(serve.split(), cwd=tmp_path) as php:
         try:
-            made.daemons[1].ok("POST", "/v1/node/reload")
+            socket = ("--socket", str(made.daemons[1].socket))
+            subprocess.run([sys.executable, "-m", "taskd", *register.split(), *socket], check=True)
             assert run(made, **json.loads(task))["result"] == "Hello, Anna"
+            made.daemons[1].ok("DELETE", "/v1/node/services/greet")
         finally:
             php.terminate()

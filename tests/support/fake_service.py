@@ -79,6 +79,7 @@ from taskd.schema.cluster import (
     Reloaded,
     SchedulerView,
 )
+from taskd.schema.services import ServiceList
 from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query
 from taskd.store.usage import UsageColumns, UsageQuery, UsageSlice, WorkerSize, add_up
@@ -172,6 +173,9 @@ class FakeService:
         self.leader: FakeService | None = None  # whom relay() reaches
         self.relayed: list[ApiRequest] = []
         self.failures = FailedRequests()
+        self.restricted_users: dict[str, tuple[str, ...]] = {}
+        self.registrations = None
+        self.service_list = ServiceList([], [], since=0.0, at=0.0, step=30.0)
         self.audited: list[tuple[ApiRequest, ApiResponse]] = []
         self.allowed_reads = OwnReads.NOTHING
         self.durability: Literal["local", "replicated"] = "local"
@@ -235,7 +239,7 @@ class FakeService:
 
     @property
     def api(self) -> Service:
-        return Service(self, self, self, self.time_slicer, self.reads_own, self.failures)
+        return Service(self, self, self, self.time_slicer, self.reads_own, self.failures, self.restricted_users)
 
     def request(self, method: str, target: str, body: Any = None, caller: Caller = ALICE) -> ApiRequest:
         """The request for a target and a body."""
@@ -427,6 +431,15 @@ class FakeService:
     async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
         self.pause = wanted
         return OwnWorker("head", f"paused by {user}" if wanted is not None else "", 0)
+
+    async def ask_local_worker(self, request: ApiRequest, wait_s: float, /) -> ApiResponse:
+        return ApiResponse(body=msgspec.json.encode({"forwarded": request.query}))
+
+    async def wait_for_offers(self) -> bool:
+        return False
+
+    async def services(self) -> ServiceList:
+        return self.service_list
 
     async def forget(self, node_id: int) -> None:
         if self.nodes_by_id[node_id].state != "lost":

@@ -34,7 +34,8 @@ _NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+|…|\{[#\w.]+\}")  # or what `causes_o
 async def me(request: ApiRequest, service: Service) -> ApiResponse:
     """The caller's user name and rights."""
     caller = request.caller
-    return answer(Me(caller.user, caller.is_admin, caller.may_change))
+    patterns = list(caller.allowlists[0]) if caller.allowlists else None
+    return answer(Me(caller.user, caller.is_admin, caller.may_change, patterns))
 
 
 async def live(request: ApiRequest, service: Service) -> ApiResponse:

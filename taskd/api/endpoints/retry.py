@@ -12,6 +12,7 @@ from taskd.api.bodies import answer, decode
 from taskd.api.endpoints.checkpoint import protect_only_states
 from taskd.api.endpoints.tasks import SELECTED_MAX, some_tasks
 from taskd.api.ids import RequestIds
+from taskd.api.restrictions import check_retry
 from taskd.api.retry.builder import RetryBuilder
 from taskd.api.retry.related import RelatedTasks
 from taskd.api.selection import ROWS_AT_ONCE, find_own_row, selected
@@ -55,6 +56,8 @@ async def retry(request: ApiRequest, service: Service) -> ApiResponse:
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
     """Retry the finished tasks of a selection. Each becomes a new task, but entries of a sweep become new arrays."""
     wanted = decode(_retry_request, request.body)
+    if request.caller.allowlists:
+        check_retry(request.caller, wanted)
     async with _user_lock(request, service):
         rows, cursor = await _find_retryable(wanted, request, service)
         return await _submit_retries(rows, request, service, wanted, cursor)

@@ -230,7 +230,7 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
     if (ended_within_s := ENDED_WITHIN.read(request.query)) is not None:
         query = replace(query, ended_after_utc=service.node.now_utc() - ended_within_s)
     if tick := TICK.read(request.query):  # The shared search continues if the caller disconnects, so it must be short.
-        key = (query, limit, tick, viewer(request.caller, service))
+        key = (query, limit, tick, viewer(request.caller, service), request.caller.allowlists)
         return await service.time_slicer.shared(key, 2 * TICK_S, lambda: _page(query, limit, TICK_S, service))
     return await _page(query, limit, SEARCH_TIME.read(request.query), service)
 
@@ -395,6 +395,8 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
     rows_read = 0
     cursor = None
     selection = decode(_selection, request.body)
+    if selection.ended_within is not None:
+        raise InvalidRequest("a task that has ended cannot be cancelled", field="ended_within")
     # `notify` tasks are cancelled only if they are selected explicitly. Otherwise `--state waiting` would cancel the
     # notification about a running task.
     is_notify_meant = bool(selection.ids or selection.types or selection.queues)

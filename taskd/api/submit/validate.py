@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from taskd.api.bodies import decode, decode_part, has_list, locate, split_list
 from taskd.api.ids import parse_id, parse_own_id
 from taskd.api.parameters import parsed
+from taskd.api.restrictions import check_submission, with_restrictions
 from taskd.api.service import ApiRequest, HandlerDefaults, ParamsCheck, Service
 from taskd.api.submit.arrays import check_each
 from taskd.api.submit.dependencies import complete
@@ -66,7 +67,9 @@ _HEADER_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 _HEADER_VALUE = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
 # Headers that belong to the connection, not to the call.
 _CONNECTION_HEADERS = frozenset({"connection", "content-length", "expect", "te", "trailer", "transfer-encoding"})
-_HEADERS_OF_ATTEMPTS = frozenset({"x-taskd-task-id", "x-taskd-attempt", "x-taskd-fence"})
+_HEADERS_OF_ATTEMPTS = frozenset(
+    f"x-taskd-{name}" for name in ("task-id", "attempt", "fence", "type", "owner", "timeout", "after")
+)
 _FORM_TYPES = ("application/x-www-form-urlencoded", "multipart/")
 _METHODS_WITHOUT_BODY = frozenset({"GET", "DELETE"})
 _NO_PARAMS = b"{}"
@@ -124,6 +127,10 @@ async def new_tasks(request: ApiRequest, service: Service, id_of: Callable[[int]
     InvalidRequest and TooLarge with the field that is wrong."""
     checks = SubmissionValidator(has_list(request.body), request, service, id_of)
     tasks = await service.time_slicer.each(checks.new_task, split_list(request.body))
+    if checks.has_undeclared_type and await service.cluster.wait_for_offers():
+        # Just after a failover, the tasks would otherwise miss the retries that their service declares.
+        checks = SubmissionValidator(has_list(request.body), request, service, id_of)
+        tasks = await service.time_slicer.each(checks.new_task, split_list(request.body))
     check_whole(tasks)
     if checks.linked:
         await complete(tasks, checks.linked, checks.own_ids, request, service)
@@ -137,6 +144,7 @@ class SubmissionValidator:
         self._is_list = is_list
         self._owner = request.caller.user
         self._is_admin = request.caller.is_admin
+        self._caller = with_restrictions(request.caller, service)  # A schedule's run has not passed `dispatch`.
         self._origin = request.origin
         self._service = service
         self._id_of = id_of
@@ -147,6 +155,11 @@ class SubmissionValidator:
         self._handlers: dict[str, tuple[HandlerDefaults, ParamsCheck | None]] = dict.fromkeys(
             _BUILT_IN, (_NO_DEFAULTS, None)
         )
+
+    @property
+    def has_undeclared_type(self) -> bool:
+        """Whether a task so far has a type whose defaults the leader does not know."""
+        return not all(defaults.is_declared for defaults, _ in self._handlers.values())
 
     def new_task(self, part: msgspec.Raw) -> NewTask:
         """Check and convert the next task. Raises InvalidRequest, TooLarge."""
@@ -176,6 +189,8 @@ class SubmissionValidator:
         """
         service = self._service
         now_utc = self._now_utc
+        if self._caller.allowlists:
+            check_submission(self._caller, submission)
         handler = self._handlers.get(submission.type)
         if handler is None:
             if submission.type == NOTIFY:

@@ -65,11 +65,11 @@ def show(file: str | None, as_json: bool) -> None:
 def _load(file: str | None) -> dict[str, Any]:
     """All settings by key, without passwords. Raises ConfigError."""
     from taskd.config import settings
-    from taskd.util.formats.urls import public_url, without_password
+    from taskd.util.formats.urls import without_password
 
     found = settings.load(file or None)
     values = {key: settings.value_of(found, key) for key in settings.SETTINGS}
-    services = {type: public_url(url) for type, url in found.worker.services.items()}
+    services = {name: declaration.as_setting(name) for name, declaration in found.worker.services.items()}
     return {**values, "store.url": without_password(found.store.url), "worker.services": services}
 
 
@@ -80,6 +80,11 @@ def _setting_text(key: str, value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, dict):
-        parts = {name: " ".join(part) if isinstance(part, tuple) else part for name, part in value.items()}
-        return ", ".join(f"{name}={part}" for name, part in parts.items())
+        return ", ".join(f"{name}={_item_text(key, part)}" for name, part in value.items())
     return ", ".join(map(str, value)) if isinstance(value, tuple) else str(value)
+
+
+def _item_text(key: str, item: object) -> str:
+    if isinstance(item, dict):
+        return f"{{{_setting_text(key, item)}}}"
+    return " ".join(item) if isinstance(item, tuple | list) else str(item)

@@ -400,7 +400,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     not_before_utc: float = msgspec.field(default=0.0, name="not_before_s")
     # the task must have started by this time; 0: no deadline
     deadline_utc: float = msgspec.field(default=0.0, name="deadline_s")
-    timeout_s: float = 0.0  # the time limit of one attempt; 0: none, but see `service_timeout_s`
+    timeout_s: float = 0.0  # the time limit of one attempt; 0: none, but see `call_timeout_s`
     disables_timeout: bool = False  # The submitter has set the timeout to 0.
     grace_s: float = 5.0  # the time between TERM and KILL
     # Retries.
@@ -448,10 +448,9 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
         """
         return self.grace_s * TERM_DELAY_PART if self.resumes else 0.0
 
-    @property
-    def service_timeout_s(self) -> float:
-        """The time limit of one attempt if it is an HTTP call; 0: none."""
-        return self.timeout_s or (0.0 if self.disables_timeout else SERVICE_TIMEOUT_S)
+    def call_timeout_s(self, default_s: float = SERVICE_TIMEOUT_S) -> float:
+        """The time limit of one attempt if it is an HTTP call, given the default of its service; 0: none."""
+        return self.timeout_s or (0.0 if self.disables_timeout else default_s)
 
     @property
     def returns_files(self) -> bool:

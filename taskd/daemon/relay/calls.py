@@ -153,6 +153,7 @@ class Calls:
             first_id=request.first_id,
             token=caller.token,
             has_worker_origin=request.origin == "worker",
+            type_patterns=caller.allowlists[0] if caller.allowlists else None,  # A request is relayed only once.
         )
         if not self._mesh.send(node_id, message):
             raise PeerLost("that machine is not connected")
@@ -230,7 +231,8 @@ class Calls:
         node_id = incoming.node_id
         message = incoming.request
         path, _, query = message.target.partition("?")
-        caller = Caller(message.user, message.is_admin, token=message.token)
+        allowlists = () if message.type_patterns is None else (message.type_patterns,)
+        caller = Caller(message.user, message.is_admin, token=message.token, allowlists=allowlists)
         fields = dict(parse_qsl(query, keep_blank_values=True))
         body = bytes(incoming.body)
         incoming.body = b""

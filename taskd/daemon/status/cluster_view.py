@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache
@@ -18,9 +19,12 @@ from taskd.core.tasks.worker_refusals import kinds_of
 from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import usage_view
-from taskd.protocol.messages import MetadataKind, NodeInfo
+from taskd.daemon.status.service_view import service_list
+from taskd.errors import NoLeader
+from taskd.protocol.messages import HandlerInfo, MetadataKind, NodeInfo
 from taskd.scheduler.disk.metadata import MetadataTable
 from taskd.scheduler.disk.nodes import AWAY_MAX_S
+from taskd.scheduler.leader.leader import AWAIT_WORKERS_S
 from taskd.scheduler.leader.policy import NORMAL
 from taskd.scheduler.leader.worker_registry import KnownWorker
 from taskd.scheduler.replication.standby_tracker import StandbyView
@@ -36,6 +40,7 @@ from taskd.schema.cluster import (
     SchedulerView,
     SupervisorView,
 )
+from taskd.schema.services import ServiceList
 from taskd.store.usage import WorkerSize
 from taskd.transport.dial_errors import DialCause
 from taskd.transport.mesh import PeerView
@@ -47,6 +52,7 @@ from taskd.worker.runner.supervisor_client import SupervisorClient
 NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas requires one"
 NO_COPY = "new tasks are refused: min_replicas requires a copy, and the database has no synchronous_standby_names"
 SCHEMAS_REMEMBERED = 1000  # Schemas that were checked for validity; up to 64 KiB each.
+OFFER_POLL_S = 0.01
 NO_ROOM = "the scheduler's disk is full: free some space"
 NO_DATABASE = "the schedulers' database does not answer: see `taskd store check URL`"
 
@@ -109,12 +115,16 @@ class ClusterViews:
         return next((peer.node.name for peer in self._peers() if peer.node.node_id == node_id), str(node_id))
 
     def handlers(self) -> list[HandlerView]:
-        """All types of handlers, by type and version. Handlers with an invalid schema are left out."""
+        """The types of handlers and of services that are up. Handlers with an invalid schema are left out."""
         found: dict[tuple[str, str, bytes, int, float], HandlerView] = {}
         for worker in self._scheduler.registry:
             if not worker.is_connected:
                 continue
-            for handler in worker.offer.handlers:
+            services = (
+                HandlerInfo(type, b"{}", retries=service.retries, timeout_s=service.timeout_s)
+                for type, service in worker.offer.services_by_type().items()
+            )
+            for handler in (*worker.offer.handlers, *services):
                 if not _is_json_object(handler.schema):
                     continue  # From a malicious worker: the schema would break this answer for all users.
                 key = (handler.type, handler.version, handler.schema, handler.retries, handler.timeout_s)
@@ -127,6 +137,20 @@ class ClusterViews:
                 view.nodes.append(worker.node_id)
                 found[key] = msgspec.structs.replace(view, concurrency=max(view.concurrency, handler.concurrency))
         return [found[key] for key in sorted(found)]
+
+    async def services(self) -> ServiceList:
+        leader = self._scheduler.leader
+        if leader is None:
+            raise NoLeader()
+        return await service_list(leader, monotonic())
+
+    async def wait_for_offers(self) -> bool:
+        deadline = monotonic() + AWAIT_WORKERS_S
+        has_waited = False
+        while (leader := self._scheduler.leader) is not None and leader.awaits_workers and monotonic() < deadline:
+            has_waited = True
+            await asyncio.sleep(OFFER_POLL_S)
+        return has_waited
 
     # -- Schedulers ----------------------------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from taskd.api.restrictions import RestrictedUsers
 from taskd.client.handler.declaration import LoadProblem
 from taskd.config.settings import WorkerSection
 from taskd.core import events as ev
@@ -31,6 +32,7 @@ from taskd.daemon.worker.evictor import Evictor
 from taskd.daemon.worker.gpus import GpuMonitor
 from taskd.daemon.worker.health import WorkerHealth
 from taskd.daemon.worker.inputs import Inputs
+from taskd.daemon.worker.registrations import Registrations
 from taskd.daemon.worker.services import Services
 from taskd.daemon.worker.software import Software
 from taskd.daemon.worker.thread_counts import with_thread_counts
@@ -78,6 +80,7 @@ class WorkerRunners:
         name: str,
         holds_scheduler_key: bool,
         scheduler_directory: Path,
+        restricted_users: RestrictedUsers,
     ) -> None:
         """Construct and connect the parts of a worker. `settings.task_user` comes from the function `task_user`."""
         self._name = name
@@ -90,6 +93,7 @@ class WorkerRunners:
         self._settings = settings
         is_for_submitters = settings.task_user == SUBMITTER
         context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
+        registrations_path = directory / "services.json"
         self.supervisor = _supervisor_client(context, settings, files.access.store.bytes_max, scheduler_directory)
         socket_and_secret = (files.process.socket, files.process.secret)
         self.directories = DirectoryAnswers(context, self.supervisor, socket_and_secret)
@@ -139,7 +143,9 @@ class WorkerRunners:
         files.access.wait_for_room = self.evictor.make_room_for_download
         self.supervisor.on_room_wanted = self._on_room_wanted
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
-        self.services = Services(settings.services, calls, self.report_offer)
+        self.services = Services(calls, self.report_offer)
+        self.registrations = Registrations(registrations_path, self.services, name)
+        self.registrations.configure(settings.services, restricted_users, slots)
         self.runner = Runner(
             self.output,
             self.supervisor,
@@ -169,6 +175,11 @@ class WorkerRunners:
         """Send the current offer to the node. Before `connect` the node does not exist, and needs no update."""
         if self._post_event is not None:
             self._post_event(ev.OfferChanged(self.offer()))
+
+    def on_handlers_changed(self) -> None:
+        """Offer the handlers that the pool can run now."""
+        self.registrations.set_handler_types(handler.type for handler in self.pool.handlers)
+        self.report_offer()
 
     def _start_with_inputs(self, begin: Begin, archives: list[int]) -> None:
         """Start an attempt whose files have arrived, unless its GPUs have become unavailable meanwhile."""
@@ -230,14 +241,15 @@ class WorkerRunners:
             self._devices.hold(attempt.key, attempt.spec)
         return replace(self.journal.load(), held=held)
 
-    def change(self, settings: WorkerSection) -> None:
+    def change(self, settings: WorkerSection, restricted_users: RestrictedUsers) -> None:
         """The settings were read again."""
         self._current_settings = settings
         self._devices.change(settings)
         self.gpus.change(settings.gpus)
         self._report_gpu_names()
         self.software.change(settings)
-        self.services.change(settings.services)
+        self.registrations.configure(settings.services, restricted_users, offer(settings, ()).slots)
+        self.services.forget_failures()
 
     async def check_settings(self) -> None:
         """Find out which software and services of the settings can be offered. Returns within a second."""
@@ -273,9 +285,8 @@ class WorkerRunners:
     def offer(self) -> Offer:
         """Build the current offer from the settings, handlers, services, software and GPUs."""
         handlers = tuple(handler for handler in self.pool.handlers if handler.type not in self.services)
-        found = offer(self._current_settings, self.services.handlers + handlers)
-        found = replace(found, types=found.types + tuple(service.type for service in self.services.handlers))
-        found = replace(found, task_user=self.supervisor.user)
+        found = offer(self._current_settings, handlers)
+        found = replace(found, services=self.services.offered, task_user=self.supervisor.user)
         found = self.availability.apply_to(found, self._current_settings.hours)
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
         found = replace(found, labels={"node": self._name} | found.labels | pythons | self.software.labels)
@@ -299,6 +310,7 @@ class WorkerRunners:
             *self.health.problems(),
             *self.handler_problems(),
             *self.services.problems,
+            *self.registrations.problems(),
             *self.software.problems,
             *self._secrets.disk.problems(),
             *self.python.path_disk.problems(),

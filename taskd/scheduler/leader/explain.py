@@ -591,6 +591,8 @@ def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_fil
         if worker.could_start(scheduling_class):
             return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has room")
         why = f"is already sending {worker.notifying} messages"
+    elif (service := worker.saturated_service(scheduling_class.type)) is not None:
+        why = f"has its service {service.name!r} at capacity (max_concurrent is {service.max_concurrent})"
     elif worker.slots_taken >= offer.slots and not worker.could_start(scheduling_class):
         why = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
     elif worker.load_with(scheduling_class) > 1:

@@ -30,6 +30,7 @@ from taskd.scheduler.leader.admission import Admission
 from taskd.scheduler.leader.adoption import Adoption
 from taskd.scheduler.leader.arrays import Arrays
 from taskd.scheduler.leader.at_most_once import AtMostOnceGuard
+from taskd.scheduler.leader.call_history import CallHistory
 from taskd.scheduler.leader.deferred_failures import DeferredFailures
 from taskd.scheduler.leader.dependencies import Dependencies
 from taskd.scheduler.leader.dispatch import Dispatch
@@ -52,6 +53,7 @@ from taskd.scheduler.leader.worker_expiry import PRUNE_S, WorkerExpiry
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.scheduler.replication.merger import Merger
 from taskd.scheduler.replication.standby_tracker import StandbyTracker
+from taskd.util.formats.limits import BUILT_IN_TYPES
 
 AWAIT_WORKERS_S = 2.0  # A new leader waits this long for connected workers to report what they already run.
 REVIEW_S = RECALL_WAITED_S  # So a review sees each prefetched task before it is overdue.
@@ -74,6 +76,7 @@ class Leader:
         self.task_cache = TaskCache(context)
         self.lifecycle = TaskLifecycle(context, self.task_cache)
         self.rules = PlacementRules(self.task_cache, self.registry)
+        self.call_history = CallHistory(self.registry)
         self.is_handing_out = False  # whether handing out tasks was allowed in the last turn
         self.admission = Admission(context, self.task_cache.counts)
         self._node = context.common.node
@@ -124,6 +127,11 @@ class Leader:
         self._timers: Deadlines[str] = Deadlines()
         self._calls_awaiting_read: dict[int, None] = {}  # client calls that wait for a read from disk
 
+    @property
+    def awaits_workers(self) -> bool:
+        """Whether placement waits for a worker's registration, as it does briefly at the start of a term."""
+        return bool(self._awaited_workers)
+
     def ensure_loaded(
         self, ids: list[bytes], then: Callable[[dict[bytes, msg.TaskRow], float], None], now: float
     ) -> None:
@@ -169,6 +177,7 @@ class Leader:
             if "worker" in node.roles:
                 self._pause_placement_for(node_id, now)
         self._retention.begin(now)
+        self.call_history.started_at = now
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
         self._timers.set("review", now + REVIEW_S)
         self._timers.set("tidy", now + PRUNE_S)
@@ -318,7 +327,10 @@ class Leader:
         """Apply a worker's new offer of slots and resources, or put it into the worker's pending registration."""
         worker = self._connected_worker(sender)
         if worker is not None:
+            earlier_services = set(worker.offer.services)
             worker.set_offer(message.offer)
+            if any(service.state == "up" and service not in earlier_services for service in worker.offer.services):
+                self.rules.breakers.on_resumed(worker)  # A deployment may have fixed it.
         elif sender in self._registering:
             self._registering[sender] = replace(self._registering[sender], offer=message.offer)
 
@@ -395,6 +407,8 @@ class Leader:
             judged = self.rules.returns.on_ended(task, judged, now, now_utc)
             self.lifecycle.on_ended(task, judged, now_utc)
             self.rules.on_ended(task, now)
+            if task.spec.type not in BUILT_IN_TYPES:
+                self.call_history.record(task, worker, judged, now)
             if ended.started_utc:
                 worker.advanced_utc = now_utc
                 worker.last_end_utc = max(worker.last_end_utc, ended.ended_utc)

@@ -16,8 +16,8 @@ Slurm. A large task would starve that way, so it reserves a worker (reservation.
 it: `PlacementRules.rule_against` knows them all. The choice among the remaining workers is (`_Candidate`):
 
 1. A worker that can start the task at once. Workers with GPUs come last among these, unless the task needs GPUs.
-2. The lowest load, counted with the new task. A load is the largest used fraction of the slots, or of a resource that
-   the task needs. This is the "least connections" of load balancers, weighted by size.
+2. The lowest load, counted with the new task. A load is the largest used fraction of the slots, of a resource that
+   the task needs, or of its service's capacity. This is the "least connections" of load balancers, weighted by size.
 3. For calls, the least recently used worker. Commands skip this, so that a rerun finds its cached environment.
 4. The lowest node id.
 

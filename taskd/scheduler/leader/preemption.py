@@ -195,6 +195,8 @@ class Preemption:
         The largest go first, which gives the fewest if one resource is short. The list is empty if enough is being
         stopped already, or if only a reservation is in the way.
         """
+        if worker.saturated_service(task.spec.type) is not None:
+            return None
         allowed = [candidate for candidate in stoppable if self._is_fair(task, [candidate])]
         staying = [other for other in worker.at_work if not other.stopped_because]
         is_stopping_any = len(staying) < len(worker.at_work)

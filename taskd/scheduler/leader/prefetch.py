@@ -48,20 +48,21 @@ def misplaced(workers: Iterable[KnownWorker], rules: PlacementRules) -> Iterator
     """Tasks that wait at one worker while another could start them at once."""
     idle: list[KnownWorker] = []
     idle_slots = 0
-    crowded: list[tuple[KnownWorker, int]] = []
+    crowded: list[KnownWorker] = []
     for worker in workers:
         if worker.may_take:
             free = worker.offer.slots - worker.slots_taken
             if free > 0:
                 idle.append(worker)
                 idle_slots += free
-            elif free < 0:
-                crowded.append((worker, -free))
-    for worker, excess in crowded:
+            if free < 0 or worker.has_throttled_calls:
+                crowded.append(worker)
+    for worker in crowded:
         if not idle_slots:
             return
-        beyond_slots = worker.in_slots[-excess:]
-        waiting = [task for task in beyond_slots if task.state is ASSIGNED and not task.is_recalled]
+        excess = worker.slots_taken - worker.offer.slots
+        beyond_capacity = worker.in_slots[-excess:] + worker.throttled if excess > 0 else worker.throttled
+        waiting = [task for task in beyond_capacity if task.state is ASSIGNED and not task.is_recalled]
         tasks = [task for task in waiting if _is_sooner_elsewhere(task, idle, rules)]
         tasks = tasks[-idle_slots:]
         idle_slots -= len(tasks)

@@ -2,14 +2,15 @@
 
 A worker's *offer* lists its slots, resources, labels and handlers. A *closed* worker offers no slots at the moment, and
 *withheld* GPUs exist but are not on offer. A *delivery* is an attempt whose command has ended, and whose result files
-are still being uploaded. *Concurrent* calls of an async handler each take only *parts* of a slot.
+are still being uploaded. *Concurrent* calls of an async handler each take only *parts* of a slot. A *throttled*
+call is prefetched beyond the `max_concurrent` of its service, and takes no slot until an earlier call finishes.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import accumulate, islice
+from itertools import accumulate
 from math import inf
 
 from msgspec.structs import replace
@@ -34,6 +35,7 @@ from taskd.protocol.messages import (
     NodeInfo,
     NodeRow,
     Offer,
+    ServiceInfo,
     Usage,
 )
 from taskd.scheduler.leader.device_layout import DeviceLayout
@@ -43,6 +45,7 @@ from taskd.scheduler.leader.policy import SchedulingPolicy
 PREFETCH_TASK_S_MAX = 1.0
 
 SCHEMAS_BYTES_MAX = 1 << 20  # Total size of the schemas of one worker's handlers.
+DECLARATIONS_MAX = 10_000  # Service types whose last declaration the leader remembers.
 
 
 def bounded(offer: Offer) -> Offer:
@@ -68,6 +71,10 @@ class KnownWorker:
         # Whether the offer has changed since placement last checked the scheduling classes that no worker could run.
         self.has_new_offer = False
         self.types: frozenset[str] = frozenset()
+        self.services: dict[str, ServiceInfo] = {}  # by type, unless they are draining
+        self._limiting_services: dict[str, ServiceInfo] = {}  # those whose `max_concurrent` is below the slots
+        self._service_calls: dict[str, int] = {}  # the assigned calls of those, by service name
+        self._throttled_count = 0
         self.refused_kinds = 0  # the kinds of tasks that it refuses (see tasks/worker_refusals.py)
         self.assigned: dict[bytes, Task] = {}  # the tasks that the worker has, in the order in which it got them
         self.deliveries: dict[bytes, Task] = {}  # those whose command has ended. They take no slot and no resources.
@@ -142,7 +149,8 @@ class KnownWorker:
         else:
             self._registry.under_disk_pressure.pop(self.node_id, None)
         self.refused_kinds = refused_by(offer.labels, trusts_workers=self._registry.trusts_workers)
-        self.types = frozenset(offer.types) | {handler.type for handler in offer.handlers}
+        self.types = frozenset((*offer.types, *(handler.type for handler in offer.handlers), *offer.services_by_type()))
+        self._set_services(offer)
         if not offer.closed:  # The tasks of a closed worker keep their share.
             self._cpus_per_slot = offer.capacity.get("cpus", 0) // max(offer.slots, 1)
         if self._cpus_per_slot < share_before or offer.capacity.get("cpus", 0) < cpus_before:
@@ -155,6 +163,19 @@ class KnownWorker:
         for task in self.without_deliveries():
             assert task.scheduling_class is not None
             self._count_resources(task.scheduling_class, 1)
+
+    def _set_services(self, offer: Offer) -> None:
+        before = self.services
+        self.services = {type: it for it in offer.services if it.state != "draining" for type in it.types}
+        for type, service in self.services.items():
+            # An unrelated change of the offer must not override a newer declaration by another worker.
+            if type not in before or (before[type].name, before[type].retries) != (service.name, service.retries):
+                self._registry.declare(type, service)
+        self._limiting_services = {
+            type: it for type, it in self.services.items() if 0 < it.max_concurrent < offer.slots
+        }
+        self._service_calls = {}
+        self._throttled_count = 0
 
     def set_commands(self, commands: Iterable[AdoptableCommand], awake_now: float) -> None:
         """Apply the commands of a registration that arrived at `awake_now`."""
@@ -248,7 +269,7 @@ class KnownWorker:
     @property
     def slots_taken(self) -> int:
         """How many slots the assigned tasks use or wait for."""
-        taken = len(self.assigned) - len(self.deliveries) - self.notifying
+        taken = len(self.assigned) - len(self.deliveries) - self.notifying - self._throttled_count
         return taken - self._concurrent_calls + slots_for(self._concurrent_parts) if self._concurrent_calls else taken
 
     def parts_of(self, scheduling_class: SchedulingClass) -> int:
@@ -285,14 +306,40 @@ class KnownWorker:
     @property
     def in_slots(self) -> list[Task]:
         """The assigned tasks that use a slot or wait for a slot."""
-        return [task for task in self.without_deliveries() if task.spec.type != NOTIFY]
+        throttled = set(self.throttled)
+        return [task for task in self.without_deliveries() if task.spec.type != NOTIFY and task not in throttled]
+
+    @property
+    def has_throttled_calls(self) -> bool:
+        return self._throttled_count > 0
+
+    @property
+    def throttled(self) -> list[Task]:
+        """The assigned calls that wait for their service."""
+        return self._beyond_service_capacity(self.without_deliveries()) if self._throttled_count else []
+
+    def _beyond_service_capacity(self, tasks: Iterable[Task]) -> list[Task]:
+        calls = Counter[str]()
+        excess = []
+        for task in tasks:
+            if (service := self._limiting_services.get(task.spec.type)) is not None:
+                calls[service.name] += 1
+                if calls[service.name] > service.max_concurrent:
+                    excess.append(task)
+        return excess
+
+    def saturated_service(self, type: str) -> ServiceInfo | None:
+        """The service of this type, if its `max_concurrent` keeps another call from starting."""
+        service = self._limiting_services.get(type)
+        is_saturated = service is not None and self._service_calls.get(service.name, 0) >= service.max_concurrent
+        return service if is_saturated else None
 
     @property
     def at_work(self) -> list[Task]:
         """The assigned tasks that occupy a slot, without the prefetched tasks that wait behind them."""
         waiting = max(0, self.slots_taken - self.offer.slots) if self.offer.slots else 0
-        first = islice(self.without_deliveries(), len(self.assigned) - len(self.deliveries) - waiting)
-        return [task for task in first if task.spec.type != NOTIFY]
+        in_slots = self.in_slots
+        return in_slots[: len(in_slots) - waiting]
 
     @property
     def memory_bytes(self) -> int:
@@ -317,6 +364,8 @@ class KnownWorker:
     @property
     def is_overcommitted(self) -> bool:
         """Whether the worker was given more of some resource than it has, so that tasks wait there."""
+        if self._throttled_count:
+            return True
         if any(amount > self.offer.capacity.get(name, 0) for name, amount in self.used.items()):
             return True
         return bool(self.offer.devices) and self.device_layout.has_waiting_tasks
@@ -328,8 +377,9 @@ class KnownWorker:
         return self.could_run(scheduling_class) and self.load_with(scheduling_class) <= 1
 
     def load_with(self, scheduling_class: SchedulingClass) -> float:
-        """The load with one more task of this class: the highest used fraction of the slots, or of a resource that the
-        task needs. Above 1 the task would wait at the worker. Only for a class that the worker could run."""
+        """The load with one more task of this class: the highest used fraction of the slots, of a resource that the
+        task needs, or of the capacity of its service. Above 1 the task would wait at the worker. Only for a class that
+        the worker could run."""
         used = self.used
         offer = self.offer
         if self._concurrent_calls and self._fits_held_slots(scheduling_class):
@@ -338,6 +388,9 @@ class KnownWorker:
         if scheduling_class.takes_share and self._cpus_per_slot:
             cpus = (used.get("cpus", 0) + self._cpus_per_slot) / offer.capacity["cpus"]
             load = cpus if cpus > load else load  # Several times quicker than max(), and every task comes here twice.
+        if self._limiting_services and (service := self._limiting_services.get(scheduling_class.type)) is not None:
+            calls = (self._service_calls.get(service.name, 0) + 1) / service.max_concurrent
+            load = calls if calls > load else load
         for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
             load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
             if load <= 1 and name in offer.devices:
@@ -403,10 +456,13 @@ class KnownWorker:
         return max(in_total, on_devices)
 
     def short_of(self, scheduling_class: SchedulingClass, tasks: list[Task]) -> list[str]:
-        """What a task of this scheduling class would lack if the worker ran only `tasks`: "slots", or names of
-        resources."""
+        """What a task of this scheduling class would lack if the worker ran only `tasks`: "slots", "service
+        capacity", or names of resources."""
         if scheduling_class.is_notify:
             return []
+        service = self._limiting_services.get(scheduling_class.type)
+        if service is not None and sum(task.spec.type in service.types for task in tasks) >= service.max_concurrent:
+            return ["service capacity"]
         tasks = self.one_for_each_slot(tasks)
         if len(tasks) >= self.offer.slots:
             return ["slots"]
@@ -426,11 +482,12 @@ class KnownWorker:
         """These tasks, without those that take no slot or share the slot of an earlier one."""
         holders = []
         shared = 0
+        throttled = set(self._beyond_service_capacity(tasks))
         for task in tasks:
             assert task.scheduling_class is not None
             parts = self.parts_of(task.scheduling_class)
             shares_earlier_slot = parts > 0 and slots_for(shared + parts) == slots_for(shared)
-            if task.spec.type != NOTIFY and not shares_earlier_slot:
+            if task.spec.type != NOTIFY and task not in throttled and not shares_earlier_slot:
                 holders.append(task)
             shared += parts
         return holders
@@ -496,9 +553,11 @@ class KnownWorker:
     def _count_resources(self, scheduling_class: SchedulingClass, sign: int) -> None:
         """Add (`sign` 1) or remove (-1) the resources of one task in `used`.
 
-        Concurrent calls take CPUs by whole slots.
+        Concurrent calls take CPUs by whole slots, and throttled calls take no share of them.
         """
         used = self.used
+        if self._limiting_services and (service := self._limiting_services.get(scheduling_class.type)) is not None:
+            self._count_service_call(service, sign)
         if self.slot_parts and (parts := self.parts_of(scheduling_class)):
             slots_before = slots_for(self._concurrent_parts)
             self._concurrent_calls += sign
@@ -511,6 +570,13 @@ class KnownWorker:
             used[name] = used.get(name, 0) + sign * amount
             if name in self.offer.devices:
                 self._device_layout = None
+
+    def _count_service_call(self, service: ServiceInfo, sign: int) -> None:
+        before = self._service_calls.get(service.name, 0)
+        self._service_calls[service.name] = before + sign
+        if before > service.max_concurrent or before + sign > service.max_concurrent:
+            self._throttled_count += sign
+            self.used["cpus"] = self.used.get("cpus", 0) - sign * self._cpus_per_slot
 
 
 def is_short(scheduling_class: SchedulingClass) -> bool:
@@ -545,6 +611,8 @@ class WorkerRegistry:
         # Workers that may have gained capacity since the last round.
         self.with_new_capacity: dict[int, KnownWorker] = {}
         self._slot_shares: dict[str, int] = {}  # by resource: the smallest share of one slot on any worker
+        # By type: the last declaration in this term, oldest first. It outlasts its instance, as during a deployment.
+        self.declarations: dict[str, ServiceInfo] = {}
 
     def __iter__(self) -> Iterator[KnownWorker]:
         return iter(self._workers.values())
@@ -566,6 +634,13 @@ class WorkerRegistry:
         if worker is None:
             worker = self._workers[node_id] = KnownWorker(node_id, name or str(node_id), self)
         return worker
+
+    def declare(self, type: str, service: ServiceInfo) -> None:
+        """Record the newest declaration of a service type."""
+        self.declarations.pop(type, None)
+        self.declarations[type] = service
+        if len(self.declarations) > DECLARATIONS_MAX:
+            del self.declarations[next(iter(self.declarations))]
 
     def count_totals(self) -> None:
         """Add up what all workers offer. The shares of owners are fractions of these totals."""

@@ -35,6 +35,11 @@ BUILT_IN_TYPES = ("command", "http", "notify", "python")  # Handlers and service
 HANDLER_ENTRY_POINTS = "taskd.handlers"  # the group of entry points by which installed packages offer handlers
 PROCESSOR_PATTERN = "[a-z0-9_]{1,20}"  # as `uname -m` prints it
 
+SERVICES_MAX = 256  # Services of one worker, in its settings and again in its registrations.
+SERVICE_TYPES_MAX = 1000  # Types of one service, and of all registrations at one worker.
+SERVICE_CONCURRENCY_MAX = 2000  # No worker has more slots.
+TYPE_PATTERNS_MAX = 64  # Patterns of one restricted user.
+
 METRICS_MAX = 32  # of one command, apart from its epoch and its step
 METRIC_NAME_CHARS_MAX = 60
 CURVE_POINTS_MAX = 1000

@@ -44,6 +44,11 @@ def public_url(url: str) -> str:
     return re.sub(r"(?s)\?.+", "?***", re.sub(r"^([^/]*//)[^/?#]*@", r"\1***@", url))
 
 
+def without_userinfo(url: str) -> str:
+    """An HTTP URL without its "user:password@"."""
+    return re.sub(r"^([^/]*//)[^/?#]*@", r"\1", url)
+
+
 def without_password(text: str) -> str:
     """A URL with *** for its password. If the URL is mistyped, all that could be the password is hidden."""
     text = re.sub(r"(password\s*=)[^&]*", r"\1***", text, flags=re.IGNORECASE)

@@ -21,7 +21,7 @@ import socket
 import string
 import time
 import zlib
-from functools import partial
+from functools import lru_cache, partial
 from http import HTTPStatus
 from typing import Annotated, Any, Protocol
 from urllib.parse import quote, urljoin, urlsplit
@@ -45,7 +45,7 @@ from taskd.core.tasks.spec import (
     error_info,
 )
 from taskd.errors import NO_ANSWER_TYPE
-from taskd.protocol.messages import AttemptKey, AttemptStarted
+from taskd.protocol.messages import AttemptKey, AttemptStarted, id_text
 from taskd.util.formats.urls import public_url
 from taskd.util.formats.values import retry_after_s
 from taskd.version import VERSION
@@ -59,12 +59,17 @@ HEADER_BYTES_MAX = 64 << 10  # one header of an answer
 EXCERPT_BYTES = 1024  # How much of an error response is shown.
 DISCARDED_BYTES_MAX = 64 << 20  # How much is read of a good answer that is too large to keep.
 RETRY_AFTER_S_MAX = 86400.0
-WARNING_CHARS_MAX = 200
+WARNING_CHARS_MAX = 300
+AFTER_IDS_MAX = 100  # They take 3.7 KB. By default, nginx and Apache reject a header of more than 8 KB.
+ONLY_ACCEPTED = "the service responded 202 Accepted, so taskd cannot know whether the work was done"
 NO_ANSWER = ErrorInfo(NO_ANSWER_TYPE, "the service may still be working, so a later call may overlap with this one")
 FINISHED_LATE = ErrorInfo(LATE_SUCCESS, "the call should have stopped, but the service finished it anyway")
+_TRACE_HEADERS = ("traceparent", "tracestate")  # W3C Trace Context. A task has them as labels.
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
+_PLAIN_CHARACTERS = string.punctuation.replace("%", "")  # Headers carry them without percent-encoding.
 _HOST_NAME_CODECS = ("idna", "punycode")  # They are not charsets, and take minutes for a megabyte.
 _COMPRESSIONS = ("gzip", "deflate", "br", "zstd", "compress")
+_ACCEPTED = 202
 _UNAVAILABLE = (502, 503)  # What a proxy answers while the application behind it is down.
 _BAD_REQUEST = (400, 422)  # The same request would fail again.
 # A machine that loses its power closes no connection. These options end a call to it after a minute.
@@ -260,14 +265,16 @@ async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec)
     call = spec.http
     body = spec.params or (None if call.method.upper() in _BODYLESS else b"{}")
     call_text = f"{call.method} {public_url(call.url)}"
-    headers = _headers(key, call, spec.secrets)
+    headers = _headers(key, call, spec)
     is_redirected = False
     try:
         url = _url_as_given(call.url)
         for _ in range(REDIRECTS_MAX + 1):
             async with session.request(call.method, url, data=body, headers=headers, allow_redirects=False) as response:
                 if response.status in (call.expect_status or range(200, 300)):
-                    return await _success(response)
+                    result = await _success(response)
+                    is_only_accepted = response.status == _ACCEPTED and spec.type != "http"
+                    return _with_warning(result, ONLY_ACCEPTED) if is_only_accepted else result
                 if (target := _redirect(call, url, response)) is None:
                     return await _failure(call_text, response)
             url, is_redirected = target, True
@@ -280,6 +287,10 @@ async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec)
         )
     too_many = error_info("TooManyRedirects", f"{call_text}: redirected more than {REDIRECTS_MAX} times")
     return CallResult(error=too_many, has_answered=True)
+
+
+def _with_warning(result: CallResult, warning: str) -> CallResult:
+    return msgspec.structs.replace(result, warning="; ".join(filter(None, (warning, result.warning))))
 
 
 def _cause_of(error: Exception) -> str:
@@ -305,9 +316,10 @@ def _url_as_given(url: str) -> URL:
     return URL.build(scheme=parts.scheme, authority=URL(url).raw_authority, path=path, query_string=query, encoded=True)
 
 
-def _headers(key: AttemptKey, call: HttpCall, secrets: dict[str, str]) -> CIMultiDict[str]:
-    """The headers of a request: the task's own with secrets filled in, defaults, and those that name the attempt."""
+def _headers(key: AttemptKey, call: HttpCall, spec: TaskSpec) -> CIMultiDict[str]:
+    """The headers of a request: the task's own with secrets filled in, defaults, and the context of the call."""
     headers = CIMultiDict(call.headers)
+    secrets = spec.secrets
     if secrets:
         for name, text in call.headers.items():
             headers[name] = SECRET_REFERENCE.sub(lambda found: secrets.get(found[1], found[0]), text)
@@ -316,7 +328,22 @@ def _headers(key: AttemptKey, call: HttpCall, secrets: dict[str, str]) -> CIMult
     headers["X-Taskd-Task-Id"] = key.task_text
     headers["X-Taskd-Attempt"] = str(key.number)
     headers["X-Taskd-Fence"] = key.fence
+    headers["X-Taskd-Type"] = _percent_encoded(spec.type)
+    headers["X-Taskd-Owner"] = _percent_encoded(spec.owner)
+    headers["X-Taskd-Timeout"] = f"{spec.call_timeout_s():.12g}"
+    if spec.after:
+        ids = dict.fromkeys(id_text(condition.id) for condition in spec.after)
+        # Omitting the header would look like a task without inputs. Its `after` field has the full list.
+        headers["X-Taskd-After"] = ",".join(ids) if len(ids) <= AFTER_IDS_MAX else "*"
+    for name in _TRACE_HEADERS if spec.labels else ():
+        if name in spec.labels:
+            headers.setdefault(name, quote(spec.labels[name], _PLAIN_CHARACTERS + " %"))
     return headers
+
+
+@lru_cache(1024)
+def _percent_encoded(text: str) -> str:
+    return quote(text, _PLAIN_CHARACTERS)
 
 
 def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL | None:

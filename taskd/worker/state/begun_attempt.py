@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (
     LATE_SUCCESS,
-    SERVICE_TIMEOUT_S,
     ErrorInfo,
     Outcome,
     Report,
@@ -35,7 +34,7 @@ class BegunAttempt(Struct, eq=False):
     spec: TaskSpec
     allocation: Allocation
     begun_at: float  # when the attempt was passed to the runner
-    is_service_call: bool = False
+    default_timeout_s: float = 0.0  # for a task without a timeout of its own; only HTTP calls have one
     started_utc: float = 0.0
     started_awake_at: float = 0.0  # the same moment, on the clock of Node.awake
     terminated_at: float = math.inf  # monotonic; when TERM was first sent
@@ -59,7 +58,7 @@ class BegunAttempt(Struct, eq=False):
     @property
     def timeout_s(self) -> float:
         """The time limit of this attempt; 0: none."""
-        return self.spec.service_timeout_s if self.is_service_call else self.spec.timeout_s
+        return self.spec.call_timeout_s(self.default_timeout_s)
 
     @property
     def may_be_queued(self) -> bool:
@@ -132,7 +131,7 @@ class BegunAttempt(Struct, eq=False):
                 )
                 return replace(ended, outcome=Outcome.OK, report=encode(success))
             if self.ends_as is Outcome.TIMEOUT and not self.spec.timeout_s:
-                ended = replace(ended, report=encode(_with_timeout_advice(runner_report)))
+                ended = replace(ended, report=encode(_with_timeout_advice(runner_report, self.default_timeout_s)))
             return replace(ended, outcome=self.ends_as)
         if self.stalled_in is None or ended.outcome == Outcome.LOST:
             return ended
@@ -149,8 +148,8 @@ class BegunAttempt(Struct, eq=False):
         return replace(ended, outcome=Outcome.RETURNED, started_utc=0.0, report=report)
 
 
-def _with_timeout_advice(report: Report) -> Report:
+def _with_timeout_advice(report: Report, default_s: float) -> Report:
     error = report.error or ErrorInfo(NO_ANSWER_TYPE)
-    advice = f"service calls time out after {SERVICE_TIMEOUT_S / 60:.0f} minutes by default: set --timeout (0 for none)"
+    advice = f"these calls time out after {default_s:g} s by default: set --timeout (0 for none) on the task or service"
     message = "; ".join(filter(None, (advice, error.message)))
     return replace(report, error=error_info(error.type, message, error.traceback))

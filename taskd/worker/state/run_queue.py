@@ -2,6 +2,8 @@
 
 Most attempts take a whole slot. Two kinds of handler calls take only *parts* of a shared slot (tasks/slots.py):
 *concurrent* calls of an async handler, and *short* calls, which queue up inside one process.
+
+The run queue also enforces each service's `max_concurrent`, so that limit holds whichever leader sent the calls.
 """
 
 from __future__ import annotations
@@ -16,9 +18,8 @@ from msgspec.structs import replace
 from taskd.core.tasks.devices import DeviceLoads, devices_of, variable_of
 from taskd.core.tasks.groups import GroupKey, group_of
 from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, parts_by_type, slots_for
-from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, TaskSpec
+from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, SERVICE_TIMEOUT_S, TaskSpec
 from taskd.protocol.messages import AttemptDevices, AttemptKey, DeviceNames, Offer
-from taskd.util.formats.limits import BUILT_IN_TYPES
 
 SHORT_CALL_S = 0.005  # Shorter handler calls share a slot, because waking a process costs more than many such calls.
 SHARED_WORK_S = 0.01  # Each process gets about this much work in short calls at a time.
@@ -34,6 +35,10 @@ class Allocation(Struct, frozen=True, gc=False):
     is_notify: bool = False  # A `notify` task takes no slot.
     is_exclusive: bool = False
     is_concurrent: bool = False  # Concurrent calls and short calls have different processes, and so different slots.
+    service: str = ""  # the name of the service whose capacity the call takes
+
+
+Startable = tuple[AttemptKey, TaskSpec, Allocation]
 
 
 class _DeviceHolder(Struct, frozen=True):
@@ -54,6 +59,9 @@ class RunQueue:
         self._waiting: deque[AttemptKey] = deque()
         self._specs: dict[AttemptKey, TaskSpec] = {}  # the specs of the waiting attempts
         self._notifications: deque[AttemptKey] = deque()  # `notify` attempts wait here, not in `_waiting`
+        # By service: the calls that found it at capacity. They leave `_waiting`, to avoid head-of-line blocking.
+        self._throttled: dict[str, deque[AttemptKey]] = {}
+        self._open_calls: Counter[str] = Counter()  # by service
         self._notifying = 0  # the running `notify` attempts
         self._exclusive_count = 0
         self._used: Counter[str] = Counter()
@@ -63,11 +71,10 @@ class RunQueue:
         self._mean_s: dict[str, float] = {}  # the moving average of the call duration, by handler type
 
     def set_offer(self, offer: Offer) -> None:
-        """Apply a new offer of this worker: its slots, resources and handlers."""
+        """Apply a new offer of this worker: its slots, resources, handlers and services."""
         self.offer = offer
-        # Without services: their short calls would not wait for each other in a process, but all run at once.
-        self._handler_types = frozenset(handler.type for handler in offer.handlers).difference(offer.types)
-        self.service_types = frozenset(offer.types).difference(BUILT_IN_TYPES) | {"http"}
+        self._handler_types = frozenset(handler.type for handler in offer.handlers)
+        self._services = offer.services_by_type()
         self._parts_by_type = parts_by_type(offer)
         self._device_loads = DeviceLoads(offer.devices)
         for holder in self._device_holders.values():
@@ -133,6 +140,10 @@ class RunQueue:
             self._used[name] -= amount
         if allocation.parts:
             self._count_shared(allocation, -1)
+        if allocation.service:
+            self._open_calls[allocation.service] -= 1
+            if not self._open_calls[allocation.service]:
+                del self._open_calls[allocation.service]
         if self._device_holders and (holder := self._device_holders.pop(key, None)):
             self._device_loads.add(holder.amounts, holder.devices, -1)
 
@@ -166,24 +177,41 @@ class RunQueue:
             mean_s = self._mean_s.get(type, duration_s)
             self._mean_s[type] = mean_s + (duration_s - mean_s) * 0.1
 
-    def take_fitting(self, running: int) -> list[tuple[AttemptKey, TaskSpec, Allocation]]:
+    def take_fitting(self, running: int) -> list[Startable]:
         """Take the waiting attempts that fit next to `running` other attempts, in order.
 
         Smaller attempts may pass an attempt that does not fit. That attempt does not wait long, because the leader
         sends no more than fits. The returned specs name each attempt's devices in their environment.
         """
-        fitting: list[tuple[AttemptKey, TaskSpec, Allocation]] = []
+        fitting: list[Startable] = []
         running -= self._notifying
         if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Most keys belong to discarded attempts.
-            self._waiting = deque(key for key, spec in self._specs.items() if spec.type != NOTIFY)
+            self._waiting = deque(key for key in self._waiting if key in self._specs)
+        for name, throttled in list(self._throttled.items()) if self._throttled else ():
+            fitting += self._take_from(throttled, running + len(fitting))
+            if not throttled:
+                del self._throttled[name]
+        if self._waiting:
+            fitting += self._take_from(self._waiting, running + len(fitting))
+        if self._notifications:
+            fitting += self._take_notifications()
+        return fitting
+
+    def _take_from(self, waiting: deque[AttemptKey], running: int) -> list[Startable]:
+        fitting: list[Startable] = []
         skipped: list[AttemptKey] = []
-        waiting = self._waiting
         specs = self._specs
         while waiting and len(skipped) < SCANNED_MAX:
             key = waiting[0]
             spec = specs.get(key)
             if spec is None:
                 waiting.popleft()  # The attempt was cancelled or given back.
+                continue
+            service = self._services.get(spec.type)
+            if service is not None and 0 < service.max_concurrent <= self._open_calls[service.name]:
+                if waiting is not self._waiting:
+                    break
+                self._throttled.setdefault(service.name, deque()).append(waiting.popleft())
                 continue
             is_concurrent = spec.type in self._parts_by_type and not needs_own_process(spec)
             slot_parts = self._parts_by_type[spec.type] if is_concurrent else self._parts_of_short_call(spec.type)
@@ -204,20 +232,32 @@ class RunQueue:
                     continue
                 if devices:
                     self._hold_devices(key, amounts, devices)
-                    if spec.type not in self.service_types:  # A service has no environment to receive them.
+                    if service is None and spec.type != "http":  # A call has no environment to receive them.
                         spec = _with_devices(spec, devices)
             del specs[key]
             for name, amount in amounts.items():
                 self._used[name] += amount
-            allocation = Allocation(amounts, slot_parts, is_exclusive=spec.exclusive, is_concurrent=is_concurrent)
+            allocation = Allocation(
+                amounts,
+                slot_parts,
+                is_exclusive=spec.exclusive,
+                is_concurrent=is_concurrent,
+                service="" if service is None else service.name,
+            )
+            if service is not None:
+                self._open_calls[service.name] += 1
             if slot_parts:
                 self._count_shared(allocation, 1)
             self._exclusive_count += spec.exclusive
             fitting.append((key, spec, allocation))
         waiting.extendleft(reversed(skipped))
-        if self._notifications:
-            fitting += self._take_notifications()
         return fitting
+
+    def default_timeout_s(self, type: str) -> float:
+        """The time limit for a task of this type that sets none; 0: none."""
+        if (service := self._services.get(type)) is not None:
+            return service.timeout_s
+        return SERVICE_TIMEOUT_S if type == "http" else 0.0
 
     def _may_start(self, spec: TaskSpec) -> bool:
         """Whether exclusive tasks allow this start. Nothing starts next to one, and none starts next to shared slots.
@@ -226,7 +266,7 @@ class RunQueue:
         """
         return not self._exclusive_count and not (spec.exclusive and self._sharing_count)
 
-    def _take_notifications(self) -> Iterator[tuple[AttemptKey, TaskSpec, Allocation]]:
+    def _take_notifications(self) -> Iterator[Startable]:
         """Take as many waiting `notify` attempts as may run at once. They need no slot, but the worker must be open."""
         while self._notifications and self._notifying < NOTIFYING_MAX and self.offer.slots:
             key = self._notifications.popleft()
@@ -258,7 +298,7 @@ class RunQueue:
     def could_run(self, spec: TaskSpec) -> bool:
         """Whether the task could run if this worker were idle. The offer may have changed since the task was sent."""
         offer = self.offer
-        is_known = spec.type in offer.types or spec.type in self._handler_types
+        is_known = spec.type in offer.types or spec.type in self._handler_types or spec.type in self._services
         if not is_known or (offer.slots <= 0 and not self._needs_no_slot(spec)):
             return False
         return all(offer.capacity.get(name, 0) >= amount for name, amount in spec.resources.items())

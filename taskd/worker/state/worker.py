@@ -671,7 +671,7 @@ class Worker:
         fitting = self._run_queue.take_fitting(len(self._running) - len(self._deliveries))
         if fitting:
             for key, spec, allocation in fitting:
-                self._running[key] = BegunAttempt(spec, allocation, now, spec.type in self._run_queue.service_types)
+                self._running[key] = BegunAttempt(spec, allocation, now, self._run_queue.default_timeout_s(spec.type))
             self._effects.append(Start([Begin(key, spec) for key, spec, _ in fitting]))
             if self._timers.get("idle") is None:
                 self._timers.set("idle", now + IDLE_CHECK_S)

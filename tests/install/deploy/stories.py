@@ -173,7 +173,7 @@ IN_THE_CLUSTER = {
     ),
     "http-services.md": Story(
         files={
-            "services.toml": block("http-services.md", "[worker.services]"),
+            "services.toml": block("http-services.md", "[api.restricted_users]"),
             "api-token": "s3cret",
             "api-token.access": 'users = ["anna"]',
         },

@@ -7,7 +7,6 @@ import os
 import platform
 import random
 import re
-import shlex
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,7 +20,6 @@ from tests.install.deploy.installations import BOTH, SOURCES, Installations
 from tests.install.deploy.lab import Lab, at_login, lab_with_executable, share_checkout
 from tests.install.deploy.mirror import download_wheels
 from tests.support.gate import weekly_except
-from tests.support.markdown import fences
 from tests.support.package import ROOT, why_not
 
 FIRST_SEED = int(os.environ.get("SEED", "0"))  # `make test-deploy SEED=10` tries other sequences.
@@ -84,7 +82,7 @@ def test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped(
     commands = [step.command for step in steps_of(readme)]
     (join,) = (command.replace("lab1", "lab2") for command in commands if command.startswith("ssh "))
     run_command, call_service = (command for command in commands if command.startswith("curl "))
-    (settings,) = (fence.text for fence in fences(readme) if fence.language == "toml")
+    (register,) = (command for command in commands if command.startswith("taskd service register"))
     (stop,) = re.findall("`(systemctl --user stop .*?)`", readme)
 
     lab[2].run("loginctl enable-linger anna")
@@ -96,7 +94,7 @@ def test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped(
         )
     (lab.shared / "greet.py").write_text(GREETER)
     lab[1].run("systemd-run python3 /mnt/greet.py")
-    lab.anna(f"echo {shlex.quote(settings)} > .config/taskd/taskd.toml && taskd reload")
+    lab.anna(register)
     lab.anna_until("taskd status | grep 'healthy.*lab2 leads'")
     assert "Hello, Anna" in lab.anna(call_service, number=2)
 

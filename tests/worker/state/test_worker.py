@@ -381,13 +381,19 @@ def test_a_time_limit_counts_from_the_start_and_not_from_its_report(bench: Bench
         ("http", {}, True),
         ("resize", {"timeout_s": 3600.0}, False),
         ("resize", {"disables_timeout": True}, False),
+        ("endless", {}, False),
+        ("endless", {"timeout_s": 1.0}, True),
         ("handler", {}, False),
         ("python", {}, False),
     ],
 )
 def test_only_service_calls_have_a_default_timeout(type: str, options: dict[str, object], times_out: bool) -> None:
-    handlers = (msg.HandlerInfo("resize", b"{}"), msg.HandlerInfo("handler", b"{}"))
-    bench = Bench(replace(offer(), types=("http", "python", "resize"), handlers=handlers))
+    handlers = (msg.HandlerInfo("handler", b"{}"),)
+    services = (
+        msg.ServiceInfo("resize", ("resize",), timeout_s=SERVICE_TIMEOUT_S),
+        msg.ServiceInfo("endless", ("endless",)),
+    )
+    bench = Bench(replace(offer(), types=("http", "python"), handlers=handlers, services=services))
     (key,) = bench.keys()
     bench.run(key, type=type, **options)
     bench.progress(started=[key])

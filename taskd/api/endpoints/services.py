@@ -1,0 +1,106 @@
+"""Registration of services at the local worker, and the list of all services."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.api.bodies import answer, decode
+from taskd.api.parameters import Span, TextLine
+from taskd.api.restrictions import may_not_register, may_use_type
+from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
+from taskd.api.visibility import viewer
+from taskd.config.services import InvalidDeclaration, read_declaration
+from taskd.errors import Forbidden, InvalidRequest
+from taskd.schema.services import URL_CHARS_MAX, InstanceView, ServiceList, ServiceRequest
+from taskd.util.formats.limits import WAIT_S_MAX
+from taskd.util.formats.urls import is_http_url
+
+DRAIN_WAIT_S = 60.0
+
+OWNER = TextLine("owner", "For administrators: act as this user of [api.restricted_users]", 255)
+URL = TextLine("url", "Affect only the instance with this URL, and not a successor with the same name", URL_CHARS_MAX)
+WAIT = Span("wait", f"Wait up to this time for the open calls; by default {DRAIN_WAIT_S:.0f} s", WAIT_S_MAX)
+
+_service_request = msgspec.json.Decoder(ServiceRequest)
+
+
+async def register(request: ApiRequest, service: Service) -> ApiResponse:
+    """Register a service at this machine's worker, or replace its declaration."""
+    owner = _owner(request)
+    fields = msgspec.to_builtins(decode(_service_request, request.body))
+    try:
+        declaration = read_declaration(request.argument, fields)
+    except InvalidDeclaration as error:
+        raise InvalidRequest(error.problem, field=error.field) from None
+    registry = service.node.registrations
+    if registry is None:
+        return await service.node.ask_local_worker(_on_behalf_of(owner, request), 0.0)
+    registered = await registry.register(request.argument, declaration, owner)
+    return answer(registered, did=f"registered the service {registered.name} at {registered.url}")
+
+
+async def deregister(request: ApiRequest, service: Service) -> ApiResponse:
+    """Send a service no new calls, and respond when its open calls have finished."""
+    owner = _owner(request)
+    url = URL.read(request.query)
+    if URL.name in request.query and not is_http_url(url):
+        raise InvalidRequest("must be the URL with which the service was registered", field=URL.name)
+    wait_s = WAIT.read(request.query)
+    if wait_s is None:
+        wait_s = DRAIN_WAIT_S
+    registry = service.node.registrations
+    if registry is None:
+        return await service.node.ask_local_worker(_on_behalf_of(owner, request), wait_s)
+    result = await registry.deregister(request.argument, url, owner, wait_s)
+    return answer(result, did=f"deregistered the service {result.name}" if result.removed else "")
+
+
+def _owner(request: ApiRequest) -> str:
+    """The restricted user for whom a request acts, or "" for an administrator. Raises Forbidden."""
+    caller = request.caller
+    if caller.is_remote or caller.is_task:
+        raise Forbidden("services register only through the local socket, and not from a task")
+    owner = OWNER.read(request.query)
+    if caller.is_admin:
+        return owner
+    if not caller.allowlists:
+        raise may_not_register(caller.user)
+    if owner not in ("", caller.user):
+        raise Forbidden("only administrators may act as another user", field=OWNER.name)
+    return caller.user
+
+
+def _on_behalf_of(owner: str, request: ApiRequest) -> ApiRequest:
+    """The request to forward. The worker sees this daemon's user, an administrator, so it must be told the owner."""
+    return replace(request, query={**request.query, OWNER.name: owner})
+
+
+async def list_services(request: ApiRequest, service: Service) -> ApiResponse:
+    """The instances and types that the caller may see, with the statistics of their calls."""
+    caller = request.caller
+    found = await service.cluster.services()
+    if caller.is_admin:
+        return answer(found)
+    instances = [_visible_instance(instance, caller) for instance in found.instances]
+    found = replace(
+        found,
+        types=[view for view in found.types if may_use_type(caller, view.type)],
+        instances=[instance for instance in instances if instance.types],
+    )
+    return answer(found if viewer(caller, service) is None else _without_activity(found))
+
+
+def _visible_instance(instance: InstanceView, caller: Caller) -> InstanceView:
+    types = [type for type in instance.types if may_use_type(caller, type)]
+    statistics = instance.statistics if types == instance.types else None
+    return replace(instance, url="", types=types, statistics=statistics)
+
+
+def _without_activity(found: ServiceList) -> ServiceList:
+    """For `[api] read = "own"`: omit the statistics, and the types that only other users' tasks may name."""
+    return replace(
+        found,
+        types=[replace(view, statistics=None) for view in found.types if view.instances],
+        instances=[replace(instance, statistics=None) for instance in found.instances],
+    )

@@ -1,0 +1,208 @@
+"""`[api.restricted_users]`: users who may work only with the task types that match their patterns.
+
+Everything is denied by default. There are four allowlists: routes (`Route.allows_restricted`), the fields of a
+submission, the fields of a new task, and the methods of the task service. The receiving node relays its patterns with
+each request, so the leader enforces both its own table and that node's.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Mapping
+from contextlib import aclosing
+from fnmatch import fnmatchcase
+from typing import Any, NoReturn, TypeVar, cast
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.api.service import Caller, Receipt, Service, TaskService, Watch
+from taskd.config.services import ServiceDeclaration
+from taskd.core.events import NewTask
+from taskd.core.tasks.schedule import ScheduledRun
+from taskd.core.tasks.spec import TaskSpec
+from taskd.errors import Forbidden
+from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.tasks import RetryRequest, Submission
+from taskd.store.base import Query
+from taskd.util.formats.limits import BUILT_IN_TYPES
+
+RestrictedUsers = Mapping[str, tuple[str, ...]]  # the type patterns of each user
+
+ROWS_AT_ONCE = 200
+
+SUBMISSION_FIELDS = frozenset({
+    "type", "params", "many", "array", "id", "name", "labels", "after",
+    "queue", "priority", "limits", "constraints", "delay", "at", "deadline",
+    "timeout", "grace", "retries", "backoff", "on_lost",
+    "submit_dir", "umask",  # The command line sends these with every task. They apply only to built-in types.
+})  # fmt: skip
+_RETRY_FIELDS = frozenset({
+    "ids", "states", "queues", "types", "owners", "names", "labels", "within", "ended_within", "cursor",
+    "timeout", "constraints",
+})  # fmt: skip
+_SPEC_FIELDS = frozenset({
+    "type", "params", "many", "array", "name", "labels", "after",
+    "queue", "priority", "limits", "constraints", "not_before_utc", "deadline_utc",
+    "timeout_s", "disables_timeout", "grace_s", "retries", "backoff", "on_lost",
+    "owner", "origin", "submitted_s", "retry_of", "is_from_schedule",
+})  # fmt: skip
+
+# Stricter than any URL parser, so that no parser can find another host in a URL that matches. A resolver would look up
+# an invalid address such as 127.0.0.999 as a name.
+_OCTET = r"(?:25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])"
+_LOOPBACK_URL = re.compile(
+    rf"https?://(?:[\w.~%!$&'()*+,;=:-]*@)?(?:127(?:\.{_OCTET}){{3}}|\[::1\]|localhost)(?::[0-9]+)?(?:[/?].*)?",
+    re.ASCII,
+)
+
+_Fields = TypeVar("_Fields", bound=Struct)
+_DEFAULT_SUBMISSION = Submission()
+_DEFAULT_RETRY = RetryRequest()
+_DEFAULT_SPEC = TaskSpec(type="")
+
+
+def with_restrictions(caller: Caller, service: Service) -> Caller:
+    """Apply this node's table to a caller. A listed user is never an administrator, whatever their groups or token."""
+    patterns = service.restricted_users.get(caller.user)
+    if patterns is None:
+        return caller
+    allowlists = caller.allowlists if patterns in caller.allowlists else (*caller.allowlists, patterns)
+    return replace(caller, is_admin=False, may_pause=False, allowlists=allowlists)
+
+
+def may_use_type(caller: Caller, type: str) -> bool:
+    """Whether all of the caller's allowlists permit this type. True for a caller without restrictions."""
+    return all(_matches(type, patterns) for patterns in caller.allowlists)
+
+
+def _matches(type: str, patterns: tuple[str, ...]) -> bool:
+    # Built-in types run any program or reach any server. The type of a hidden task is empty (visibility.py).
+    return bool(type) and type not in BUILT_IN_TYPES and any(fnmatchcase(type, pattern) for pattern in patterns)
+
+
+def denied(caller: Caller, action: str, field: str | None = None) -> Forbidden:
+    """The error for a restricted user. `action` follows the words "may not"."""
+    patterns = " and to ".join(", ".join(patterns) or "none" for patterns in caller.allowlists)
+    problem = f"{caller.user} may not {action}: [api.restricted_users] restricts this user to the types {patterns}"
+    return Forbidden(problem, field=field)
+
+
+def check_submission(caller: Caller, submission: Submission) -> None:
+    """Raise Forbidden unless this restricted caller may submit this task."""
+    if not may_use_type(caller, submission.type):
+        raise denied(caller, f"submit a task of type {submission.type!r}", "type")
+    if field := _first_field_outside(SUBMISSION_FIELDS, submission, _DEFAULT_SUBMISSION):
+        raise denied(caller, "set this field", field)
+
+
+def check_retry(caller: Caller, retry: RetryRequest) -> None:
+    """Raise Forbidden unless this restricted caller may use the options of this retry."""
+    if field := _first_field_outside(_RETRY_FIELDS, retry, _DEFAULT_RETRY):
+        raise denied(caller, "set this field", field)
+
+
+def _first_field_outside(allowed: frozenset[str], value: _Fields, default: _Fields) -> str:
+    for field in value.__struct_fields__:
+        if field not in allowed and getattr(value, field) != getattr(default, field):
+            return field
+    return ""
+
+
+def check_registration(user: str, declaration: ServiceDeclaration, restricted_users: RestrictedUsers) -> None:
+    """Raise Forbidden unless this user, who is not an administrator, may register this service.
+
+    Whoever serves a type receives the params of all its tasks, and controls their results.
+    """
+    if user not in restricted_users:
+        raise may_not_register(user)
+    caller = Caller(user, is_admin=False, allowlists=(restricted_users[user],))
+    for type in declaration.types:
+        if not may_use_type(caller, type):
+            raise denied(caller, f"register the type {type!r}", "types")
+    if _LOOPBACK_URL.fullmatch(declaration.url) is None:
+        problem = f"{user} may register only a loopback address: 127.0.0.1, [::1] or localhost"
+        raise Forbidden(problem, field="url", advice="publish a container's port there, or ask an administrator")
+
+
+def may_not_register(user: str) -> Forbidden:
+    """The error for a user who is neither an administrator nor restricted."""
+    return Forbidden(f"only administrators and the users in [api.restricted_users] may register services, not {user}")
+
+
+def restricted_tasks(caller: Caller, tasks: TaskService) -> TaskService:
+    """The task service for one request of a restricted caller."""
+    return cast(TaskService, _RestrictedTasks(caller, tasks))
+
+
+class _RestrictedTasks:
+    """Searches omit the tasks of other types, and naming such a task raises Forbidden, as do all unlisted methods."""
+
+    def __init__(self, caller: Caller, tasks: TaskService) -> None:
+        self._caller = caller
+        self._tasks = tasks
+        self._checked_ids: set[bytes] = set()
+        # These are called only for tasks that `rows`, `scan`, `list` or `watch` has permitted.
+        self.cancel = tasks.cancel
+        self.progress = tasks.progress
+        self.count = tasks.count
+        self.reported_progress = tasks.reported_progress
+        self.held_up = tasks.held_up
+        self.is_provisional = tasks.is_provisional
+        # These resolve a reference, whose row is read next.
+        self.ending_in = tasks.ending_in
+        self.jobs = tasks.jobs
+        self.newest = tasks.newest
+        self.states = tasks.states
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise denied(self._caller, "do this")
+
+    async def submit(
+        self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
+    ) -> Receipt:
+        """Check every new task. A retry may repeat one that was submitted before its owner was restricted."""
+        for task in tasks:
+            if not may_use_type(self._caller, task.spec.type):
+                raise denied(self._caller, f"submit a task of type {task.spec.type!r}")
+            if field := _first_field_outside(_SPEC_FIELDS, task.spec, _DEFAULT_SPEC):
+                raise denied(self._caller, f"submit a task with `{field}`")
+        receipt = await self._tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
+        self._checked_ids.update(task.id for task in tasks if task.id not in receipt.known)
+        return receipt
+
+    async def rows(self, ids: list[bytes]) -> list[TaskRow]:
+        rows = await self._tasks.rows(ids)
+        for row in rows:
+            if not may_use_type(self._caller, row.type):
+                raise denied(self._caller, f"read the task {id_text(row.id)}")
+        return rows
+
+    async def watch(self, ids: list[bytes]) -> Watch:
+        # Subscribe first, so that a task that is created in between cannot escape the check.
+        watch = await self._tasks.watch(ids)
+        try:
+            unchecked = [task_id for task_id in ids if task_id not in self._checked_ids]
+            for start in range(0, len(unchecked), ROWS_AT_ONCE):
+                await self.rows(unchecked[start : start + ROWS_AT_ONCE])
+        except BaseException:
+            watch.close()
+            raise
+        return watch
+
+    async def output(
+        self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
+    ) -> AsyncIterator[tuple[int, bytes]]:
+        await self.rows([id])
+        async with aclosing(cast(Any, self._tasks.output(id, attempt, worker, stream, offset, follow))) as parts:
+            async for part in parts:
+                yield part
+
+    async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
+        rows, before = await self._tasks.scan(query)
+        return [row for row in rows if may_use_type(self._caller, row.type)], before
+
+    # `list` must be the last method, because it hides the built-in type `list`.
+
+    async def list(self, query: Query) -> list[TaskRow]:
+        return [row for row in await self._tasks.list(query) if may_use_type(self._caller, row.type)]

@@ -1,0 +1,107 @@
+"""Service declarations. [worker.services] and `PUT /v1/node/services/NAME` have the same fields and the same rules."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import Struct, to_builtins
+
+from taskd.config import rules
+from taskd.util.formats.limits import (
+    BUILT_IN_TYPES,
+    DURATION_S_MAX,
+    RETRIES_MAX,
+    SERVICE_CONCURRENCY_MAX,
+    SERVICE_TYPES_MAX,
+    SERVICES_MAX,
+    TYPE_PATTERNS_MAX,
+)
+from taskd.util.formats.urls import public_url
+
+_NOT_BUILT_IN = rf"(?!(?:{'|'.join(BUILT_IN_TYPES)})$)"
+_BUILT_IN_TEXT = ", ".join(BUILT_IN_TYPES)
+_TYPE = rules.text(rf"{_NOT_BUILT_IN}[\w.:/\\-]{{1,255}}", f"letters, digits and _.:/\\-, but none of {_BUILT_IN_TEXT}")
+_FIELDS = {
+    "url": rules.http_url(),
+    "types": rules.list_of(_TYPE, most=SERVICE_TYPES_MAX),
+    "max_concurrent": rules.whole(1, SERVICE_CONCURRENCY_MAX),
+    "timeout": rules.duration(0, DURATION_S_MAX),
+    "retries": rules.whole(0, RETRIES_MAX),
+}
+
+TYPE_PATTERNS = rules.list_of(
+    rules.text(rf"{_NOT_BUILT_IN}[\w.:/\\*-]{{1,255}}", f'a type or a pattern such as "shop.*", not {_BUILT_IN_TEXT}'),
+    most=TYPE_PATTERNS_MAX,
+)
+
+
+class ServiceDeclaration(Struct, frozen=True, omit_defaults=True):
+    """What a service declares about one of its instances."""
+
+    url: str  # may contain a password
+    types: tuple[str, ...]
+    max_concurrent: int = 0  # 0: only the worker's slots limit the open calls
+    timeout: float | None = None  # seconds; 0: none; None: the default of all HTTP calls
+    retries: int = 0
+
+    def as_setting(self, name: str) -> object:
+        """The value for `taskd config show`: the short form if possible, and without the secrets in the URL."""
+        url = public_url(self.url)
+        return url if self == ServiceDeclaration(self.url, (name,)) else to_builtins(self) | {"url": url}
+
+
+class InvalidDeclaration(ValueError):
+    """A declaration has an invalid or unknown field. The message never repeats a URL."""
+
+    def __init__(self, field: str, problem: str) -> None:
+        super().__init__(f"{field} {problem}")
+        self.field = field
+        self.problem = problem
+
+
+def read_declaration(name: str, fields: Mapping[str, object]) -> ServiceDeclaration:
+    """Validate a service's name and its fields, as decoded from TOML or JSON. Raises InvalidDeclaration."""
+    _read_field("name", _TYPE, name)
+    for field in fields:
+        if field not in _FIELDS:
+            advice = rules.did_you_mean(field, _FIELDS) or "write a name with a dot in quotes"
+            raise InvalidDeclaration(field, f"is not one of {', '.join(_FIELDS)}; {advice}")
+    if "url" not in fields:
+        raise InvalidDeclaration("url", "is missing")
+    values = {field: _read_field(field, _FIELDS[field], value) for field, value in fields.items()}
+    if not values.setdefault("types", (name,)):
+        raise InvalidDeclaration("types", "must not be empty")
+    return ServiceDeclaration(**values)
+
+
+def _read_field(field: str, rule: rules.Rule, value: object) -> Any:
+    try:
+        return rule.read(value)
+    except ValueError as error:
+        raise InvalidDeclaration(field, f"must be {rule.allowed}" + (f"; {error}" if str(error) else "")) from None
+
+
+def _read_table(value: object) -> dict[str, ServiceDeclaration]:
+    if not isinstance(value, dict) or len(value) > SERVICES_MAX:
+        raise ValueError
+    declarations = {}
+    names_by_type: dict[str, str] = {}
+    for name, given in value.items():
+        try:
+            declarations[name] = read_declaration(name, given if isinstance(given, dict) else {"url": given})
+        except InvalidDeclaration as error:
+            raise ValueError(f"{name!r} is wrong: {error}") from None
+        for type in declarations[name].types:
+            if names_by_type.setdefault(type, name) != name:
+                raise ValueError(f"{names_by_type[type]!r} and {name!r} both have the type {type!r}")
+    if len(names_by_type) > SERVICE_TYPES_MAX:
+        raise ValueError(f"they have more than {SERVICE_TYPES_MAX} types together")
+    return declarations
+
+
+SERVICES = rules.Rule(
+    f"a table of at most {SERVICES_MAX} services, each a URL or a table with {', '.join(_FIELDS)}",
+    _read_table,
+    rules.table_of(_FIELDS["url"], _TYPE).from_text,
+)

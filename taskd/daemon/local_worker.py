@@ -1,0 +1,39 @@
+"""Forwards requests from a scheduler to the separate worker daemon on the same machine.
+
+On such a machine `taskd.sock` leads to the scheduler (usual_socket.py), but services register at the worker.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from urllib.parse import urlencode
+
+import aiohttp
+from yarl import URL
+
+from taskd.api.service import ApiRequest, ApiResponse
+from taskd.errors import Unavailable
+from taskd.util.system.paths import ROLE_SOCKET_NAMES
+
+SILENCE_S = 20.0  # How long the worker may take, in addition to the wait that the request asks for.
+
+
+async def ask_local_worker(own_socket: str, request: ApiRequest, wait_s: float) -> ApiResponse:
+    """Send a request to the worker's socket next to `own_socket`, as this daemon's user. Raises Unavailable."""
+    path = str(Path(own_socket).with_name(ROLE_SOCKET_NAMES["worker"]))
+    no_worker = Unavailable(
+        f"services register at a worker, and none responds at {path}",
+        advice="start the worker on this machine, or send the request on a worker's machine",
+    )
+    if path == own_socket:
+        raise no_worker
+    url = URL.build(scheme="http", host="taskd", path=request.path, query_string=urlencode(request.query), encoded=True)
+    timeout = aiohttp.ClientTimeout(total=wait_s + SILENCE_S)
+    try:
+        async with (
+            aiohttp.ClientSession(connector=aiohttp.UnixConnector(path), timeout=timeout) as session,
+            session.request(request.method, url, data=request.body) as response,
+        ):
+            return ApiResponse(response.status, response.content_type, await response.read())
+    except (aiohttp.ClientError, OSError):
+        raise no_worker from None

@@ -1,0 +1,251 @@
+"""The services that have registered at this worker, following Consul's agent registration.
+
+Registrations are durable, and have no heartbeat or expiry: the connection check shows whether an instance is up. The
+settings take precedence. A registration that conflicts with them or with a Python handler, or whose owner has lost
+permission, is suspended and reported, but never deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from taskd.api.restrictions import RestrictedUsers, check_registration
+from taskd.config.services import ServiceDeclaration
+from taskd.daemon.worker.services import ServiceInstance, Services
+from taskd.errors import ConfigError, Conflict, Forbidden, Unavailable
+from taskd.schema.services import DeregisteredService, RegisteredService
+from taskd.util.formats.limits import SERVICE_TYPES_MAX, SERVICES_MAX
+from taskd.util.formats.problem import Problem
+from taskd.util.formats.urls import without_userinfo
+from taskd.util.system.private_files import FILE_CHARS_MAX, read_private, save_private
+
+
+class _Registration(Struct, frozen=True):
+    declaration: ServiceDeclaration
+    owner: str  # a restricted user; empty for an administrator
+
+
+_decode = msgspec.json.Decoder(dict[str, _Registration]).decode
+
+
+class Registrations:
+    """Combines the registrations in the file `path` with [worker.services], and passes the result to `services`."""
+
+    def __init__(self, path: Path, services: Services, node_name: str) -> None:
+        self._path = path
+        self._services = services
+        self._node_name = node_name
+        self._configured: Mapping[str, ServiceDeclaration] = {}
+        self._restricted_users: RestrictedUsers = {}
+        self._handler_types: frozenset[str] = frozenset()
+        self._slots = 0
+        self._registered: dict[str, _Registration] = {}
+        self._suspended: dict[str, str] = {}  # the reason, by name
+        self._load_error = ""
+        self._lock = asyncio.Lock()
+        self._load()
+
+    def configure(
+        self, configured: Mapping[str, ServiceDeclaration], restricted_users: RestrictedUsers, slots: int
+    ) -> None:
+        """Apply the settings, at the start and at each reload."""
+        self._configured = configured
+        self._restricted_users = restricted_users
+        self._slots = slots
+        if self._load_error:
+            self._load()
+        self._apply()
+
+    def set_handler_types(self, types: Iterable[str]) -> None:
+        """Apply the types of this worker's Python handlers."""
+        self._handler_types = frozenset(types)
+        self._apply()
+
+    def problems(self) -> list[Problem]:
+        """The suspended registrations, and an unreadable file."""
+        problems = []
+        for name, reason in self._suspended.items():
+            text = f"the registration of the service {name!r} is suspended: {reason}"
+            advice = f"correct the settings, or on that machine: taskd service deregister {shlex.quote(name)}"
+            problems.append(Problem("service", text, advice, subject=f"registration {name}"))
+        if self._load_error:
+            advice = "repair that file or move it away, then run on that machine: taskd reload"
+            text = f"the registered services in {self._path} cannot be read"
+            problems.append(Problem("service", text, advice, subject=str(self._path), detail=self._load_error))
+        return problems
+
+    async def register(self, name: str, declaration: ServiceDeclaration, owner: str) -> RegisteredService:
+        """Add or replace a registration, and check its connection. An identical registration changes no offer.
+
+        Args:
+            owner: A restricted user, or empty for an administrator.
+
+        Raises:
+            Forbidden: The owner may not register this service, or the name belongs to another user.
+            Conflict: The name or a type is in use, or the worker has too many registrations.
+            Unavailable: The registration cannot be stored. Nothing has changed.
+        """
+        # Shielded, so that the file and the memory stay consistent if the client disconnects.
+        instance = await asyncio.shield(self._add(name, _Registration(declaration, owner)))
+        await self._services.recheck(instance)
+        return RegisteredService(
+            name=name,
+            node=self._node_name,
+            url=instance.shown_url,
+            types=list(declaration.types),
+            max_concurrent=declaration.max_concurrent or None,
+            timeout=instance.timeout_s,
+            retries=declaration.retries,
+            health="up" if instance.accepts_connections else "down",
+            warnings=self._warnings(instance),
+        )
+
+    async def deregister(self, name: str, url: str, owner: str, wait_s: float) -> DeregisteredService:
+        """Remove a registration, and wait until its instance has no open calls.
+
+        Args:
+            url: Unless empty, only the instance with this URL is removed and awaited. Credentials are not compared.
+            owner: A restricted user, or empty for an administrator.
+
+        Raises:
+            Forbidden: The registration belongs to another user.
+            Conflict: The service is in the settings. Or calls are still open after `wait_s`: then the registration is
+                removed, and `details["open_calls"]` has their number.
+            Unavailable: The change cannot be stored. Nothing has changed.
+        """
+        is_removed = await asyncio.shield(self._remove(name, url, owner))
+        draining = [it for it in self._services.draining if it.name == name and _matches(it.declaration, url)]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                for instance in draining:
+                    assert instance.drained is not None
+                    await instance.drained.wait()
+        if open_calls := sum(instance.open_calls for instance in draining):
+            raise Conflict(
+                f"the service {name!r} receives no new calls, but its open calls have not finished: {open_calls}",
+                advice="repeat the request to keep waiting",
+                details={"open_calls": open_calls},
+            )
+        warnings = []
+        if not is_removed and not draining:
+            state = "stays registered, with another URL" if name in self._registered else "is not registered"
+            warnings.append(f"the service {name!r} {state} on {self._node_name}")
+        return DeregisteredService(name, self._node_name, is_removed, warnings)
+
+    async def _add(self, name: str, registration: _Registration) -> ServiceInstance:
+        async with self._lock:
+            self._check_owner(name, registration.owner)
+            others = {
+                other: it.declaration
+                for other, it in self._registered.items()
+                if other != name and other not in self._suspended
+            }
+            self._check_usable(name, registration, self._type_holders(others))
+            old = self._registered.get(name)
+            # An administrator who repeats a registration does not take it away from its owner.
+            if old is None or old.declaration != registration.declaration or name in self._suspended:
+                await self._store(self._registered | {name: registration})
+            if name in self._suspended:  # The settings or the handlers have changed meanwhile.
+                raise Conflict(f"the registration is stored, but suspended: {self._suspended[name]}")
+            return self._services.instances[name]
+
+    async def _remove(self, name: str, url: str, owner: str) -> bool:
+        async with self._lock:
+            self._check_owner(name, owner)
+            registration = self._registered.get(name)
+            if registration is None and name in self._configured:
+                raise Conflict(f"the service {name!r} is in [worker.services]", advice="remove it there, and reload")
+            if registration is None or not _matches(registration.declaration, url):
+                return False
+            await self._store({other: it for other, it in self._registered.items() if other != name})
+            return True
+
+    def _check_owner(self, name: str, owner: str) -> None:
+        registration = self._registered.get(name)
+        if owner and registration is not None and registration.owner != owner:
+            raise Forbidden(
+                f"the service {name!r} was registered by {registration.owner or 'an administrator'}",
+                advice="choose another name, or ask an administrator to deregister it",
+            )
+
+    def _type_holders(self, registered: Mapping[str, ServiceDeclaration]) -> dict[str, str]:
+        """For each type that is in use, a description of what serves it."""
+        holders = dict.fromkeys(self._handler_types, "a Python handler")
+        for name, declaration in self._configured.items():
+            holders |= dict.fromkeys(declaration.types, f"the service {name!r} in [worker.services]")
+        for name, declaration in registered.items():
+            holders |= dict.fromkeys(declaration.types, f"the registered service {name!r}")
+        return holders
+
+    def _check_usable(self, name: str, registration: _Registration, type_holders: Mapping[str, str]) -> None:
+        if registration.owner:
+            check_registration(registration.owner, registration.declaration, self._restricted_users)
+        if name in self._configured:
+            raise Conflict(f"[worker.services] has a service with the name {name!r}", field="name")
+        for type in registration.declaration.types:
+            if type in type_holders:
+                raise Conflict(f"on this worker, the type {type!r} belongs to {type_holders[type]}", field="types")
+
+    def _apply(self) -> None:
+        active = dict(self._configured)
+        type_holders = self._type_holders({})
+        self._suspended = {}
+        for name, registration in self._registered.items():
+            try:
+                self._check_usable(name, registration, type_holders)
+            except (Forbidden, Conflict) as error:
+                self._suspended[name] = error.problem
+            else:
+                active[name] = registration.declaration
+                type_holders |= dict.fromkeys(registration.declaration.types, f"the registered service {name!r}")
+        self._services.change(active)
+
+    def _warnings(self, instance: ServiceInstance) -> list[str]:
+        warnings = []
+        if not instance.accepts_connections:
+            cause = instance.connect_error or "the check has not finished"
+            warnings.append(f"the service receives calls as soon as it accepts connections ({cause})")
+        declared = sum(it.declaration.max_concurrent for it in self._services.instances.values())
+        if instance.declaration.max_concurrent and declared > self._slots:
+            warnings.append(
+                f"each call takes a slot, and {self._node_name} has only {self._slots} for services with a total "
+                f"max_concurrent of {declared}: raise [worker] slots there"
+            )
+        return warnings
+
+    def _load(self) -> None:
+        try:
+            self._registered = _decode(read_private(self._path) or "{}")
+        except (ConfigError, msgspec.DecodeError) as error:
+            self._load_error = str(error)
+        else:
+            self._load_error = ""
+
+    async def _store(self, registered: dict[str, _Registration]) -> None:
+        """Make these registrations durable, and then apply them."""
+        if self._load_error:  # Writing would destroy the registrations in that file.
+            raise Unavailable(f"{self._path} cannot be read", advice="repair it or move it away, then: taskd reload")
+        text = msgspec.json.encode(registered).decode()
+        type_count = sum(len(it.declaration.types) for it in registered.values())
+        if len(registered) > SERVICES_MAX or type_count > SERVICE_TYPES_MAX or len(text) >= FILE_CHARS_MAX:
+            raise Conflict(
+                f"a worker can have {SERVICES_MAX} registrations with {SERVICE_TYPES_MAX} types together",
+                advice="deregister those that are no longer needed",
+            )
+        try:
+            await asyncio.to_thread(save_private, self._path, text, force=True)
+        except ConfigError as error:
+            raise Unavailable(f"nothing was changed, because {error.message}") from None
+        self._registered = registered
+        self._apply()
+
+
+def _matches(declaration: ServiceDeclaration, url: str) -> bool:
+    return not url or without_userinfo(declaration.url) == without_userinfo(url)

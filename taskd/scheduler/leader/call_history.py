@@ -1,0 +1,147 @@
+"""Sliding-window statistics of the calls to services and Python handlers, by type and by instance.
+
+They are in the leader's memory, and start empty in each term. Latencies are counted in logarithmic bins, as in DDSketch
+(Masson et al., VLDB 2019), so that memory does not grow with the number of calls. Times are monotonic.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping
+from math import ceil, log
+from typing import NamedTuple
+
+from taskd.core.tasks.spec import Outcome
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import AttemptEnded
+from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+
+STEP_S = 30.0
+STEPS = 30  # 15 minutes
+SERIES_MAX = 2000  # Types and instances together. A busy series takes about 40 KB.
+FAILED_TASKS_MAX = 5
+BIN_RATIO = 1.09  # A bin's midpoint is within 4.5 % of its values.
+LATENCY_S_MIN = 0.0001
+
+_BINS_PER_LOG = 1 / log(BIN_RATIO)
+_OK = Outcome.OK
+_INTERRUPTED = frozenset({Outcome.PREEMPTED, Outcome.RETURNED, Outcome.LOST})
+
+InstanceKey = tuple[int, str]  # the node ID, and the name of the service; the name is empty for Python handlers
+SeriesKey = str | InstanceKey  # a type or an instance
+
+
+class CallSummary(NamedTuple):
+    """The calls in the window. Lists have one value per step, oldest first. Latencies are None without calls."""
+
+    calls: list[int]
+    failures: list[int]
+    p95_by_step_s: list[float | None]
+    median_s: float | None
+    p95_s: float | None
+    failed_tasks: list[bytes]  # newest first
+
+
+class _Step:
+    __slots__ = ("failures", "latencies", "number")
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.failures = 0
+        self.latencies: dict[int, int] = {}  # the number of calls, by bin
+
+
+class _Series:
+    def __init__(self, first_step: int) -> None:
+        self.steps = deque([_Step(first_step)], STEPS)  # only those with calls
+        self.failed_tasks: deque[tuple[int, bytes]] = deque(maxlen=FAILED_TASKS_MAX)  # the step and the task ID
+
+
+class CallHistory:
+    """The calls of one term. Once SERIES_MAX series are in use, further types and instances are not tracked."""
+
+    def __init__(self, registry: WorkerRegistry) -> None:
+        self._registry = registry
+        self._series: dict[SeriesKey, _Series] = {}
+        self.started_at = 0.0  # set when the term begins
+        self._collected_in = -1  # the step of the last garbage collection
+        self._overflowed_in = -STEPS  # the last step in which a call was not tracked
+
+    def record(self, task: Task, worker: KnownWorker, ended: AttemptEnded, now: float) -> None:
+        """Count an attempt, unless it has not started, or was interrupted or cancelled."""
+        if not ended.started_utc or ended.outcome in _INTERRUPTED or task.record.cancel_wanted:
+            return
+        type = task.spec.type
+        service = worker.services.get(type)
+        if service is None and type not in worker.types:  # Its instance is draining, or has just finished that.
+            service = self._registry.declarations.get(type)
+        number = self._step_number(now)
+        latency_bin = round(log(max(ended.ended_utc - ended.started_utc, LATENCY_S_MIN)) * _BINS_PER_LOG)
+        for key in (type, (worker.node_id, "" if service is None else service.name)):
+            series = self._series.get(key) or self._add_series(key, number)
+            if series is None:
+                continue
+            if series.steps[-1].number != number:
+                series.steps.append(_Step(number))
+            step = series.steps[-1]
+            step.latencies[latency_bin] = step.latencies.get(latency_bin, 0) + 1
+            if ended.outcome != _OK:
+                step.failures += 1
+                series.failed_tasks.append((number, task.id))
+
+    def _add_series(self, key: SeriesKey, number: int) -> _Series | None:
+        if self._collected_in != number:
+            self._collected_in = number
+            self._series = {key: it for key, it in self._series.items() if it.steps[-1].number > number - STEPS}
+        if len(self._series) >= SERIES_MAX:
+            self._overflowed_in = number
+            return None
+        series = self._series[key] = _Series(number)
+        return series
+
+    def window_s(self, now: float) -> float:
+        """How long the statistics reach back."""
+        return now - self.started_at - self._window(now).start * STEP_S
+
+    def types(self, now: float) -> list[str]:
+        """The types with calls in the window."""
+        first = self._window(now).start
+        return [key for key, it in self._series.items() if isinstance(key, str) and it.steps[-1].number >= first]
+
+    def summary(self, key: SeriesKey, now: float) -> CallSummary | None:
+        """Summarize the calls of a type or an instance. None if it may have had calls that were not tracked."""
+        window = self._window(now)
+        series = self._series.get(key)
+        if series is None and self._overflowed_in >= window.start:
+            return None
+        recorded = {} if series is None else {step.number: step for step in series.steps}
+        steps = [recorded.get(number) or _Step(number) for number in window]
+        latencies = Counter[int]()
+        for step in steps:
+            latencies.update(step.latencies)
+        failed = () if series is None else reversed(series.failed_tasks)
+        return CallSummary(
+            calls=[sum(step.latencies.values()) for step in steps],
+            failures=[step.failures for step in steps],
+            p95_by_step_s=[_quantile_s(step.latencies, 0.95) for step in steps],
+            median_s=_quantile_s(latencies, 0.5),
+            p95_s=_quantile_s(latencies, 0.95),
+            failed_tasks=list(dict.fromkeys(task_id for number, task_id in failed if number in window)),
+        )
+
+    def _step_number(self, now: float) -> int:
+        return int((now - self.started_at) / STEP_S)
+
+    def _window(self, now: float) -> range:
+        current = self._step_number(now)
+        return range(max(0, current - STEPS + 1), current + 1)
+
+
+def _quantile_s(latencies: Mapping[int, int], fraction: float) -> float | None:
+    """The nearest-rank quantile of a histogram."""
+    rank = ceil(fraction * sum(latencies.values()))
+    for latency_bin in sorted(latencies):
+        rank -= latencies[latency_bin]
+        if rank <= 0:
+            return round(BIN_RATIO**latency_bin, 6)
+    return None

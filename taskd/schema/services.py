@@ -1,0 +1,128 @@
+"""The JSON of the API about services: registration, discovery and call statistics."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import UNSET, Meta, UnsetType
+
+from taskd.schema.base import Answer, RequestBody
+from taskd.schema.tasks import Duration, Name
+from taskd.util.formats.limits import RETRIES_MAX, SERVICE_CONCURRENCY_MAX, SERVICE_TYPES_MAX
+
+URL_CHARS_MAX = 1000
+
+InstanceHealth = Literal["up", "failing", "down", "draining", "paused", "offline"]
+TypeHealth = Literal["up", "degraded", "failing", "down", "no_instance"]
+
+
+class ServiceRequest(RequestBody, frozen=True):
+    """The declaration of a service. It replaces an earlier declaration with the same name as a whole.
+
+    `types` defaults to the name of the service. `max_concurrent` caps the open calls to this instance; without it,
+    only the worker's slots do. `timeout` (0: none; by default ten minutes) and `retries` apply to tasks that do not set
+    their own."""
+
+    url: Annotated[str, Meta(max_length=URL_CHARS_MAX)]
+    types: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=SERVICE_TYPES_MAX)] | UnsetType = UNSET
+    max_concurrent: Annotated[int, Meta(ge=1, le=SERVICE_CONCURRENCY_MAX)] | UnsetType = UNSET
+    timeout: Duration | UnsetType = UNSET
+    retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | UnsetType = UNSET
+
+
+class RegisteredService(Answer, frozen=True):
+    """A registration, which is durable. `health` is the result of the first connection check: a service that is `down`
+    receives calls as soon as it accepts connections. `timeout` is in seconds. `url` is shown without its secrets."""
+
+    name: str
+    node: str
+    url: str
+    types: list[str]
+    max_concurrent: int | None
+    timeout: float
+    retries: int
+    health: Literal["up", "down"]
+    warnings: list[str] = []
+
+
+class DeregisteredService(Answer, frozen=True):
+    """The instance has no open calls, and receives no new ones. `removed` is false if this request found no matching
+    registration, for example because it was repeated; `warnings` then has the reason."""
+
+    name: str
+    node: str
+    removed: bool
+    warnings: list[str] = []
+
+
+class CallStatistics(Answer, frozen=True):
+    """The calls that finished in the window of `ServiceList`. Each attempt is a call, unless it was cancelled.
+
+    `throughput` is calls per second, and `error_rate` is from 0 to 1. The latencies `median` and `p95` are in seconds,
+    accurate to 5 %, and null without calls. Each `*_series` has one value per step, oldest first; the last step is
+    still in progress. `failed_tasks` has the tasks of the latest failed calls, newest first, even if a retry has
+    succeeded.
+    """
+
+    calls: int
+    failures: int
+    throughput: float
+    error_rate: float
+    median: float | None
+    p95: float | None
+    calls_series: list[int]
+    failures_series: list[int]
+    p95_series: list[float | None]
+    failed_tasks: list[str]
+
+
+class InstanceView(Answer, frozen=True):
+    """A service on one worker, or all Python handlers of one worker (`kind` is `handlers`, and `name` is empty).
+
+    `health` is `failing` if the latest calls of one of its types failed, and `down` if it accepts no connections. It is
+    `paused` if its worker takes no tasks, and `offline` if that worker is not connected. `capacity` is the lower of
+    `max_concurrent` and what the worker's slots allow. Only administrators see `url`. `statistics` is null if the
+    caller may not see them, or if the leader tracks too many instances."""
+
+    name: str
+    kind: Literal["service", "handlers"]
+    node: str
+    node_id: int
+    url: str
+    types: list[str]
+    health: InstanceHealth
+    open_calls: int
+    capacity: int
+    max_concurrent: int | None
+    timeout: float | None
+    retries: int | None
+    statistics: CallStatistics | None
+
+
+class TypeView(Answer, frozen=True):
+    """A task type that has an instance, a backlog or recent calls.
+
+    `healthy_instances` accept calls, and their latest calls of this type did not fail. `health` is `up` if that is true
+    of all `instances`, and `degraded` if of some. Otherwise it is `failing` if an instance still accepts calls, or else
+    `down` or `no_instance`. `capacity` is that of the instances that accept calls; the types of one instance share it.
+    `backlog` counts the tasks that are ready, but have not started."""
+
+    type: str
+    health: TypeHealth
+    instances: int
+    healthy_instances: int
+    open_calls: int
+    capacity: int
+    backlog: int
+    statistics: CallStatistics | None
+
+
+class ServiceList(Answer, frozen=True):
+    """All services and Python handlers. The statistics cover the time from `since` to `at`: the last 15 minutes, or
+    less if the leader has changed since then. One step of a series is `step` seconds long."""
+
+    types: list[TypeView]
+    instances: list[InstanceView]
+    since: float
+    at: float
+    step: float

@@ -1,0 +1,362 @@
+"""Services that register at their worker: declarations, draining, persistence, capacity and discovery."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+
+from taskd.worker.runner.http import AFTER_IDS_MAX, ONLY_ACCEPTED
+from tests.support.cluster import HANDLERS, Cluster, Daemon, cluster, eventually, free_port
+from tests.support.echo_service import EchoService
+
+SHOP = "/v1/node/services/shop"
+TYPES = ["shop.mail", "shop.invoice"]
+SETTINGS = '[worker.services]\nfixed = { url = "http://127.0.0.1:1/", types = ["fixed.a"], retries = 2 }\n'
+NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
+MANY_SLOTS = {"TASKD_WORKER_SLOTS": "64"}
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    directory = tmp_path_factory.mktemp("registration")
+    (directory / "taskd.toml").write_text(SETTINGS)
+    with cluster(directory, 1, "--config", str(directory / "taskd.toml"), env=HANDLERS | MANY_SLOTS) as started:
+        yield started
+
+
+@pytest.fixture
+def start_service() -> Iterator[Callable[[], EchoService]]:
+    services = []
+
+    def start() -> EchoService:
+        services.append(EchoService())
+        services[-1].start()
+        return services[-1]
+
+    yield start
+    for service in services:
+        service.stop()
+
+
+@pytest.fixture
+def worker(made: Cluster) -> Daemon:
+    return made.daemons[1]
+
+
+@pytest.fixture
+def shop(made: Cluster, worker: Daemon, start_service: Callable[[], EchoService]) -> Iterator[EchoService]:
+    service = start_service()
+    register(made, worker, url=service.url, types=TYPES)
+    yield service
+    service.may_answer.set()
+    worker.ok("DELETE", SHOP)
+    eventually(lambda: not instances(made.head))
+
+
+def register(made: Cluster, worker: Daemon, **declaration: Any) -> Any:
+    """Register the shop, and wait until the leader knows its declaration."""
+    registered = worker.ok("PUT", SHOP, declaration)
+    fields = ("node", "url", "health", "max_concurrent", "timeout", "retries")
+    eventually(lambda: any(all(it[name] == registered[name] for name in fields) for it in instances(made.head)))
+    return registered
+
+
+def instances(daemon: Daemon, name: str = "shop") -> list[Any]:
+    return [instance for instance in daemon.ok("GET", "/v1/services")["instances"] if instance["name"] == name]
+
+
+def type_view(daemon: Daemon, type: str) -> Any:
+    return next((view for view in daemon.ok("GET", "/v1/services")["types"] if view["type"] == type), None)
+
+
+def run(made: Cluster, **task: Any) -> Any:
+    (result,) = made.head.ok("POST", "/v1/tasks?wait=30", {"type": "shop.mail", **task})["results"]
+    return result
+
+
+def states(daemon: Daemon, ids: list[str]) -> set[str]:
+    return {result["state"] for result in daemon.wait(ids).values()}
+
+
+def problems(daemon: Daemon) -> str:
+    return "; ".join(problem["text"] for problem in daemon.ok("GET", "/v1/cluster")["problems"])
+
+
+def taskd(daemon: Daemon, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "taskd", *arguments, "--socket", str(daemon.socket)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+def test_a_call_carries_its_context_and_its_result_names_the_worker(made: Cluster, shop: EchoService) -> None:
+    first = run(made, params={"order": 17})
+    assert (first["result"], first["worker_name"], first["seconds"] >= 0) == ({"order": 17}, "worker1", True)
+    trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+    run(made, type="shop.invoice", after=[first["id"]], labels={"traceparent": trace}, timeout="90s")
+    owner = made.head.ok("GET", "/v1/me")["user"]
+    names = ("X-Taskd-Type", "X-Taskd-Owner", "X-Taskd-Timeout", "X-Taskd-After", "traceparent")
+    assert [[headers.get(name) for name in names] for headers in shop.headers] == [
+        ["shop.mail", owner, "600", None, None],
+        ["shop.invoice", owner, "90", first["id"], trace],
+    ]
+
+
+def test_too_many_upstream_tasks_for_a_header_are_marked(made: Cluster, shop: EchoService) -> None:
+    upstream = made.head.submit(*[{"type": "shop.mail"}] * (AFTER_IDS_MAX + 1))
+    assert run(made, after=upstream)["state"] == "succeeded"
+    assert shop.headers[-1]["X-Taskd-After"] == "*"
+
+
+@pytest.mark.parametrize("header", ["X-Taskd-Type", "x-taskd-owner", "X-Taskd-Timeout", "X-TASKD-AFTER"])
+def test_an_http_task_cannot_forge_the_context(made: Cluster, header: str) -> None:
+    task = {"http": {"url": "http://127.0.0.1:1/", "headers": {header: "root"}}}
+    assert made.head.ask("POST", "/v1/tasks", task)[0] == 400
+
+
+def test_a_202_succeeds_with_a_warning(made: Cluster, shop: EchoService) -> None:
+    shop.status = 202
+    result = run(made)
+    assert (result["state"], result["warnings"]) == ("succeeded", [ONLY_ACCEPTED])
+
+
+@pytest.mark.parametrize(
+    ("fields", "field"),
+    [
+        ({"url": "ftp://127.0.0.1/"}, "url"),
+        ({"url": "unix:/run/shop.sock"}, "url"),
+        ({"url": 1}, "url"),
+        ({"types": []}, "types"),
+        ({"types": ["command"]}, "types"),
+        ({"types": ["shop.*"]}, "types"),
+        ({"types": "shop.mail"}, "types"),
+        ({"max_concurrent": 0}, "max_concurrent"),
+        ({"max_concurrent": 1.5}, "max_concurrent"),
+        ({"timeout": "soon"}, "timeout"),
+        ({"timeout": -1}, "timeout"),
+        ({"retries": -1}, "retries"),
+        ({"concurrency": 3}, "concurrency"),
+    ],
+)
+def test_an_invalid_declaration_names_its_field_and_changes_nothing(
+    worker: Daemon, shop: EchoService, fields: dict[str, Any], field: str
+) -> None:
+    stored = (worker.home / "worker/services.json").read_bytes()
+    status, response = worker.ask("PUT", SHOP, {"url": "http://127.0.0.1:1/"} | fields)
+    assert (status, response["error"]["field"]) == (400, field)
+    assert (worker.home / "worker/services.json").read_bytes() == stored
+
+
+@pytest.mark.parametrize(
+    ("name", "type"), [("other", "shop.mail"), ("other", "fixed.a"), ("other", "noop"), ("fixed", "x")]
+)
+def test_a_type_or_name_that_is_in_use_is_a_conflict(worker: Daemon, shop: EchoService, name: str, type: str) -> None:
+    assert worker.ask("PUT", f"/v1/node/services/{name}", {"url": shop.url, "types": [type]})[0] == 409
+
+
+def test_declared_defaults_apply_also_while_no_instance_is_registered(
+    made: Cluster, worker: Daemon, shop: EchoService
+) -> None:
+    declaration = {"url": shop.url, "types": TYPES, "timeout": 0.1, "retries": 1}
+    register(made, worker, **declaration)
+    worker.ok("DELETE", SHOP)
+    (task,) = made.head.submit({"type": "shop.mail", "grace": 0, "backoff": {"initial": 0}})
+    eventually(lambda: type_view(made.head, "shop.mail")["health"] == "no_instance")
+    eventually(lambda: type_view(made.head, "shop.mail")["backlog"] == 1)
+    shop.may_answer.clear()
+    worker.ok("PUT", SHOP, declaration)
+    result = made.head.wait([task])[task]
+    assert (result["state"], result["attempts"]) == ("timed_out", 2)
+    assert "time out after 0.1 s" in result["error"]["message"]
+
+
+def test_a_registration_warns_of_too_few_slots_and_of_a_closed_port(worker: Daemon, shop: EchoService) -> None:
+    url = f"http://shop:hunter2@127.0.0.1:{free_port()}/"
+    registered = worker.ok("PUT", SHOP, {"url": url, "max_concurrent": 65})
+    assert (registered["health"], len(registered["warnings"])) == ("down", 2)
+    assert "raise [worker] slots" in registered["warnings"][1]
+    eventually(lambda: [it["health"] for it in instances(worker)] == ["down"])
+    assert worker.ok("DELETE", f"{SHOP}?url={quote(url, safe='')}")["removed"]
+    audit = (worker.home / "worker/audit.log").read_text()
+    assert "hunter2" not in json.dumps(registered) + worker.log.read_text() + audit
+
+
+def test_deregistration_drains(made: Cluster, worker: Daemon, shop: EchoService) -> None:
+    shop.may_answer.clear()
+    (running,) = made.head.submit({"type": "shop.mail"})
+    eventually(lambda: shop.running)
+    status, response = worker.ask("DELETE", f"{SHOP}?wait=0")
+    assert (status, response["error"]["details"]) == (409, {"open_calls": 1})
+    (waiting,) = made.head.submit({"type": "shop.mail"})
+    eventually(lambda: [(it["health"], it["open_calls"]) for it in instances(made.head)] == [("draining", 1)])
+    with ThreadPoolExecutor(1) as thread:
+        drained = thread.submit(taskd, worker, "service", "deregister", "shop")
+        shop.may_answer.set()
+        assert drained.result().returncode == 0
+    assert (states(made.head, [running]), shop.calls) == ({"succeeded"}, 1)
+    worker.ok("PUT", SHOP, {"url": shop.url, "types": TYPES})
+    assert states(made.head, [waiting]) == {"succeeded"}
+
+
+def test_a_new_url_takes_over_and_the_old_instance_cannot_remove_it(
+    made: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
+) -> None:
+    shop.may_answer.clear()
+    (old_call,) = made.head.submit({"type": "shop.mail"})
+    eventually(lambda: shop.running)
+    green = start_service()
+    worker.ok("PUT", SHOP, {"url": green.url, "types": TYPES})
+    assert (run(made)["state"], green.calls) == ("succeeded", 1)
+    old = f"{SHOP}?url={quote(shop.url, safe='')}"
+    assert worker.ask("DELETE", f"{old}&wait=0")[0] == 409
+    shop.may_answer.set()
+    assert not worker.ok("DELETE", old)["removed"]
+    assert (states(made.head, [old_call]), run(made)["state"], green.calls) == ({"succeeded"}, "succeeded", 2)
+
+
+def test_deployments_under_load_fail_no_call_and_repeat_none(
+    made: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
+) -> None:
+    ids = made.head.submit(*[{"type": "shop.mail", "on_lost": "fail"}] * 1500)
+    services = [shop]
+    for number in range(10):
+        old = services[-1]
+        services.append(start_service())
+        declaration = {"url": services[-1].url, "types": TYPES, "max_concurrent": 4}
+        if number % 2:
+            worker.ok("PUT", SHOP, declaration)
+        worker.ok("DELETE", f"{SHOP}?url={quote(old.url, safe='')}")
+        assert not old.running
+        old.status = 500
+        worker.ok("PUT", SHOP, declaration)
+    assert states(made.head, ids) == {"succeeded"}
+    assert sorted(headers["X-Taskd-Task-Id"] for it in services for headers in it.headers) == sorted(ids)
+
+
+def test_the_statistics_count_calls_and_link_to_failures(
+    made: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
+) -> None:
+    worker.ok("PUT", "/v1/node/services/counted", {"url": shop.url})
+    made.head.wait(made.head.submit(*[{"type": "counted"}] * 7))
+    shop.status = 500
+    failed = [run(made, type="counted")["id"] for _ in range(3)]
+    eventually(lambda: type_view(made.head, "counted")["statistics"]["calls"] == 10)
+    view = type_view(made.head, "counted")
+    (instance,) = instances(made.head, "counted")
+    assert (view["health"], instance["health"]) == ("failing", "failing")
+    for statistics in (view["statistics"], instance["statistics"]):
+        assert (statistics["error_rate"], statistics["failed_tasks"]) == (0.3, failed[::-1])
+    assert "3 (30.0%)" in taskd(made.head, "service", "list").stdout
+    assert 'taskd_task_duration_seconds_count{type="counted"} 10.0' in made.head.ok("GET", "/metrics")
+    worker.ok("DELETE", "/v1/node/services/counted")
+
+
+def test_python_handlers_are_listed_too(made: Cluster) -> None:
+    run(made, type="noop")
+    eventually(lambda: type_view(made.head, "noop")["statistics"]["calls"])
+    (handlers,) = instances(made.head, "")
+    assert (handlers["kind"], handlers["health"], handlers["statistics"]["calls"] > 0) == ("handlers", "up", True)
+
+
+def test_list_and_retry_select_by_the_time_of_failure(made: Cluster, shop: EchoService) -> None:
+    shop.status = 422
+    failed = run(made, name="recent")["id"]
+    selection = ("--name", "recent", "--ended-within")
+    assert taskd(made.head, "list", *selection, "0", "--json").stdout == ""
+    assert taskd(made.head, "retry", *selection, "0").stdout == ""
+    assert json.loads(taskd(made.head, "list", *selection, "1h", "--json").stdout)["id"] == failed
+    assert states(made.head, taskd(made.head, "retry", *selection, "1h").stdout.split()) == {"failed"}
+    assert made.head.ask("POST", "/v1/tasks/cancel", {"ended_within": "1h"})[0] == 400
+
+
+def test_a_registration_survives_a_crash_and_yields_to_the_settings(
+    tmp_path: Path, start_service: Callable[[], EchoService]
+) -> None:
+    settings = tmp_path / "taskd.toml"
+    settings.touch()
+    service = start_service()
+    with cluster(tmp_path, 1, "--config", str(settings)) as made:
+        worker = made.daemons[1]
+        assert taskd(worker, "service", "register", "shop", "--url", service.url, "--type", "shop.mail").returncode == 0
+        worker.kill()
+        worker.start()
+        assert run(made)["state"] == "succeeded"
+
+        settings.write_text(f'[worker.services]\n"shop.mail" = "{service.url}"\n')
+        worker.ok("POST", "/v1/node/reload")
+        eventually(lambda: "'shop' is suspended" in problems(made.head) and not instances(made.head))
+        settings.write_text("")
+        worker.ok("POST", "/v1/node/reload")
+        eventually(lambda: instances(made.head) and not problems(made.head))
+
+
+def test_an_unreadable_file_of_registrations_is_reported_and_never_overwritten(tmp_path: Path) -> None:
+    with cluster(tmp_path, 1) as made:
+        worker = made.daemons[1]
+        worker.ok("PUT", SHOP, {"url": "http://127.0.0.1:1/"})
+        worker.stop()
+        path = worker.home / "worker/services.json"
+        path.chmod(0o644)
+        worker.start()
+        eventually(lambda: "cannot be read" in problems(made.head))
+        assert worker.ask("PUT", "/v1/node/services/other", {"url": "http://127.0.0.1:1/"})[0] == 503
+        path.chmod(0o600)
+        worker.ok("POST", "/v1/node/reload")
+        eventually(lambda: instances(made.head))
+
+
+def test_the_scheduler_forwards_to_the_worker_on_its_machine(
+    tmp_path: Path, start_service: Callable[[], EchoService]
+) -> None:
+    service = start_service()
+    address = f"127.0.0.1:{free_port()}"
+    with closing(Cluster(tmp_path)) as made:
+        scheduler = made.add("both", "scheduler", "--listen", address, env=NO_MDNS).start()
+        assert scheduler.ask("PUT", SHOP, {"url": service.url})[0] == 503
+        made.add("both", "worker", "--join", address, env=NO_MDNS).start()
+        made.wait_for_workers(1)
+        assert scheduler.ok("PUT", SHOP, {"url": service.url})["health"] == "up"
+        assert run(made, type="shop")["state"] == "succeeded"
+        assert scheduler.ok("DELETE", f"{SHOP}?url={quote(service.url, safe='')}")["removed"]
+
+
+def test_capacities_and_default_retries_hold_across_a_failover(
+    tmp_path: Path, start_service: Callable[[], EchoService]
+) -> None:
+    addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    joins = [word for address in addresses for word in ("--join", address)]
+    services = {2: start_service(), 32: start_service()}
+    with closing(Cluster(tmp_path)) as made:
+        leader, standby = (
+            made.add(f"head{number}", "scheduler", "--listen", address, *joins, "--node-id", str(number), env=NO_MDNS)
+            for number, address in enumerate(addresses, 1)
+        )
+        leader.start()
+        standby.start()
+        eventually(lambda: leader.ok("GET", "/v1/cluster")["durability"] == "replicated")
+        for capacity, service in services.items():
+            service.may_answer.clear()
+            worker = made.add(f"worker{capacity}", "worker", *joins, env=NO_MDNS | MANY_SLOTS).start()
+            register(made, worker, url=service.url, types=TYPES, max_concurrent=capacity, retries=3)
+        ids = leader.submit(*({"type": type} for type in TYPES * 300))
+        eventually(lambda: all(service.running == capacity for capacity, service in services.items()))
+        eventually(
+            lambda: type_view(leader, "shop.mail")["backlog"] + type_view(leader, "shop.invoice")["backlog"] == 566
+        )
+        assert "at capacity" in json.dumps(leader.ok("GET", f"/v1/tasks/{ids[-1]}/explain"))
+
+        leader.kill()
+        (during_failover,) = standby.submit({"type": "shop.mail"})
+        assert standby.ok("GET", f"/v1/tasks/{during_failover}")["retries"] == 3
+        eventually(lambda: [(it["open_calls"], it["capacity"]) for it in instances(standby)] == [(2, 2), (32, 32)])
+        for service in services.values():
+            service.may_answer.set()
+        assert states(standby, ids) == {"succeeded"}
+        assert [service.most_at_once for service in services.values()] == [2, 32]
