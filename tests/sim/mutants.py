@@ -1638,6 +1638,29 @@ def forgives_503_for_ever(patch: Patch) -> None:
 
 
 @mutant
+def ignores_the_capacity_of_a_service(patch: Patch) -> None:
+    """A worker starts every call that has a slot, and leaves `max_concurrent` to the leader."""
+    set_offer = RunQueue.set_offer
+
+    def unlimited(run_queue: RunQueue, offer: msg.Offer) -> None:
+        set_offer(run_queue, replace(offer, services=tuple(replace(it, max_concurrent=0) for it in offer.services)))
+
+    patch.set(RunQueue, "set_offer", unlimited)
+
+
+@mutant
+def counts_throttled_calls_as_slots(patch: Patch) -> None:
+    """Calls that wait for their service take slots from other services."""
+    patch.set(KnownWorker, "slots_taken", property(lambda worker: len(worker.assigned)))
+
+
+@mutant
+def places_calls_without_regard_to_capacity(patch: Patch) -> None:
+    """The leader balances calls by slots alone, and leaves `max_concurrent` to the workers."""
+    patch.set(KnownWorker, "load_with", lambda worker, _: (worker.slots_taken + 1) / worker.offer.slots)
+
+
+@mutant
 def spends_a_retry_on_503(patch: Patch) -> None:
     """A 503 is a failure like any other."""
     patch.set(retry, "forgives_unavailable", _nothing)

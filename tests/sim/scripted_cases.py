@@ -1172,6 +1172,57 @@ def spends_a_retry_on_503(world: World) -> None:
     world.services.maintenance(60.0)
 
 
+def _service_lab(
+    world: World, backlog: dict[str, list[Plan]], *services_by_worker: tuple[msg.ServiceInfo, ...]
+) -> tuple[Host, Host]:
+    """Queue a backlog of calls by type, and then start workers with 64 slots. Returns the leader and its standby."""
+    leader, standby = (world.add(node_id, "scheduler") for node_id in (1, 2))
+    lead_and_follow(world, leader, standby)
+    for type, plans in backlog.items():
+        *_, last = world.placement.submit(TaskSpec(type, owner="web"), plans)
+        wait_for_state(world, leader, [last], TaskState.QUEUED)
+    for node_id, services in enumerate(services_by_worker, 11):
+        host = world.add(node_id, "worker", slots=64)
+        host.offer = replace(host.offer, services=services)
+        host.start()
+    workers = range(11, 11 + len(services_by_worker))
+    until(world, lambda: all(node_id in leader.database.nodes for node_id in workers), "all workers have registered")
+    return leader, standby
+
+
+@scripted_case("55")
+def ignores_the_capacity_of_a_service(world: World) -> None:
+    """Instances for 2 and for 32 calls share a backlog of calls that are short enough to prefetch. The leader dies."""
+    types = ("shop.mail", "shop.invoice")
+    small, large = (msg.ServiceInfo("shop", types, max_concurrent=capacity) for capacity in (2, 32))
+    leader, standby = _service_lab(world, dict.fromkeys(types, [Plan((0.8,))] * 300), (small,), (large,))
+    world.services.expect_saturation(within_s=2.0)
+    leader.kill()
+    wait_for_lead(world, standby)
+    wait(world, 1.0)
+    world.services.expect_saturation(within_s=1.0)
+
+
+@scripted_case("56")
+def counts_throttled_calls_as_slots(world: World) -> None:
+    """On one worker, a service for 2 instant calls has an older backlog than a service for 32 long calls."""
+    small = msg.ServiceInfo("small", ("small",), max_concurrent=2)
+    large = msg.ServiceInfo("large", ("large",), max_concurrent=32)
+    _service_lab(world, {"small": [Plan((0.001,))] * 1200}, (small, large))
+    wait(world, 0.05)
+    world.placement.submit(TaskSpec("large", owner="web"), [Plan((3.0,))] * 32)
+    world.services.expect_saturation(within_s=0.3)
+
+
+@scripted_case("56")
+def places_calls_without_regard_to_capacity(world: World) -> None:
+    """Instances for 2 and for 32 calls get just enough long calls to saturate both."""
+    small, large = (msg.ServiceInfo("shop", ("shop",), max_concurrent=capacity) for capacity in (2, 32))
+    _service_lab(world, {}, (small,), (large,))
+    world.placement.submit(TaskSpec("shop", owner="web"), [Plan((5.0,))] * 34)
+    world.services.expect_saturation(within_s=0.9)
+
+
 @scripted_case("26")
 def forgets_a_worker_that_was_reserved(world: World) -> None:
     """A large task is cancelled while a small task waits for the slots that are reserved for the large one."""

@@ -3,10 +3,14 @@ length jumps. They have random numbers of their own.
 
 They come once among the other faults, where only the general invariants apply. When the world has healed, one scene
 with bounds is played.
+
+55. A worker never has more open calls to a service than its `max_concurrent`.
+56. While calls wait, every instance with free slots reaches its `max_concurrent`, also after a failover.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -17,6 +21,7 @@ from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.retry import UNAVAILABLE_S_MAX
 from taskd.core.tasks.spec import ArraySpec, Backoff, Outcome, TaskSpec, TaskState
+from taskd.protocol.messages import Offer, ServiceInfo
 from taskd.scheduler.leader.breakers import PROBE_PAUSE_S_MAX
 from taskd.scheduler.leader.prefetch import RECALL_WAITED_S
 from tests.sim.sweeps import new_array
@@ -31,6 +36,7 @@ if TYPE_CHECKING:
 # Each scene has an owner of its own, so that it starts with closed breakers.
 AMONG_FAULTS = TaskSpec("http", owner="shop", backoff=Backoff(initial_s=0.05))
 CALL = replace(AMONG_FAULTS, owner="web")
+SHOP = ServiceInfo("shop", ("shop.mail", "shop.invoice"), max_concurrent=1)
 BAD_INPUT = Plan((0.001,), (Outcome.EXCEPTION,))
 INSTANT = Plan((0.005,))
 TASKS = 120
@@ -56,6 +62,7 @@ class Services:
         self._random = Random(world.seed ^ 0x5E41CE)
         self._answers: dict[int, Outcome] = {}  # how each task ends on a broken worker, by node id
         self._starts: list[Start] = []
+        self._most_open: Counter[tuple[int, str]] = Counter()  # by node ID and service
 
     @property
     def _workers(self) -> list[Host]:
@@ -63,10 +70,25 @@ class Services:
 
     def on_begun(self, host: Host, begin: fx.Begin) -> Outcome | None:
         """Returns how the attempt ends at once, if its worker is broken for it."""
+        self._check_capacity(host, begin.spec)
         if begin.spec.owner not in (AMONG_FAULTS.owner, CALL.owner):
             return None
         self._starts.append(Start(self._world.engine.now, host.node_id, begin.key.task_id))
         return self._answers.get(host.node_id)
+
+    def _check_capacity(self, host: Host, spec: TaskSpec) -> None:
+        service = next((it for it in host.offer.services if spec.type in it.types), None)
+        if service is None:
+            return
+        open_calls = 1 + sum(it.begin.spec.type in service.types for it in host.processes.running.values())
+        if open_calls > service.max_concurrent:
+            raise Violation("55", f"{host.name} opens call {open_calls} to a service for {service.max_concurrent}")
+        key = (host.node_id, service.name)
+        self._most_open[key] = max(self._most_open[key], open_calls)
+
+    def with_services(self, offer: Offer) -> Offer:
+        """Add a service to a worker's offer, if this world has services."""
+        return replace(offer, services=(SHOP,)) if self.is_connected else offer
 
     # -- Among other faults --------------------------------------------------------------------------------------------
 
@@ -81,6 +103,10 @@ class Services:
             plans = random.choices((INSTANT, BAD_INPUT, Plan((1.5,))), (7, 2, 1), k=12)
             engine.at(at, self._world.placement.submit, spec, plans)
             engine.at(at + random.choice((0.0, 0.02, 1.0)), self._break_for_a_while)
+            for type in SHOP.types:
+                engine.at(at, self._world.placement.submit, replace(spec, type=type), plans[:6])
+        for host in self._workers:
+            host.offer = self.with_services(host.offer)
 
     def _break_for_a_while(self) -> None:
         node_id = self._random.choice(self._workers).node_id
@@ -185,6 +211,17 @@ class Services:
         if length_s < UNAVAILABLE_S_MAX and self._failed(ids):
             raise Violation("47", f"calls fail after {length_s:.0f} s of 503")
         self._answers.clear()
+
+    def expect_saturation(self, within_s: float) -> None:
+        """Every instance must reach its capacity within this time. Calls of each service must be waiting."""
+        self._most_open.clear()
+        self._world.engine.run_until(self._world.engine.now + within_s)
+        for host in self._workers:
+            for service in host.offer.services:
+                if (most := self._most_open[host.node_id, service.name]) < service.max_concurrent:
+                    raise Violation(
+                        "56", f"{host.name} opens {most} of {service.max_concurrent} calls to {service.name}"
+                    )
 
     def _submit(self, plans: list[Plan], priority: int = 0) -> list[bytes]:
         return self._world.placement.submit(replace(CALL, priority=priority), plans)

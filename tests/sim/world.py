@@ -95,9 +95,8 @@ class World:
         offer = msg.Offer(
             slots, {"cpus": to_thousandths(slots), "memory": MEMORY}, labels, ("command", "http", "notify")
         )
-        host = Host(
-            self, len(self.hosts), node_id, roles, settings or SchedulerSettings(), self.placement.with_gpus(offer)
-        )
+        offer = self.services.with_services(self.placement.with_gpus(offer))
+        host = Host(self, len(self.hosts), node_id, roles, settings or SchedulerSettings(), offer)
         for other in self.hosts:
             for pair in ((host.index, other.index), (other.index, host.index)):
                 self._ways[pair] = Way(self.engine, *self.way_s)
