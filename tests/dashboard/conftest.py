@@ -122,15 +122,21 @@ def made_up(*options: str) -> Iterator[str]:
             process.terminate()
 
 
-@pytest.fixture(scope="package")
-def session(browser: Any, lab: Replicas) -> Iterator[tuple[str, Any]]:
+@contextmanager
+def signed_in(browser: Any, daemon: Daemon) -> Iterator[tuple[str, Any]]:
     """The address of a dashboard, and what a browser keeps after it has signed in."""
-    with dashboard(lab.workers[0]) as address:
+    with dashboard(daemon) as address:
         context = browser.new_context()
         Visitor(context.new_page(), address)
         kept = context.storage_state()
         context.close()
         yield address.partition("#")[0], kept
+
+
+@pytest.fixture(scope="package")
+def session(browser: Any, lab: Replicas) -> Iterator[tuple[str, Any]]:
+    with signed_in(browser, lab.workers[0]) as opened:
+        yield opened
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ from typing import Any
 
 from aiohttp import web
 
+from tests.dashboard.made_up_services import many_services
 from tests.dashboard.made_up_sweeps import SWEEPS, Sweep
 
 PAGES = Path(__file__).resolve().parents[2] / "taskd/dashboard/ui"
@@ -235,6 +236,8 @@ class MadeUp:
             return web.json_response({"ids": body.get("ids", []), "cursor": None})
         if noun == "live":
             return await self._stream_live(request)
+        if noun == "services":
+            return web.json_response(many_services())
         if noun == "tasks" and rest:
             return await self._about_task(request, *rest)
         answers = {

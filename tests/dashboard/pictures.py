@@ -112,7 +112,7 @@ def take_for_manual(lab: Cluster, visitor: Visitor) -> None:
 
 
 def take_each_state(lab: Cluster, visitor: Visitor, browser: Any, directory: Path) -> None:
-    others = {name: f"/{name}" for name in ("queues", "schedules", "usage")}
+    others = {name: f"/{name}" for name in ("services", "queues", "schedules", "usage")}
     take_all(visitor, directory / "3-idle", **others)
     with running_trainings(lab) as sweep:
         take_all(visitor, directory / "3-training", sweep=f"/task/{sweep}", task=f"/task/{sweep}.3")

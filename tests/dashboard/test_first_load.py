@@ -11,9 +11,9 @@ from taskd.dashboard.gateway import UI
 def test_the_first_load_is_small_and_uses_no_other_host() -> None:
     files = [path for path in UI.rglob("*") if path.suffix in {".html", ".css", ".js"}]
     assert len(files) > 8
-    # The page of an array and the lists of files are loaded on demand.
-    first = [path for path in files if path.parent.name != "sweep" and path.name != "files.js"]
-    assert not any(re.search(r'from "\./(sweep/|files\.js)', path.read_text()) for path in first)
+    on_demand = {"sweep", "services", "files.js", "usage.js"}
+    first = [path for path in files if path.relative_to(UI).parts[0] not in on_demand]
+    assert not any(re.search(r'from "\./(sweep/|services/|files\.js|usage\.js)', path.read_text()) for path in first)
     assert sum(len(gzip.compress(path.read_bytes())) for path in first) < 50_000
     for path in files:
         hosts = set(re.findall(r"""https?://([\w.-]+)""", path.read_text()))

@@ -43,6 +43,7 @@ def test_every_page_is_sound(visit: Visit, tasks: dict[str, str], scheme: str, w
     pages = {
         "/": "Your work",
         "/tasks": "never",
+        "/services": "Python handlers",
         "/nodes": "worker1",
         f"/task/{tasks['good']}": "to stderr",
         f"/task/{tasks['never']}": "stuck:",

@@ -1,7 +1,8 @@
 // The frame of all pages: which page is shown, the line at the top, keys, and the icon of the tab.
 
 import { html, render } from "./lib/lit.js";
-import { follow, live, on, signIn } from "./api.js";
+import { follow, live, on, open, signIn } from "./api.js";
+import { lazyPage } from "./lazy.js";
 import { page as nodes } from "./nodes.js";
 import { page as overview } from "./overview.js";
 import { command, many, overlay, short, stateOf, tabIcon, warning } from "./parts.js";
@@ -10,12 +11,15 @@ import { page as queues } from "./queues.js";
 import { page as schedules } from "./schedules.js";
 import { page as task } from "./task.js";
 import { addressOf, page as tasks } from "./tasks.js";
-import { page as usage } from "./usage.js";
 
-const PAGES = { "": overview, tasks, task, nodes, queues, schedules, usage };
-const PLACES = [["#/", overview], ["#/tasks", tasks], ["#/nodes", nodes], ["#/queues", queues],
-  ["#/schedules", schedules], ["#/usage", usage]];
-const KEYS = { o: "#/", t: "#/tasks", m: "#/nodes", q: "#/queues", s: "#/schedules", u: "#/usage" };
+const SEARCH_TIMEOUT_MS = 2000;
+
+const services = lazyPage("Services", ["service", "list"], () => import("./services/page.js"));
+const usage = lazyPage("Usage", ["usage"], () => import("./usage.js"));
+const PAGES = { "": overview, tasks, task, services, nodes, queues, schedules, usage };
+const PLACES = [["#/", overview], ["#/tasks", tasks], ["#/services", services], ["#/nodes", nodes],
+  ["#/queues", queues], ["#/schedules", schedules], ["#/usage", usage]];
+const KEYS = { o: "#/", t: "#/tasks", v: "#/services", m: "#/nodes", q: "#/queues", s: "#/schedules", u: "#/usage" };
 let page = overview;
 let isDrawn = true;
 
@@ -43,7 +47,7 @@ const LOGO = html`<svg viewBox="0 0 24 24" aria-hidden="true"><rect width="24" h
 const frame = () => html`<header class="top"><a class="brand" href="#/">${LOGO} taskd</a>
     <nav aria-label="Pages">${PLACES.map(([address, it]) => html`<a href=${address}
       aria-current=${String(it === (page === task ? tasks : page))}>${it.name}</a>`)}</nav>
-    <input id="find" type="search" placeholder="Find a task by its name or id" aria-label="Find tasks"
+    <input id="find" type="search" placeholder="Find a task, id, type or service" aria-label="Find tasks"
       autocomplete="off" spellcheck="false" @keydown=${find}>
     <span class="facts health" role="status">${health()}</span></header>
   <main>${live.state === "signed out" ? html`<h1>This page is not signed in</h1>
@@ -65,12 +69,25 @@ function health() {
     ${leader ? html`<span>${short(leader, 24)} leads</span>` : ""}`;
 }
 
-function find(event) {
+async function find(event) {
   if (event.key === "Escape") event.target.blur();
   if (event.key !== "Enter" || !event.target.value.trim()) return;
-  location.hash = addressOf(event.target.value);
+  const text = event.target.value;
+  const origin = location.hash;
   event.target.value = "";
   event.target.blur();
+  const known = await knownServices();
+  if (location.hash === origin) location.hash = addressOf(text, known); // Unless the user has moved on.
+}
+
+/** The types and instances for a search. If the request fails, the search still finds tasks. */
+async function knownServices() {
+  try {
+    const response = await open("GET", "/v1/services", undefined, AbortSignal.timeout(SEARCH_TIMEOUT_MS));
+    return await response.json();
+  } catch {
+    return { types: [], instances: [] };
+  }
 }
 
 function route() {

@@ -10,10 +10,12 @@ import { countText, isListed, stateBar } from "./sweeps.js";
 
 const ROWS = 100;
 const COUNTED = 1000; // The API lists so many at once.
+const FILTER_VALUES_MAX = 20; // A service with more types is shown on the Services page instead.
 const HEADS = ["state", "task", "owner", "machine", "when", "took", "note"];
 const QUICK = [["all", {}], ["running", { state: "running" }], ["waiting", { state: PENDING.join() }],
   ["failed", { state: FAILED.join() }], ["mine", { owner: "me" }]];
-const KEYS = ["state", "queue", "type", "owner", "name", "label", "in"];
+const KEYS = ["state", "queue", "type", "owner", "name", "label", "in", "ended_within"];
+const STATE_WORDS = [...FINAL, ...UNFINISHED, "finished", "unfinished"];
 
 let filter = {};
 let question = null;
@@ -25,7 +27,8 @@ export const page = {
   name: "Tasks",
   title: () => `Tasks ${Object.values(filter).join(" ")}`,
   command() {
-    const pairs = Object.entries(filter).flatMap(([key, text]) => text.split(",").map((value) => [`--${key}`, value]));
+    const pairs = Object.entries(filter).flatMap(([key, text]) =>
+      text.split(",").map((value) => [`--${key.replace("_", "-")}`, value]));
     return ["list", ...pairs.flat()];
   },
   open(_, query) {
@@ -47,16 +50,27 @@ export const page = {
   view,
 };
 
-/** Where a search leads: to a list for words such as failed or owner=ana, else to a task, by its id or name. */
-export function addressOf(text) {
+/** Where a search leads: to a list for words such as failed or owner=ana, for a type or for a service, else to a task,
+ * by its id or name. `services` is the response of GET /v1/services. */
+export function addressOf(text, services) {
   const query = { ...filter };
   for (const word of text.trim().split(/\s+(?=\w+=)/)) {
     const [, key, value] = word.match(/^(\w+)=(.*)$/) ?? [];
+    const types = typesNamed(word, services);
     if (KEYS.includes(key)) query[key] = value;
+    else if (STATE_WORDS.includes(word)) query.state = word;
+    else if (types.length > FILTER_VALUES_MAX) return `#/services?${new URLSearchParams({ filter: word })}`;
+    else if (types.length) query.type = types.join();
     else if (/^(last|[0-9a-f-]{4,36}(\.\d+)?)$/i.test(word)) return `#/task/${word}`;
-    else query[[...FINAL, ...UNFINISHED, "finished", "unfinished"].includes(word) ? "state" : "name"] = word;
+    else query.name = word;
   }
   return listOf(query);
+}
+
+/** The type with this name, or else the types of the service with this name. */
+function typesNamed(word, { types, instances }) {
+  if (types.some(({ type }) => type === word)) return [word];
+  return [...new Set(instances.filter(({ name }) => name === word).flatMap((instance) => instance.types))];
 }
 
 /** Take in the newest answer. No row moves while somebody reads it: new tasks wait. */
@@ -146,6 +160,7 @@ async function act(word, tasks, count) {
 
 /** The states of the filter in which tasks can be retried or cancelled. */
 function statesFor(word) {
+  if (word === "cancel" && filter.ended_within) return ""; // The API rejects this combination.
   const [possible, usual] = word === "retry" ? [FINAL, FAILED] : [UNFINISHED, UNFINISHED];
   const groups = { finished: FINAL, unfinished: UNFINISHED };
   const wanted = filter.state?.split(",").flatMap((state) => groups[state] ?? state) ?? usual;
@@ -159,9 +174,9 @@ async function actOnAll(word) {
   const path = `/v1/tasks?${new URLSearchParams({ ...wanted, limit: COUNTED })}`;
   const found = await ask("GET", path).catch((error) => error);
   if (!found.tasks?.length) return notify(found.message ?? "There are none");
-  const { in: array, ...others } = wanted;
+  const { in: array, ended_within, ...others } = wanted;
   const lists = Object.entries(others).map(([key, text]) => [`${key}s`, text.split(",")]);
-  const tasks = { in: array, ...Object.fromEntries(lists) };
+  const tasks = { in: array, ended_within, ...Object.fromEntries(lists) };
   if (wanted.label) tasks.labels = Object.fromEntries(tasks.labels.map((label) => label.split(/=(.*)/s, 2)));
   await act(word, tasks, found.cursor ? `more than ${number(COUNTED)}` : found.tasks.length);
 }
