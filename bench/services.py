@@ -34,6 +34,7 @@ OUTAGE_S = 60.0
 BAD_INPUTS = 40
 CALLS_AFTER_BAD_INPUTS = 100
 SEQUENTIAL_CALLS = 60
+REGISTERED_TYPES = 200
 TURNS = 5
 TIMEOUT_S = 900.0
 
@@ -101,7 +102,19 @@ def outage(directory: Path, scale: float) -> Iterator[Figure]:
 
 def healthy(directory: Path, scale: float) -> Generator[Figure, None, None]:
     """Tasks and direct calls take turns, so that both meet the same load of the machine."""
-    with _instances(directory) as (home, instances), _behind_taskd(home, instances, 0) as tasks:
+    return _healthy(directory, scale, "healthy", registered_types=0)
+
+
+def many_types(directory: Path, scale: float) -> Generator[Figure, None, None]:
+    """As `healthy`, while each worker has further services, which are registered and idle."""
+    return _healthy(directory, scale, f"{REGISTERED_TYPES} registered types", REGISTERED_TYPES)
+
+
+def _healthy(directory: Path, scale: float, title: str, registered_types: int) -> Generator[Figure, None, None]:
+    with (
+        _instances(directory) as (home, instances),
+        _behind_taskd(home, instances, 0, registered_types=registered_types) as tasks,
+    ):
         direct = partial(_call_urls, [instance.url for instance in instances] * SLOTS)
         for name, calls, wait_ms in ((f"calls of {CALL_MS} ms", CALLS, CALL_MS), ("instant calls", 2 * CALLS, 0)):
             count = round(calls * scale)
@@ -112,8 +125,8 @@ def healthy(directory: Path, scale: float) -> Generator[Figure, None, None]:
                 ours_s.append(seconds(_call_healthy, tasks, count, wait_ms))
                 direct_s.append(seconds(_call_healthy, direct, count, wait_ms))
             ratio = median(ours / theirs for ours, theirs in zip(ours_s, direct_s, strict=True))
-            yield Figure(f"healthy, {count:,} {name}", median(ours_s), "s", median(direct_s), "directly")
-            yield Figure(f"healthy, {name}: median of neighbouring turns", ratio, "times as long")
+            yield Figure(f"{title}, {count:,} {name}", median(ours_s), "s", median(direct_s), "directly")
+            yield Figure(f"{title}, {name}: median of neighbouring turns", ratio, "times as long")
 
 
 def _one_breaks(directory: Path, scale: float, fault: str, name: str) -> Iterator[Figure]:
@@ -189,7 +202,9 @@ def _instances(directory: Path) -> Iterator[tuple[Path, list[PhpInstance]]]:
 
 
 @contextmanager
-def _behind_taskd(home: Path, instances: Sequence[PhpInstance], retries: int, other_tasks: int = 0) -> Iterator[Caller]:
+def _behind_taskd(
+    home: Path, instances: Sequence[PhpInstance], retries: int, other_tasks: int = 0, registered_types: int = 0
+) -> Iterator[Caller]:
     """`other_tasks` is the number of long commands, each of which occupies a whole worker."""
     address = f"127.0.0.1:{free_port()}"
     with closing(Cluster(home)) as cluster:
@@ -201,6 +216,9 @@ def _behind_taskd(home: Path, instances: Sequence[PhpInstance], retries: int, ot
             options = ("--join", address, "--config", str(config), "--node-id", str(number))
             cluster.add(f"worker{number}", "worker", *options).start(wait=False)
         cluster.wait_for_workers(len(instances))
+        for worker, instance in zip(cluster.daemons[1:], instances, strict=True):
+            for number in range(registered_types):
+                worker.ok("PUT", f"/v1/node/services/other{number}", {"url": instance.url, "max_concurrent": 2})
         for _ in range(other_tasks):
             head.submit({"argv": ["sleep", f"{TIMEOUT_S:.0f}"], "exclusive": True})
 
@@ -243,4 +261,4 @@ if __name__ == "__main__":
     Daemon.is_forked = True  # Each row starts four daemons.
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # PHP-FPM leaves our process group, so we must stop it.
     one_breaks = [answers_500, answers_404, answers_503, closed, slow, flaps, half_broken]
-    figures.main("services", __doc__, [*one_breaks, sequential, bad_inputs, outage, healthy])
+    figures.main("services", __doc__, [*one_breaks, sequential, bad_inputs, outage, healthy, many_types])
