@@ -10,6 +10,7 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import Backoff, Outcome, TaskState
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.protocol import messages as msg
+from taskd.protocol.messages import ServiceInfo
 from taskd.scheduler.leader.explain import WaitReason, WorkerFit, explain
 from tests.scheduler.arrays import submit as submit_array
 from tests.support.core_world import World, offer
@@ -123,6 +124,13 @@ def test_a_type_that_no_worker_runs(world: World) -> None:
     assert why(world, task).reason == "NoHandler"
     assert why(world, task).text == "no connected worker has a handler for 'resize'"
     assert fit(world, task) == WorkerFit(11, "node11", False, False, "does not run type 'resize'")
+
+
+def test_a_type_whose_service_is_down_is_no_typing_error(world: World) -> None:
+    services = (ServiceInfo("mail", ("shop.mail",), "down"), ServiceInfo("mails", ("shop.mails",)))
+    world.cluster(offer=replace(offer(), services=services))
+    (task,) = world.submit(type="shop.mail")
+    assert why(world, task).text == "the service for 'shop.mail' accepts no connections on node11"
 
 
 @pytest.mark.parametrize("type", ["total", "tasks.total"])

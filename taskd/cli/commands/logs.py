@@ -155,11 +155,15 @@ def _explain_silence(session: Session, task_id: str, printer: Printer) -> None:
     if printer.has_written:
         return
     task = session.read(endpoints.task(task_id), TaskView)
-    if _may_share_processes(session, task):
-        worker = f"the worker {clean(task.worker_name)}" if task.worker_name else "their workers"
-        warn(f"no output; calls with `concurrency` share a process, whose output is in the log of {worker}")
-    elif sys.stderr.isatty():
-        note(f"no output; {clean(session.ask(endpoints.explain(task_id))['text'])}")
+    try:
+        if _may_share_processes(session, task):
+            worker = f"the worker {clean(task.worker_name)}" if task.worker_name else "their workers"
+            warn(f"no output; calls with `concurrency` share a process, whose output is in the log of {worker}")
+        elif sys.stderr.isatty():
+            note(f"no output; {clean(session.ask(endpoints.explain(task_id))['text'])}")
+    except ApiError as error:
+        if error.code != Forbidden.code:  # A restricted user may read the output, but not the reason.
+            raise
 
 
 def _may_share_processes(session: Session, task: TaskView) -> bool:

@@ -271,6 +271,9 @@ def _explain_no_worker(
         return WaitReason("NoMatchingNode", _none_connected(fits))
     of_type = [worker for worker in connected if scheduling_class.type in worker.types]
     if not of_type:
+        if down := [worker.name for worker in connected if scheduling_class.type in worker.services]:
+            text = f"the service for {scheduling_class.type!r} accepts no connections on {short_list(down, NAMED_MAX)}"
+            return WaitReason("NoHandler", text)
         hint = _suggest_type(scheduling_class.type, connected)
         return WaitReason("NoHandler", f"no connected worker has a handler for {scheduling_class.type!r}{hint}")
     if not able:
