@@ -41,7 +41,7 @@ async def dispatch(request: ApiRequest, service: Service, *, is_relayed: bool = 
         request = replace(request, argument=argument) if argument else request
     except TaskdError as error:
         return error_response(error)
-    if request.caller.user in service.restricted_users:
+    if service.restricted_users:
         request = replace(request, caller=with_restrictions(request.caller, service))
     response = await _answer_or_relay(route, request, service, is_relayed=is_relayed)
     if route.changes or route.gives_all:

@@ -14,11 +14,12 @@ from fnmatch import fnmatchcase
 from typing import Any, NoReturn, TypeVar, cast
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from taskd.api.service import Caller, Receipt, Service, TaskService, Watch
 from taskd.config.services import ServiceDeclaration
 from taskd.core.events import NewTask
+from taskd.core.tasks.id_times import list_position
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import TaskSpec
 from taskd.errors import Forbidden
@@ -62,9 +63,20 @@ _DEFAULT_RETRY = RetryRequest()
 _DEFAULT_SPEC = TaskSpec(type="")
 
 
+def patterns_of(caller: Caller, restricted_users: RestrictedUsers) -> tuple[str, ...] | None:
+    """The type patterns to which this table restricts a caller; None if it does not.
+
+    While anybody is restricted, an unlisted uid without a name gets no types. A restricted user can switch to such a
+    uid in a user namespace (subuid) and keep the socket's group, and a failed lookup yields one too.
+    """
+    if caller.user in restricted_users:
+        return restricted_users[caller.user]
+    return () if restricted_users and caller.user.isdecimal() and not caller.is_admin else None
+
+
 def with_restrictions(caller: Caller, service: Service) -> Caller:
     """Apply this node's table to a caller. A listed user is never an administrator, whatever their groups or token."""
-    patterns = service.restricted_users.get(caller.user)
+    patterns = patterns_of(caller, service.restricted_users)
     if patterns is None:
         return caller
     allowlists = caller.allowlists if patterns in caller.allowlists else (*caller.allowlists, patterns)
@@ -85,7 +97,8 @@ def denied(caller: Caller, action: str, field: str | None = None) -> Forbidden:
     """The error for a restricted user. `action` follows the words "may not"."""
     patterns = " and to ".join(", ".join(patterns) or "none" for patterns in caller.allowlists)
     problem = f"{caller.user} may not {action}: [api.restricted_users] restricts this user to the types {patterns}"
-    return Forbidden(problem, field=field)
+    is_unnamed = caller.user.isdecimal() and () in caller.allowlists
+    return Forbidden(problem, field=field, advice="give this uid a name, or list it there" if is_unnamed else "")
 
 
 def check_submission(caller: Caller, submission: Submission) -> None:
@@ -103,8 +116,8 @@ def check_retry(caller: Caller, retry: RetryRequest) -> None:
 
 
 def _first_field_outside(allowed: frozenset[str], value: _Fields, default: _Fields) -> str:
-    for field in value.__struct_fields__:
-        if field not in allowed and getattr(value, field) != getattr(default, field):
+    for field, given, unset in zip(value.__struct_fields__, astuple(value), astuple(default), strict=True):
+        if field not in allowed and given != unset:
             return field
     return ""
 
@@ -199,10 +212,21 @@ class _RestrictedTasks:
                 yield part
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        rows, before = await self._tasks.scan(query)
-        return [row for row in rows if may_use_type(self._caller, row.type)], before
+        """The cursor after a full page is the position of its last row, so a hidden row must not end a page."""
+        while True:
+            rows, before = await self._tasks.scan(query)
+            visible = [row for row in rows if may_use_type(self._caller, row.type)]
+            if before is None or not rows or before != _position(rows[-1], query):
+                return visible, before
+            if visible:
+                return visible, _position(visible[-1], query)
+            query = replace(query, before=before)
 
     # `list` must be the last method, because it hides the built-in type `list`.
 
     async def list(self, query: Query) -> list[TaskRow]:
         return [row for row in await self._tasks.list(query) if may_use_type(self._caller, row.type)]
+
+
+def _position(row: TaskRow, query: Query) -> bytes:
+    return list_position(row) if query.by_position else row.id

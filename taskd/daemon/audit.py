@@ -83,7 +83,7 @@ class AuditLog:
         )
         if request.path != _SUBMISSION and not request.path.startswith("/v1/executors/"):  # These are routine.
             asked = f"{record.method} {record.path}"
-            if record.status >= 400:
+            if record.status >= 400 and not record.did:
                 log("info", f"{record.user} was refused {asked}", status=record.status, source=record.source)
             else:
                 log("info", f"{record.user} {record.did or f'did {asked}'}", source=record.source)

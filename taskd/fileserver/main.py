@@ -32,6 +32,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from taskd.api.failed_requests import CONNECTIONS, FailedRequests
+from taskd.api.restrictions import patterns_of
 from taskd.api.server import unix_auth
 from taskd.api.server.https import TlsListener, plain_host
 from taskd.api.server.request_reader import accept_body, archive_size, body_parts
@@ -180,7 +181,7 @@ class FilesConnection(HttpConnection):
             with contextlib.suppress(Forbidden):  # The peer may still show the key of a task.
                 caller = await self._file_process.authenticator.admit(self._unknown_peer)
                 is_daemon = int(self.source) == os.geteuid()
-                if is_daemon or caller.user not in self._file_process.restricted_users:
+                if is_daemon or patterns_of(caller, self._file_process.restricted_users) is None:
                     self.caller = caller
             self._unknown_peer = None
 

@@ -178,6 +178,27 @@ async def test_a_list_is_not_shared_with_a_restricted_user() -> None:
     assert not (await leader.ask("GET", "/v1/tasks?tick=1", None, WWW))[1]["tasks"]
 
 
+async def test_a_cursor_reveals_no_hidden_task() -> None:
+    leader = FakeService()
+    own = await leader.add(MAIL | {"name": "acme"}, WWW)
+    hidden = [await leader.add({"argv": ["true"], "name": "acme"}) for _ in range(4)]
+    leader.restricted_users = TABLE
+    _, page = await leader.ask("GET", "/v1/tasks?limit=1&search_time=0&name=acme", None, WWW)
+    assert page["cursor"] not in hidden
+    assert [task["id"] for task in page["tasks"]] == [own]
+
+
+async def test_a_uid_without_a_name_is_no_way_out(node: FakeService) -> None:
+    assert (await node.ask("POST", "/v1/tasks", {"argv": ["id"]}, Caller("100001", is_admin=False)))[0] == 403
+    assert (await node.ask("POST", "/v1/tasks", {"argv": ["id"]}, Caller("100002", is_admin=True)))[0] == 200
+
+
+async def test_a_forwarding_scheduler_enforces_its_own_patterns() -> None:
+    scheduler = FakeService()
+    scheduler.restricted_users = TABLE
+    assert (await scheduler.ask("PUT", "/v1/node/services/payroll", {"url": "http://127.0.0.1/"}, WWW))[0] == 403
+
+
 async def test_no_schedule_runs_a_command_for_a_restricted_user() -> None:
     leader = FakeService()
     schedule = {"cron": "0 3 * * *", "zone": "UTC", "tasks": [{"argv": ["id"]}]}

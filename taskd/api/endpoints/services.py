@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer, decode
+from taskd.api.bodies import answer, decode, error_body
 from taskd.api.parameters import Span, TextLine
-from taskd.api.restrictions import may_not_register, may_use_type
+from taskd.api.restrictions import check_registration, may_not_register, may_use_type
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.visibility import viewer
 from taskd.config.services import InvalidDeclaration, read_declaration
-from taskd.errors import Forbidden, InvalidRequest
+from taskd.errors import Conflict, Forbidden, InvalidRequest
 from taskd.schema.services import URL_CHARS_MAX, InstanceView, ServiceList, ServiceRequest
 from taskd.util.formats.limits import WAIT_S_MAX
 from taskd.util.formats.urls import is_http_url
@@ -33,6 +33,8 @@ async def register(request: ApiRequest, service: Service) -> ApiResponse:
         declaration = read_declaration(request.argument, fields)
     except InvalidDeclaration as error:
         raise InvalidRequest(error.problem, field=error.field) from None
+    if request.caller.allowlists:  # The worker checks too, but a forwarding scheduler may have a stricter table.
+        check_registration(owner, declaration, service.restricted_users)
     registry = service.node.registrations
     if registry is None:
         return await service.node.ask_local_worker(_on_behalf_of(owner, request), 0.0)
@@ -52,8 +54,14 @@ async def deregister(request: ApiRequest, service: Service) -> ApiResponse:
     registry = service.node.registrations
     if registry is None:
         return await service.node.ask_local_worker(_on_behalf_of(owner, request), wait_s)
-    result = await registry.deregister(request.argument, url, owner, wait_s)
-    return answer(result, did=f"deregistered the service {result.name}" if result.removed else "")
+    did = f"deregistered the service {request.argument}"
+    try:
+        result = await registry.deregister(request.argument, url, owner, wait_s)
+    except Conflict as error:
+        if not error.details.get("removed"):
+            raise
+        return ApiResponse(error.status, body=error_body(error), did=did)
+    return answer(result, did=did if result.removed else "")
 
 
 def _owner(request: ApiRequest) -> str:

@@ -93,7 +93,7 @@ def deregister(session: Session, name: str, url: str | None, as_json: bool) -> N
             raise
         note(f"waiting for {plural(error.details['open_calls'], 'open call')}")
         node = session.read(endpoints.deregister_service(name, url, WAIT_S_MAX), DeregisteredService).node
-        result = DeregisteredService(name, node, removed=True)
+        result = DeregisteredService(name, node, error.details["removed"])
     for warning in result.warnings:
         warn(clean(warning))
     if as_json:
