@@ -7,7 +7,7 @@ import pytest
 from taskd.daemon.handler_registry import find_handler
 from taskd.errors import InvalidRequest
 from taskd.protocol.messages import HandlerInfo, Offer, ServiceInfo
-from taskd.scheduler.leader.worker_registry import WorkerRegistry
+from taskd.scheduler.leader.worker_registry import DECLARATIONS_MAX, WorkerRegistry
 
 
 def offer(registry: WorkerRegistry, node_id: int, *services: ServiceInfo, handler: HandlerInfo | None = None) -> None:
@@ -39,3 +39,10 @@ def test_default_retries_come_from_the_last_declaration_even_after_its_instance_
     offer(registry, 1)
     offer(registry, 2)
     assert find_handler("mail", registry)[0].retries == 2
+
+
+def test_a_flood_of_declarations_does_not_reset_the_retries_of_another_service() -> None:
+    registry = WorkerRegistry()
+    offer(registry, 1, ServiceInfo("billing", ("charge",), retries=3))
+    offer(registry, 2, ServiceInfo("flood", tuple(f"shop.{number}" for number in range(DECLARATIONS_MAX))))
+    assert find_handler("charge", registry)[0].retries == 3

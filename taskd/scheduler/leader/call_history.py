@@ -74,7 +74,7 @@ class CallHistory:
         type = task.spec.type
         service = worker.services.get(type)
         if service is None and type not in worker.types:  # Its instance is draining, or has just finished that.
-            service = self._registry.declarations.get(type)
+            service = self._registry.declaration_of(type)
         number = self._step_number(now)
         latency_bin = round(log(max(ended.ended_utc - ended.started_utc, LATENCY_S_MIN)) * _BINS_PER_LOG)
         for key in (type, (worker.node_id, "" if service is None else service.name)):

@@ -612,7 +612,7 @@ class WorkerRegistry:
         self.with_new_capacity: dict[int, KnownWorker] = {}
         self._slot_shares: dict[str, int] = {}  # by resource: the smallest share of one slot on any worker
         # By type: the last declaration in this term, oldest first. It outlasts its instance, as during a deployment.
-        self.declarations: dict[str, ServiceInfo] = {}
+        self._declarations: dict[str, ServiceInfo] = {}
 
     def __iter__(self) -> Iterator[KnownWorker]:
         return iter(self._workers.values())
@@ -637,10 +637,14 @@ class WorkerRegistry:
 
     def declare(self, type: str, service: ServiceInfo) -> None:
         """Record the newest declaration of a service type."""
-        self.declarations.pop(type, None)
-        self.declarations[type] = service
-        if len(self.declarations) > DECLARATIONS_MAX:
-            del self.declarations[next(iter(self.declarations))]
+        self._declarations.pop(type, None)
+        self._declarations[type] = service
+        if len(self._declarations) > DECLARATIONS_MAX:
+            del self._declarations[next(iter(self._declarations))]
+
+    def declaration_of(self, type: str) -> ServiceInfo | None:
+        """The last declaration of a service type. If that was evicted, the one of any worker that still has it."""
+        return self._declarations.get(type) or next((it.services[type] for it in self if type in it.services), None)
 
     def count_totals(self) -> None:
         """Add up what all workers offer. The shares of owners are fractions of these totals."""

@@ -11,6 +11,7 @@ being uploaded.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from math import inf
 from typing import Any
 
 import msgspec
@@ -51,6 +52,8 @@ from taskd.worker.state.run_queue import RunQueue
 
 HANDLERS_BYTES_MAX = 8 << 20  # Half a frame. The other half is enough for the rest of Register.
 INVENTORY_S = 10.0
+# Changes of services are coalesced, because users can cause them, and a leader disconnects a worker that floods it.
+SERVICES_OFFER_GAP_S = 0.01
 PREEMPTION_GRACE_S_MAX = 600.0  # Somebody else may be waiting, so the owner of a task cannot choose any time.
 PROGRESS_S = 1.0  # The time between two messages about the progress of tasks.
 # How long a stopping worker waits, after the grace period, for a leader to acknowledge the last outcomes.
@@ -84,6 +87,7 @@ class Worker:
         self._keeps_tasks = False  # commands keep running during the stop, which is a restart
         self._hurried_because = ""  # why the stop does not wait for files
         self._is_registered = False
+        self._offered_at = -inf
         self._schedulers: dict[int, None] = {}  # the node ids of the connected schedulers
         # The outcomes that were unacknowledged when the last inventory was sent.
         self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
@@ -463,15 +467,25 @@ class Worker:
 
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
         """Use a new offer. All waiting attempts are given back, because they may no longer fit."""
+        before = self.offer
         self.offer = self._trimmed_offer(event.offer)
         self._run_queue.set_offer(self.offer)
-        if self.leader is not None and not self.is_stopping:
-            self._effects.append(Send(self.leader, msg.Offering(self.offer)))
+        changes_only_services = self.offer != before and self.offer == replace(before, services=self.offer.services)
+        if changes_only_services and now < self._offered_at + SERVICES_OFFER_GAP_S:
+            self._timers.set("offer", self._offered_at + SERVICES_OFFER_GAP_S)
+        else:
+            self._send_offer(now)
         for key in list(self._run_queue):
             self._give_back(key, now)
         if event.ends_running:
             for key, running in self._running.items():
                 self._preempt(key, now, running.spec.grace_s)
+
+    def _send_offer(self, now: float) -> None:
+        self._timers.clear("offer")
+        self._offered_at = now
+        if self.leader is not None and not self.is_stopping:
+            self._effects.append(Send(self.leader, msg.Offering(self.offer)))
 
     def _trimmed_offer(self, offer: msg.Offer) -> msg.Offer:
         """The offer with as many of its handlers as fit into a message."""
@@ -589,6 +603,8 @@ class Worker:
                 self._send_inventory(self.leader)
                 self._timers.set("inventory", now + INVENTORY_S)
                 self._send_again()
+            elif timer == "offer":
+                self._send_offer(now)
             elif timer == "idle" and self._running:
                 self._timers.set("idle", now + IDLE_CHECK_S)
                 self._end_stalled_attempts()

@@ -401,6 +401,15 @@ def test_only_service_calls_have_a_default_timeout(type: str, options: dict[str,
     assert bool(of(fx.Terminate, bench.settle())) == times_out
 
 
+def test_a_burst_of_changed_services_is_coalesced_into_the_last_offer(bench: Bench) -> None:
+    offers = [replace(offer(), services=(msg.ServiceInfo(f"shop{number}", ("shop",)),)) for number in range(100)]
+    for changed in offers:
+        bench.worker.on_offer_changed(ev.OfferChanged(changed), NOW)
+    assert of(msg.Offering, bench.settle()) == [msg.Offering(offers[0])]
+    bench.worker.on_ticked(ev.Ticked(), NOW + 1)
+    assert of(msg.Offering, bench.settle()) == [msg.Offering(offers[-1])]
+
+
 def test_the_error_of_a_default_timeout_says_how_to_change_it(bench: Bench) -> None:
     (key,) = bench.keys()
     bench.run(key, type="http")
