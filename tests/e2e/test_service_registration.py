@@ -173,7 +173,8 @@ def test_declared_defaults_apply_also_while_no_instance_is_registered(
     shop.may_answer.clear()
     worker.ok("PUT", SHOP, declaration)
     result = made.head.wait([task])[task]
-    assert (result["state"], result["attempts"]) == ("timed_out", 2)
+    outcomes = [attempt["outcome"] for attempt in made.head.ok("GET", f"/v1/tasks/{task}/attempts")["attempts"]]
+    assert (result["state"], outcomes.count("timeout")) == ("timed_out", 2)
     assert "time out after 0.1 s" in result["error"]["message"]
 
 
@@ -193,7 +194,8 @@ def test_deregistration_drains(made: Cluster, worker: Daemon, shop: EchoService)
     (running,) = made.head.submit({"type": "shop.mail"})
     eventually(lambda: shop.running)
     status, response = worker.ask("DELETE", f"{SHOP}?wait=0")
-    assert (status, response["error"]["details"]) == (409, {"open_calls": 1})
+    assert (status, response["error"]["details"]) == (409, {"open_calls": 1, "removed": True})
+    assert "deregistered the service shop" in (worker.home / "worker/audit.log").read_text().splitlines()[-1]
     (waiting,) = made.head.submit({"type": "shop.mail"})
     eventually(lambda: [(it["health"], it["open_calls"]) for it in instances(made.head)] == [("draining", 1)])
     with ThreadPoolExecutor(1) as thread:
@@ -360,3 +362,23 @@ def test_capacities_and_default_retries_hold_across_a_failover(
             service.may_answer.set()
         assert states(standby, ids) == {"succeeded"}
         assert [service.most_at_once for service in services.values()] == [2, 32]
+
+
+def test_a_restricted_owner_keeps_only_what_its_patterns_permit(tmp_path: Path) -> None:
+    settings = tmp_path / "taskd.toml"
+    table = '[api.restricted_users]\nwww-data = ["{}"]\nother = ["*"]\n'
+    settings.write_text(table.format("shop.*"))
+    declaration = {"url": "http://127.0.0.1:1/", "types": TYPES}
+    with cluster(tmp_path, 1, "--config", str(settings)) as made:
+        worker = made.daemons[1]
+        worker.ok("PUT", f"{SHOP}?owner=www-data", declaration)
+        assert worker.ask("PUT", f"{SHOP}?owner=other", declaration)[0] == 403
+        assert worker.ask("DELETE", f"{SHOP}?owner=other")[0] == 403
+
+        settings.write_text(table.format("news.*"))
+        worker.ok("POST", "/v1/node/reload")
+        eventually(lambda: "www-data may not register" in problems(made.head) and not instances(made.head))
+        worker.ok("PUT", "/v1/node/services/successor", declaration)
+        settings.write_text(table.format("shop.*"))
+        worker.ok("POST", "/v1/node/reload")
+        eventually(lambda: "belongs to the registered service 'successor'" in problems(made.head))

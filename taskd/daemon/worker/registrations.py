@@ -116,8 +116,8 @@ class Registrations:
 
         Raises:
             Forbidden: The registration belongs to another user.
-            Conflict: The service is in the settings. Or calls are still open after `wait_s`: then the registration is
-                removed, and `details["open_calls"]` has their number.
+            Conflict: The service is in the settings. Or calls are still open after `wait_s`: then `details` has their
+                number as `open_calls`, and `removed` as in the response.
             Unavailable: The change cannot be stored. Nothing has changed.
         """
         is_removed = await asyncio.shield(self._remove(name, url, owner))
@@ -131,7 +131,7 @@ class Registrations:
             raise Conflict(
                 f"the service {name!r} receives no new calls, but its open calls have not finished: {open_calls}",
                 advice="repeat the request to keep waiting",
-                details={"open_calls": open_calls},
+                details={"open_calls": open_calls, "removed": is_removed},
             )
         warnings = []
         if not is_removed and not draining:
@@ -143,15 +143,14 @@ class Registrations:
         async with self._lock:
             self._check_owner(name, registration.owner)
             others = {
-                other: it.declaration
-                for other, it in self._registered.items()
-                if other != name and other not in self._suspended
+                other: it.declaration for other, it in self._without(name).items() if other not in self._suspended
             }
             self._check_usable(name, registration, self._type_holders(others))
             old = self._registered.get(name)
             # An administrator who repeats a registration does not take it away from its owner.
             if old is None or old.declaration != registration.declaration or name in self._suspended:
-                await self._store(self._registered | {name: registration})
+                # It goes first, so that it keeps its types if an older, suspended registration becomes valid again.
+                await self._store({name: registration} | self._without(name))
             if name in self._suspended:  # The settings or the handlers have changed meanwhile.
                 raise Conflict(f"the registration is stored, but suspended: {self._suspended[name]}")
             return self._services.instances[name]
@@ -164,8 +163,11 @@ class Registrations:
                 raise Conflict(f"the service {name!r} is in [worker.services]", advice="remove it there, and reload")
             if registration is None or not _matches(registration.declaration, url):
                 return False
-            await self._store({other: it for other, it in self._registered.items() if other != name})
+            await self._store(self._without(name))
             return True
+
+    def _without(self, name: str) -> dict[str, _Registration]:
+        return {other: registration for other, registration in self._registered.items() if other != name}
 
     def _check_owner(self, name: str, owner: str) -> None:
         registration = self._registered.get(name)

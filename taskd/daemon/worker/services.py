@@ -34,6 +34,7 @@ CHECK_S = 5.0  # The time between two checks of a service that accepts connectio
 CONNECT_S_MAX = 10.0
 ANSWER_WAIT_S = 1.0  # How long a start, a reload or a registration waits for a check. A slower check continues.
 FAILED_CALL_S = 600.0  # An older failure says nothing about a service that has had no call since.
+STARTUP_GRACE_S = 10.0  # A service may register this long before it listens, without being reported as a problem.
 SHOWN_URL_CHARS_MAX = 255
 
 _WITHDRAWN = CallResult(
@@ -61,6 +62,7 @@ class ServiceInstance:
         self.open_calls = 0
         self.drained: asyncio.Event | None = None  # None until the instance is withdrawn
         self.failed_at = 0.0
+        self.starting_until = 0.0
         self.check: asyncio.Future[str] | None = None  # the check that runs now
         self.check_due_at = 0.0
 
@@ -84,7 +86,7 @@ class ServiceInstance:
     def has_problem(self) -> bool:
         """Whether the last check has failed, or a recent call."""
         if self.connect_error:
-            return True
+            return monotonic() >= self.starting_until
         is_recent = monotonic() < self.failed_at + FAILED_CALL_S
         return bool(self.call_error) and (is_recent or self.open_calls > 0)
 
@@ -106,6 +108,8 @@ class ServiceInstance:
         self.check_due_at = 0.0 if error else monotonic() + CHECK_S
         if error:
             self.call_error = ""  # The calls have failed for this reason, and checks will show its end.
+        else:
+            self.starting_until = 0.0
 
     def on_called(self, result: CallResult, started_at: float) -> None:
         """Record whether a call has found the service available. If not, a connection check is due at once."""
@@ -173,7 +177,9 @@ class Services:
             await asyncio.wait(checks, timeout=ANSWER_WAIT_S)
 
     async def recheck(self, instance: ServiceInstance) -> None:
-        """Forget an instance's failed calls, and check it now. Waits for up to ANSWER_WAIT_S."""
+        """Check an instance that has just registered, and forget its failed calls. Waits for up to ANSWER_WAIT_S."""
+        if not instance.connect_error:  # Repeated registrations must not hide an outage.
+            instance.starting_until = monotonic() + STARTUP_GRACE_S
         instance.forget_failures()
         self._update()
         with contextlib.suppress(TimeoutError):
@@ -189,7 +195,7 @@ class Services:
         while True:
             await asyncio.sleep(TICK_S if self.instances else CHECK_S)
             self._start_checks()
-            if self.problems:  # They can expire.
+            if any(it.connect_error or it.call_error for it in self.instances.values()):  # Problems depend on the time.
                 self._update()
 
     def _start_checks(self) -> None:
