@@ -46,13 +46,12 @@ class RegisteredService(Answer, frozen=True):
 
 
 class DeregisteredService(Answer, frozen=True):
-    """The instance has no open calls, and receives no new ones. `removed` is false if this request found no matching
-    registration, for example because it was repeated; `warnings` then has the reason."""
+    """The instance has no open calls, and receives no new ones. `removed` is false if an earlier request has
+    already removed or replaced it."""
 
     name: str
     node: str
     removed: bool
-    warnings: list[str] = []
 
 
 class CallStatistics(Answer, frozen=True):
@@ -82,7 +81,8 @@ class InstanceView(Answer, frozen=True):
     `health` is `failing` if the latest calls of one of its types failed, and `down` if it accepts no connections. It is
     `paused` if its worker takes no tasks, and `offline` if that worker is not connected. `capacity` is the lower of
     `max_concurrent` and what the worker's slots allow. Only administrators see `url`. `statistics` is null if the
-    caller may not see them, or if the leader tracks too many instances."""
+    caller may not see them, or if the leader tracks too many instances. `oldest_call` is the age of the oldest open
+    call in seconds, or null without one."""
 
     name: str
     kind: Literal["service", "handlers"]
@@ -97,6 +97,7 @@ class InstanceView(Answer, frozen=True):
     timeout: float | None
     retries: int | None
     statistics: CallStatistics | None
+    oldest_call: float | None = None
 
 
 class TypeView(Answer, frozen=True):

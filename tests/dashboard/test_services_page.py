@@ -229,11 +229,12 @@ def test_a_bad_release_is_shown_with_its_cause_and_retried(visit: Visit, shop: R
     item.get_by_role("link", name="List the failed tasks").click()
     page.get_by_role("checkbox").nth(7).check()
     assert page.get_by_role("checkbox").count() == 8
-    assert page.locator("footer code").inner_text().endswith("--ended-within 15m")
+    assert page.locator("footer code").inner_text().endswith("--ended-within 15m --owner all")
     with page.expect_request("**/v1/tasks/retry") as request:
         page.get_by_role("button", name="retry all").click()
         page.get_by_role("button", name="retry 8 tasks").click()
     assert request.value.post_data_json["ended_within"] == "15m"
+    assert request.value.post_data_json["owners"] == ["all"]
     page.get_by_text("8 tasks submitted again").wait_for()
     assert all(shop.head.ok("GET", f"/v1/tasks/{task}")["retried_as"] for task in failed)
 
@@ -299,12 +300,23 @@ def test_new_problems_are_visible_after_14_healthy_minutes(visit: Visit) -> None
     page.route("**/v1/failures", lambda route: route.fulfill(json={"failures": [old], "more": False}))
     with page.expect_response("**/v1/failures"):
         show_response(visitor, service_list(types, instances))
-    assert "started within the last 1 min" in finding(page, "b.broken is failing").inner_text()
+    assert "started within the last 1 min" in finding(page, "b.broken has many failures").inner_text()
     assert rows_of(page, "Types")[0]["error rate"].endswith("last min: 100 %")
     finding(page, "app on web2 may be slow")
     assert [row["health"] for row in rows_of(page, "Instances")] == ["up", "up slow", "up"]
     assert not visitor.faults()
     assert page.get_by_text("an old cause").count() == 0
+
+
+def test_an_instance_with_an_unusually_old_call_may_hang(visit: Visit) -> None:
+    instances = [
+        replace(instance_view("app", 1, ["mail"], statistics()), oldest_call=45.0),
+        replace(instance_view("video", 2, ["video"], statistics(60)), oldest_call=200.0),
+    ]
+    visitor = visit()
+    show_response(visitor, service_list([], instances))
+    finding(visitor.page, "app on web1 may hang")
+    assert visitor.page.get_by_text("may hang").count() == 1
 
 
 def test_problems_that_are_over_need_no_attention(visit: Visit) -> None:

@@ -45,10 +45,11 @@ async def service_list(leader: Leader, now: float) -> ServiceList:
     totals = defaultdict(_TypeTotals, {type: _TypeTotals() for type in history.types(now)})
     for scheduling_class, count in leader.task_cache.queue.waiting().items():
         totals[scheduling_class.type].backlog += count
+    now_utc = leader.context.utc(now)
     failing_types = _failing_types(leader)
     instances: list[InstanceView] = []
     for worker in list(leader.registry):
-        instances += _add_worker(worker, failing_types[worker.node_id], totals)
+        instances += _add_worker(worker, failing_types[worker.node_id], totals, now_utc)
         await asyncio.sleep(0)
     instances.sort(key=lambda view: (view.kind == "handlers", natural_key(view.name), natural_key(view.node)))
 
@@ -58,7 +59,6 @@ async def service_list(leader: Leader, now: float) -> ServiceList:
         return None if summary is None else _statistics(summary, window_s)
 
     types = sorted(totals.keys() - set(BUILT_IN_TYPES), key=natural_key)
-    now_utc = leader.context.utc(now)
     return ServiceList(
         types=[_type_view(type, totals[type], await statistics(type)) for type in types],
         instances=[replace(view, statistics=await statistics((view.node_id, view.name))) for view in instances],
@@ -82,9 +82,14 @@ def _failing_types(leader: Leader) -> defaultdict[int, set[str]]:
     return failing
 
 
-def _add_worker(worker: KnownWorker, failing_types: set[str], totals: dict[str, _TypeTotals]) -> list[InstanceView]:
+def _add_worker(
+    worker: KnownWorker, failing_types: set[str], totals: dict[str, _TypeTotals], now_utc: float
+) -> list[InstanceView]:
     """Add a worker's instances and tasks to `totals`, and return the instances without their statistics."""
-    open_calls = Counter(task.spec.type for task in worker.at_work)
+    at_work = worker.at_work
+    open_calls = Counter(task.spec.type for task in at_work)
+    # By type. The tasks are in the order of their dispatch, so the oldest is written last.
+    ages_s = {task.spec.type: max(0.0, now_utc - task.record.attempts[-1].dispatched_utc) for task in reversed(at_work)}
     for type, assigned in Counter(task.spec.type for task in worker.assigned.values()).items():
         totals[type].open_calls += open_calls[type]
         totals[type].backlog += assigned - open_calls[type]
@@ -98,7 +103,9 @@ def _add_worker(worker: KnownWorker, failing_types: set[str], totals: dict[str, 
                 totals[type].capacity += view.capacity if view.kind == "service" else _handler_capacity(worker, type)
         is_failing = view.health == "up" and not failing_types.isdisjoint(view.types)
         calls = sum(open_calls[type] for type in view.types)
-        views.append(replace(view, health="failing" if is_failing else view.health, open_calls=calls))
+        oldest_s = max((ages_s[type] for type in view.types if type in ages_s), default=None)
+        health = "failing" if is_failing else view.health
+        views.append(replace(view, health=health, open_calls=calls, oldest_call=oldest_s))
     return views
 
 

@@ -7,6 +7,8 @@ const RECOVERY_CALLS_MIN = 10;
 const SLOW_FACTOR = 3;
 const SLOW_CALLS_MIN = 5;
 const SLOW_DIFFERENCE_S_MIN = 0.05; // Three times a few milliseconds is noise.
+const HUNG_FACTOR = 10;
+const HUNG_S_MIN = 30;
 
 const sum = (values) => values.reduce((total, value) => total + value, 0);
 
@@ -65,6 +67,12 @@ export function slowness(instance, group) {
     if (isMuchSlower(latency_s, peerLatency_s) && !hasRecovered) return { label, latency_s, peerLatency_s };
   }
   return null;
+}
+
+/** Whether an open call has taken far longer than usual. Statistics cannot show this, because they count finished calls. */
+export function mayHang({ oldest_call: oldestCall_s }, group) {
+  const usual_s = Math.max(0, ...group.map((instance) => instance.statistics?.p95 ?? 0));
+  return usual_s > 0 && oldestCall_s >= Math.max(HUNG_S_MIN, HUNG_FACTOR * usual_s);
 }
 
 const isMuchSlower = (latency_s, baseline_s) =>

@@ -5,7 +5,7 @@ import { changed, Question } from "../api.js";
 import {
   bar, figureTable, listOf, many, naturally, number, short, span, stateOf, trouble, when,
 } from "../parts.js";
-import { errorSpike, failingSteps, isStranded, peerGroups, slowness } from "./diagnosis.js";
+import { errorSpike, failingSteps, isStranded, mayHang, peerGroups, slowness } from "./diagnosis.js";
 import { STATISTICS_HEADS, failedTasksAddress, highestP95, latencyText, statisticsCells } from "./statistics.js";
 
 const REFRESH_MS = 2000;
@@ -123,7 +123,9 @@ const isFailing = (type) => type.health === "failing" || errorSpike(type.statist
 function comparedWithPeers(instances) {
   const compared = peerGroups(instances).flatMap((group) => {
     const p95Scale_s = Math.max(...group.map((instance) => highestP95(instance.statistics)));
-    return group.map((instance) => ({ ...instance, p95Scale_s, slow: slowness(instance, group) }));
+    return group.map((instance) => ({
+      ...instance, p95Scale_s, slow: slowness(instance, group), mayHang: mayHang(instance, group),
+    }));
   });
   const rank = ({ kind }) => (kind === "handlers" ? 1 : 0);
   return compared.sort((one, other) =>
@@ -148,6 +150,7 @@ function findings(types, instances, list) {
   const all = [
     ...types.filter(isFailing).map((type) => failingFinding(type, list)),
     ...types.filter(isStranded).map(strandedFinding),
+    ...instances.filter((instance) => instance.mayHang).map(hungFinding),
     ...instances.filter((instance) => instance.slow).map(slowFinding),
   ];
   if (!all.length) return "";
@@ -164,7 +167,7 @@ function failingFinding({ type, health, instances, statistics }, { since, step }
   const evidence = spike ? `${number(spike.failures)} of its last ${many(spike.calls, "call")}` : "its latest calls";
   const onset = steps ? `This started within the last ${span(steps * step)}.` : "";
   return html`<li>${stateOf("failed", "failing")}<div>
-    <p><b>${short(type, 48)}</b> is failing${where}: ${evidence} failed. ${onset}
+    <p><b>${short(type, 48)}</b> ${health === "up" ? "has many failures" : "is failing"}${where}: ${evidence} failed. ${onset}
       <a href=${failedTasksAddress(type)}>List the failed tasks</a></p>
     ${cause ? html`<p class="calm">Newest cause (${when(cause.newest)}):
       <a href="#/task/${cause.ids[0]}">${short(cause.reason || cause.state, 200)}</a></p>` : ""}</div></li>`;
@@ -181,6 +184,12 @@ function strandedFinding({ type, health, backlog }) {
     : "none of its instances accepts calls.";
   return html`<li>${healthBadge(health)}<p><b>${short(type, 48)}</b> has a backlog of
     <a href=${backlogAddress(type)}>${many(backlog, "task")}</a> and ${reason}</p></li>`;
+}
+
+function hungFinding(instance) {
+  return html`<li>${stateOf("degraded", "slow")}<p><b>${instanceName(instance)} on ${short(instance.node, 24)}</b>
+    may hang: a call has been open for ${span(instance.oldest_call)}, far longer than usual.
+    <a href=${peersAddress(instance)}>Compare the instances</a></p></li>`;
 }
 
 function slowFinding(instance) {

@@ -22,17 +22,18 @@ export function statisticsCells(statistics, { type, p95Scale_s } = {}) {
   const { calls, throughput, median, p95, p95_series: p95Series } = statistics;
   return [
     number(calls),
-    html`${throughputText(throughput)}${callsSparkline(statistics)}`,
+    html`${callsSparkline(statistics)}<span class="figure">${throughputText(throughput)}</span>`,
     errorRate(statistics),
     latencyText(median),
-    html`${latencyText(p95)}${latencySparkline(p95Series, p95Scale_s ?? highestP95(statistics))}`,
+    html`${latencySparkline(p95Series, p95Scale_s ?? highestP95(statistics))}<span class="figure">${latencyText(p95)}</span>`,
     failureLinks(statistics, type),
   ];
 }
 
 export const highestP95 = (statistics) => Math.max(0, ...(statistics?.p95_series ?? []));
 
-export const failedTasksAddress = (type) => listOf({ type, state: FAILED.join(), ended_within: "15m" });
+// Without an owner, "retry all" would skip the tasks that an application has submitted.
+export const failedTasksAddress = (type) => listOf({ type, state: FAILED.join(), ended_within: "15m", owner: "all" });
 
 export function latencyText(seconds) {
   if (seconds < 0.001) return "<1 ms";
