@@ -249,7 +249,7 @@ ROUTES: tuple[Route, ...] = (
         "DELETE", "/v1/node/services/{id}", services.deregister,
         "Deregister a service, and wait for its open calls. The status is 409 if some are still open after `wait`",
         {JSON: (DeregisteredService,)}, (services.URL, services.WAIT, services.OWNER), by_leader=False,
-        errors=(409, 503), changes=True, allows_restricted=True,
+        errors=(404, 409, 503), changes=True, allows_restricted=True,
     ),
     Route(
         "GET", "/v1/services", services.list_services,

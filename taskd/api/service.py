@@ -237,7 +237,7 @@ class NodeService(Protocol):
         """The registered services of this node's worker; None if it has none."""
 
     async def ask_local_worker(self, request: ApiRequest, wait_s: float, /) -> ApiResponse:
-        """Forward a request that may wait for `wait_s` to the worker daemon on this machine. Raises Unavailable."""
+        """Forward a request that may wait for `wait_s` to the worker daemon on this machine."""
 
     async def put_archive(self, caller: Caller, name: str, upload: StreamedBody, /) -> ApiResponse:
         """Store files of tasks. `upload` is read only if the store accepts the archive and lacks it. Raises

@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 import aiohttp
 from yarl import URL
 
+from taskd.api.dispatch import error_response
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.errors import Unavailable
 from taskd.util.system.paths import ROLE_SOCKET_NAMES
@@ -19,14 +20,17 @@ SILENCE_S = 20.0  # How long the worker may take, in addition to the wait that t
 
 
 async def ask_local_worker(own_socket: str, request: ApiRequest, wait_s: float) -> ApiResponse:
-    """Send a request to the worker's socket next to `own_socket`, as this daemon's user. Raises Unavailable."""
+    """Send a request to the worker's socket next to `own_socket`, as this daemon's user.
+
+    Without a worker, the response is a 503. It is not raised, because this daemon has no fault to report.
+    """
     path = str(Path(own_socket).with_name(ROLE_SOCKET_NAMES["worker"]))
     no_worker = Unavailable(
         f"services register at a worker, and none responds at {path}",
         advice="start the worker on this machine, or send the request on a worker's machine",
     )
     if path == own_socket:
-        raise no_worker
+        return error_response(no_worker)
     url = URL.build(scheme="http", host="taskd", path=request.path, query_string=urlencode(request.query), encoded=True)
     timeout = aiohttp.ClientTimeout(total=wait_s + SILENCE_S)
     try:
@@ -36,4 +40,4 @@ async def ask_local_worker(own_socket: str, request: ApiRequest, wait_s: float) 
         ):
             return ApiResponse(response.status, response.content_type, await response.read())
     except (aiohttp.ClientError, OSError):
-        raise no_worker from None
+        return error_response(no_worker)

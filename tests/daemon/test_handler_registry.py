@@ -46,3 +46,10 @@ def test_a_flood_of_declarations_does_not_reset_the_retries_of_another_service()
     offer(registry, 1, ServiceInfo("billing", ("charge",), retries=3))
     offer(registry, 2, ServiceInfo("flood", tuple(f"shop.{number}" for number in range(DECLARATIONS_MAX))))
     assert find_handler("charge", registry)[0].retries == 3
+
+
+def test_a_new_leader_takes_the_retries_of_a_draining_instance() -> None:
+    registry = WorkerRegistry()
+    offer(registry, 1, ServiceInfo("shop", ("mail",), "draining", retries=2))
+    offer(registry, 1)
+    assert find_handler("mail", registry)[0].retries == 2

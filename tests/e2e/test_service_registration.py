@@ -198,6 +198,7 @@ def test_deregistration_drains(made: Cluster, worker: Daemon, shop: EchoService)
     assert "deregistered the service shop" in (worker.home / "worker/audit.log").read_text().splitlines()[-1]
     (waiting,) = made.head.submit({"type": "shop.mail"})
     eventually(lambda: [(it["health"], it["open_calls"]) for it in instances(made.head)] == [("draining", 1)])
+    assert instances(made.head)[0]["oldest_call"] > 0
     with ThreadPoolExecutor(1) as thread:
         drained = thread.submit(taskd, worker, "service", "deregister", "shop")
         shop.may_answer.set()
@@ -205,6 +206,12 @@ def test_deregistration_drains(made: Cluster, worker: Daemon, shop: EchoService)
     assert (states(made.head, [running]), shop.calls) == ({"succeeded"}, 1)
     worker.ok("PUT", SHOP, {"url": shop.url, "types": TYPES})
     assert states(made.head, [waiting]) == {"succeeded"}
+
+
+def test_a_misspelled_name_or_url_is_no_successful_drain(worker: Daemon, shop: EchoService) -> None:
+    assert taskd(worker, "service", "deregister", "shpo").returncode == 1
+    wrong_url = taskd(worker, "service", "deregister", "shop", "--url", shop.url.replace("127.0.0.1", "localhost"))
+    assert (wrong_url.returncode, shop.url in wrong_url.stderr) == (1, True)
 
 
 def test_a_new_url_takes_over_and_the_old_instance_cannot_remove_it(
@@ -321,7 +328,8 @@ def test_the_scheduler_forwards_to_the_worker_on_its_machine(
     address = f"127.0.0.1:{free_port()}"
     with closing(Cluster(tmp_path)) as made:
         scheduler = made.add("both", "scheduler", "--listen", address, env=NO_MDNS).start()
-        assert scheduler.ask("PUT", SHOP, {"url": service.url})[0] == 503
+        assert [scheduler.ask("PUT", SHOP, {"url": service.url})[0] for _ in range(5)] == [503] * 5
+        assert "requests" not in problems(scheduler)
         made.add("both", "worker", "--join", address, env=NO_MDNS).start()
         made.wait_for_workers(1)
         assert scheduler.ok("PUT", SHOP, {"url": service.url})["health"] == "up"

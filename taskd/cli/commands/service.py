@@ -9,6 +9,7 @@ from taskd.cli.parameters import DURATION, count
 from taskd.cli.session import Session, check_local, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
+from taskd.errors import NotFound
 from taskd.schema.services import (
     CallStatistics,
     DeregisteredService,
@@ -81,6 +82,7 @@ def deregister(session: Session, name: str, url: str | None, as_json: bool) -> N
     """Send a service on this machine no new calls, and wait until its open calls have finished.
 
     Then you can stop it without failing a task, so this command suits a unit's ExecStop. It is safe to repeat.
+    It fails for a name or a URL that the worker does not know.
     """
     check_local(session, "deregistration")
     if url == "":
@@ -91,15 +93,22 @@ def deregister(session: Session, name: str, url: str | None, as_json: bool) -> N
     except ApiError as error:
         if "open_calls" not in error.details:
             raise
-        note(f"waiting for {plural(error.details['open_calls'], 'open call')}")
-        node = session.read(endpoints.deregister_service(name, url, WAIT_S_MAX), DeregisteredService).node
-        result = DeregisteredService(name, node, error.details["removed"])
-    for warning in result.warnings:
-        warn(clean(warning))
+        warn(f"waiting for {plural(error.details['open_calls'], 'open call')}")
+        result = DeregisteredService(name, _wait_until_drained(session, name, url).node, error.details["removed"])
     if as_json:
         print_json(result)
-    elif not result.warnings:
+    else:
         click.echo(clean(f"{name} on {result.node} is drained"))
+
+
+def _wait_until_drained(session: Session, name: str, url: str | None) -> DeregisteredService:
+    try:
+        return session.read(endpoints.deregister_service(name, url, WAIT_S_MAX), DeregisteredService)
+    except ApiError as error:
+        if error.code != NotFound.code:
+            raise
+        text = "the worker restarted during the drain, so the service may still be working on interrupted calls"
+        raise click.ClickException(text) from None
 
 
 @service.command("list")

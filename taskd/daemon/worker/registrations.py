@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -19,12 +20,14 @@ from msgspec import Struct
 from taskd.api.restrictions import RestrictedUsers, check_registration
 from taskd.config.services import ServiceDeclaration
 from taskd.daemon.worker.services import ServiceInstance, Services
-from taskd.errors import ConfigError, Conflict, Forbidden, Unavailable
+from taskd.errors import ConfigError, Conflict, Forbidden, NotFound, Unavailable
 from taskd.schema.services import DeregisteredService, RegisteredService
 from taskd.util.formats.limits import SERVICE_TYPES_MAX, SERVICES_MAX
 from taskd.util.formats.problem import Problem
-from taskd.util.formats.urls import without_userinfo
+from taskd.util.formats.urls import public_url, without_userinfo
 from taskd.util.system.private_files import FILE_CHARS_MAX, read_private, save_private
+
+WITHDRAWN_MAX = 1000  # Removed or replaced instances whose deregistration can still be repeated.
 
 
 class _Registration(Struct, frozen=True):
@@ -48,6 +51,7 @@ class Registrations:
         self._slots = 0
         self._registered: dict[str, _Registration] = {}
         self._suspended: dict[str, str] = {}  # the reason, by name
+        self._withdrawn: deque[tuple[str, str]] = deque(maxlen=WITHDRAWN_MAX)  # names and URLs
         self._load_error = ""
         self._lock = asyncio.Lock()
         self._load()
@@ -116,12 +120,14 @@ class Registrations:
 
         Raises:
             Forbidden: The registration belongs to another user.
+            NotFound: There is no such instance, and none was withdrawn since this daemon started. A misspelled name or
+                URL must not look like a successful drain.
             Conflict: The service is in the settings. Or calls are still open after `wait_s`: then `details` has their
                 number as `open_calls`, and `removed` as in the response.
             Unavailable: The change cannot be stored. Nothing has changed.
         """
         is_removed = await asyncio.shield(self._remove(name, url, owner))
-        draining = [it for it in self._services.draining if it.name == name and _matches(it.declaration, url)]
+        draining = [it for it in self._services.draining if it.name == name and _matches(it.declaration.url, url)]
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 for instance in draining:
@@ -133,11 +139,7 @@ class Registrations:
                 advice="repeat the request to keep waiting",
                 details={"open_calls": open_calls, "removed": is_removed},
             )
-        warnings = []
-        if not is_removed and not draining:
-            state = "stays registered, with another URL" if name in self._registered else "is not registered"
-            warnings.append(f"the service {name!r} {state} on {self._node_name}")
-        return DeregisteredService(name, self._node_name, is_removed, warnings)
+        return DeregisteredService(name, self._node_name, is_removed)
 
     async def _add(self, name: str, registration: _Registration) -> ServiceInstance:
         async with self._lock:
@@ -161,10 +163,15 @@ class Registrations:
             registration = self._registered.get(name)
             if registration is None and name in self._configured:
                 raise Conflict(f"the service {name!r} is in [worker.services]", advice="remove it there, and reload")
-            if registration is None or not _matches(registration.declaration, url):
+            if registration is not None and _matches(registration.declaration.url, url):
+                await self._store(self._without(name))
+                return True
+            if any(old_name == name and _matches(old_url, url) for old_name, old_url in self._withdrawn):
                 return False
-            await self._store(self._without(name))
-            return True
+            if registration is None:
+                raise NotFound(f"no service {name!r} is registered on {self._node_name}", field="name")
+            registered_url = public_url(registration.declaration.url)
+            raise NotFound(f"the service {name!r} is registered with another URL: {registered_url}", field="url")
 
     def _without(self, name: str) -> dict[str, _Registration]:
         return {other: registration for other, registration in self._registered.items() if other != name}
@@ -245,9 +252,12 @@ class Registrations:
             await asyncio.to_thread(save_private, self._path, text, force=True)
         except ConfigError as error:
             raise Unavailable(f"nothing was changed, because {error.message}") from None
+        for name, old in self._registered.items():
+            if name not in registered or registered[name].declaration.url != old.declaration.url:
+                self._withdrawn.append((name, old.declaration.url))
         self._registered = registered
         self._apply()
 
 
-def _matches(declaration: ServiceDeclaration, url: str) -> bool:
-    return not url or without_userinfo(declaration.url) == without_userinfo(url)
+def _matches(url: str, wanted: str) -> bool:
+    return not wanted or without_userinfo(url) == without_userinfo(wanted)
