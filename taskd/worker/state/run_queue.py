@@ -91,6 +91,11 @@ class RunQueue:
     def __len__(self) -> int:
         return len(self._specs)
 
+    @property
+    def has_throttled_calls(self) -> bool:
+        """Whether calls wait because their service is at capacity."""
+        return bool(self._throttled)
+
     def specs(self) -> dict[AttemptKey, TaskSpec]:
         return dict(self._specs)
 

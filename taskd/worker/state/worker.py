@@ -729,7 +729,9 @@ class Worker:
 
     def _report_outcomes(self, now: float) -> None:
         """Send the batch of outcomes if it is due. Otherwise set a timer for it."""
-        due = self._outcome_batch.due_at(len(self._run_queue), self.offer.slots)
+        # Throttled calls start only as fast as the open calls finish, however many slots are free.
+        parallelism = len(self._running) if self._run_queue.has_throttled_calls else self.offer.slots
+        due = self._outcome_batch.due_at(len(self._run_queue), parallelism)
         if due is not None and now < due:
             self._timers.set("outcomes", due)
         elif due is not None:
