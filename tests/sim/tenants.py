@@ -17,6 +17,7 @@ from taskd.core.tasks.spec import NOTIFY, TaskSpec
 from taskd.protocol.messages import AttemptKey, CommitId, TaskRow, Term
 from taskd.scheduler.leader.policy import NORMAL
 from tests.sim.rows import key_of, record_of, spec_of, token_of
+from tests.sim.services import SHOP
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
 
@@ -88,7 +89,7 @@ class Tenants:
         if not any(spec_of(row.spec).limits or spec_of(row.spec).queue != "default" for row in begun):
             return
         # All that was open before and still is, and what begins: each limit may have been reached by the last of those.
-        counts, waiting = Counter[Cap](), Counter[int]()
+        counts, waiting, shop_calls = Counter[Cap](), Counter[int](), Counter[int]()
         for row in host.database.rows.values():
             if row.id in commit.purged:  # A merge has shown that it ended long ago.
                 continue
@@ -97,7 +98,9 @@ class Tenants:
             if attempt is not None and open_now is not None and token_of(attempt) == token_of(open_now):
                 counts.update(_caps(row))
                 is_delivery = key_of(row, attempt) in self.deliveries
-                if row.type != NOTIFY and not is_delivery:  # These take no slot.
+                shop_calls[attempt.worker] += row.type in SHOP.types
+                is_throttled = row.type in SHOP.types and shop_calls[attempt.worker] > SHOP.max_concurrent
+                if row.type != NOTIFY and not is_delivery and not is_throttled:  # These take no slot.
                     waiting[attempt.worker] += 1
         for row in begun:
             spec = spec_of(row.spec)
