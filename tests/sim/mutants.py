@@ -895,12 +895,11 @@ def throws_late_successes_away(patch: Patch) -> None:
 @mutant
 def cancels_while_it_runs(patch: Patch) -> None:
     """A task is called cancelled with an attempt still open."""
+    cancel = TaskLifecycle.cancel
 
     def hasty(lifecycle: TaskLifecycle, task: Any, now_utc: float, user: str = "") -> None:
-        if not task.record.cancel_wanted:
-            task.record.cancel_wanted = True
-            if task.key is not None:
-                lifecycle.task_cache.move(task, TaskState.CANCELLING, now_utc)
+        cancel(lifecycle, task, now_utc, user)
+        if task.state is TaskState.CANCELLING:
             lifecycle.finish(task, TaskState.CANCELLED, now_utc)
 
     patch.set(TaskLifecycle, "cancel", hasty)
