@@ -7,6 +7,7 @@ each request, so the leader enforces both its own table and that node's.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing
@@ -66,12 +67,14 @@ _DEFAULT_SPEC = TaskSpec(type="")
 def patterns_of(caller: Caller, restricted_users: RestrictedUsers) -> tuple[str, ...] | None:
     """The type patterns to which this table restricts a caller; None if it does not.
 
-    While anybody is restricted, an unlisted uid without a name gets no types. A restricted user can switch to such a
-    uid in a user namespace (subuid) and keep the socket's group, and a failed lookup yields one too.
+    While anybody is restricted, an unlisted uid without a name gets no types, unless it is this daemon's own. A
+    restricted user can switch to such a uid in a user namespace (subuid) and keep all groups, including taskd-admin.
+    A failed lookup yields one too.
     """
     if caller.user in restricted_users:
         return restricted_users[caller.user]
-    return () if restricted_users and caller.user.isdecimal() and not caller.is_admin else None
+    is_own_user = caller.is_admin and caller.user == str(os.geteuid())
+    return () if restricted_users and caller.user.isdecimal() and not is_own_user else None
 
 
 def with_restrictions(caller: Caller, service: Service) -> Caller:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import pytest
@@ -188,9 +189,14 @@ async def test_a_cursor_reveals_no_hidden_task() -> None:
     assert [task["id"] for task in page["tasks"]] == [own]
 
 
-async def test_a_uid_without_a_name_is_no_way_out(node: FakeService) -> None:
-    assert (await node.ask("POST", "/v1/tasks", {"argv": ["id"]}, Caller("100001", is_admin=False)))[0] == 403
-    assert (await node.ask("POST", "/v1/tasks", {"argv": ["id"]}, Caller("100002", is_admin=True)))[0] == 200
+@pytest.mark.parametrize("is_admin", [False, True], ids=["member", "in taskd-admin"])
+async def test_a_uid_without_a_name_is_no_way_out(node: FakeService, is_admin: bool) -> None:
+    assert (await node.ask("POST", "/v1/tasks", {"argv": ["id"]}, Caller("100001", is_admin)))[0] == 403
+
+
+async def test_the_uid_of_the_daemon_needs_no_name(node: FakeService) -> None:
+    own_user = Caller(str(os.geteuid()), is_admin=True)
+    assert (await node.ask("POST", "/v1/tasks", {"argv": ["id"]}, own_user))[0] == 200
 
 
 async def test_a_forwarding_scheduler_enforces_its_own_patterns() -> None:
