@@ -21,7 +21,7 @@ NOW_UTC = 1_800_000_000.25
 def record(audit: AuditLog, path: str = "/v1/tasks", status: int = 200, method: str = "POST") -> None:
     caller = Caller("ann", False)
     request = ApiRequest(method, path, {"wait": "5"}, caller, b"secret body", source="pid 7 uid 1000")
-    audit.record(request, ApiResponse(status, did="submitted 1"), NOW_UTC)
+    audit.record(request, ApiResponse(status, did="submitted 1" if status < 400 else ""), NOW_UTC)
 
 
 def lines(path: Path) -> list[dict[str, Any]]:
@@ -110,6 +110,14 @@ def test_all_but_submissions_go_to_the_log_too(tmp_path: Path, caplog: pytest.Lo
         "ann was refused GET /v1/backup",
     ]
     assert not list(tmp_path.iterdir())
+
+
+def test_an_error_after_a_change_is_not_logged_as_a_refusal(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    request = ApiRequest("DELETE", "/v1/node/services/shop", {}, Caller("ann", False))
+    drain_timed_out = ApiResponse(409, did="deregistered the service shop")
+    with caplog.at_level(logging.INFO, "taskd"):
+        AuditLog(tmp_path / "audit.log", 0).record(request, drain_timed_out, NOW_UTC)
+    assert [it.message for it in caplog.records] == ["ann deregistered the service shop"]
 
 
 def test_a_symlink_in_place_of_the_file_is_not_followed(tmp_path: Path) -> None:
