@@ -33,22 +33,77 @@ RestrictedUsers = Mapping[str, tuple[str, ...]]  # the type patterns of each use
 
 ROWS_AT_ONCE = 200
 
-SUBMISSION_FIELDS = frozenset({
-    "type", "params", "many", "array", "id", "name", "labels", "after",
-    "queue", "priority", "limits", "constraints", "delay", "at", "deadline",
-    "timeout", "grace", "retries", "backoff", "on_lost",
-    "submit_dir", "umask",  # The command line sends these with every task. They apply only to built-in types.
-})  # fmt: skip
-_RETRY_FIELDS = frozenset({
-    "ids", "states", "queues", "types", "owners", "names", "labels", "within", "ended_within", "cursor",
-    "timeout", "constraints",
-})  # fmt: skip
-_SPEC_FIELDS = frozenset({
-    "type", "params", "many", "array", "name", "labels", "after",
-    "queue", "priority", "limits", "constraints", "not_before_utc", "deadline_utc",
-    "timeout_s", "disables_timeout", "grace_s", "retries", "backoff", "on_lost",
-    "owner", "origin", "submitted_s", "retry_of", "is_from_schedule",
-})  # fmt: skip
+SUBMISSION_FIELDS = frozenset(
+    {
+        "type",
+        "params",
+        "many",
+        "array",
+        "id",
+        "name",
+        "labels",
+        "after",
+        "queue",
+        "priority",
+        "limits",
+        "constraints",
+        "delay",
+        "at",
+        "deadline",
+        "timeout",
+        "grace",
+        "retries",
+        "backoff",
+        "on_lost",
+        # The command line sends these with every task. They apply only to built-in types.
+        "submit_dir",
+        "umask",
+    }
+)
+_RETRY_FIELDS = frozenset(
+    {
+        "ids",
+        "states",
+        "queues",
+        "types",
+        "owners",
+        "names",
+        "labels",
+        "within",
+        "ended_within",
+        "cursor",
+        "timeout",
+        "constraints",
+    }
+)
+_SPEC_FIELDS = frozenset(
+    {
+        "type",
+        "params",
+        "many",
+        "array",
+        "name",
+        "labels",
+        "after",
+        "queue",
+        "priority",
+        "limits",
+        "constraints",
+        "not_before_utc",
+        "deadline_utc",
+        "timeout_s",
+        "disables_timeout",
+        "grace_s",
+        "retries",
+        "backoff",
+        "on_lost",
+        "owner",
+        "origin",
+        "submitted_s",
+        "retry_of",
+        "is_from_schedule",
+    }
+)
 
 # Stricter than any URL parser, so that no parser can find another host in a URL that matches. A resolver would look up
 # an invalid address such as 127.0.0.999 as a name.

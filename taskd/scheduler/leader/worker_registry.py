@@ -171,8 +171,9 @@ class KnownWorker:
             # An unrelated change of the offer must not override a newer declaration by another worker.
             if type not in before or (before[type].name, before[type].retries) != (service.name, service.retries):
                 self._registry.declare(type, service)
-        for service in offer.services:  # A new leader may first meet a service during its deployment.
-            for type in service.types if service.state == "draining" else ():
+        draining = [service for service in offer.services if service.state == "draining"]
+        for service in draining:  # A new leader may first meet a service during its deployment.
+            for type in service.types:
                 if self._registry.declaration_of(type) is None:
                     self._registry.declare(type, service)
         self._limiting_services = {

@@ -335,7 +335,7 @@ def _headers(key: AttemptKey, call: HttpCall, spec: TaskSpec) -> CIMultiDict[str
         ids = dict.fromkeys(id_text(condition.id) for condition in spec.after)
         # Omitting the header would look like a task without inputs. Its `after` field has the full list.
         headers["X-Taskd-After"] = ",".join(ids) if len(ids) <= AFTER_IDS_MAX else "*"
-    for name in _TRACE_HEADERS if spec.labels else ():
+    for name in _TRACE_HEADERS:
         if name in spec.labels:
             headers.setdefault(name, quote(spec.labels[name], _PLAIN_CHARACTERS + " %"))
     return headers

@@ -192,7 +192,7 @@ class RunQueue:
         running -= self._notifying
         if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Most keys belong to discarded attempts.
             self._waiting = deque(key for key in self._waiting if key in self._specs)
-        for name, throttled in list(self._throttled.items()) if self._throttled else ():
+        for name, throttled in list(self._throttled.items()):
             fitting += self._take_from(throttled, running + len(fitting))
             if not throttled:
                 del self._throttled[name]
