@@ -1,0 +1,193 @@
+<?php
+
+declare(strict_types=1);
+
+namespace Taskd;
+
+use InvalidArgumentException;
+use JsonException;
+use Taskd\Exception\ApiException;
+use Taskd\Exception\TaskdException;
+use Taskd\Exception\UnavailableException;
+use Taskd\Exception\WaitTimeoutException;
+use Taskd\Internal\Json;
+
+/**
+ * Submits tasks, waits for them and cancels them. Every request is idempotent, and is retried across a failover.
+ *
+ * Methods accept only complete task IDs. The API also resolves abbreviations and "last", with which a visitor of a web
+ * application could reach other visitors' tasks.
+ */
+final class Client
+{
+    private const WAIT_STEP_SECONDS = 10.0; // A daemon that hangs is noticed after one step.
+
+    public function __construct(private readonly Connection $connection = new Connection())
+    {
+    }
+
+    /**
+     * Submit a task, and return its ID once it is stored durably.
+     *
+     * @param string|null $idempotencyKey For one day, a submission with the same key returns the same task. Use it if
+     *     your own code may repeat the call; the client's retries are safe without it.
+     * @throws JsonException The params are not a JSON value.
+     * @throws ApiException taskd rejected the task.
+     * @throws UnavailableException The task may or may not have been accepted.
+     */
+    public function submit(Submission $task, ?string $idempotencyKey = null): string
+    {
+        return $this->submitBatch([$task], $idempotencyKey)[0];
+    }
+
+    /**
+     * Submit independent tasks in one request. Up to 2,000 are accepted atomically. Throws as submit() does.
+     *
+     * @param array<Submission> $tasks
+     * @return list<string> The IDs, in the order of the tasks.
+     */
+    public function submitBatch(array $tasks, ?string $idempotencyKey = null): array
+    {
+        $batch = array_map(static fn (Submission $task): array => $task->fields(), array_values($tasks));
+        return $this->post($batch, $idempotencyKey);
+    }
+
+    /**
+     * Atomically submit tasks that run one after another. Throws as submit() does.
+     *
+     * Each step can read the result of the previous one with Context::upstreamValue(). If a step fails, the rest are
+     * cancelled, and `taskd retry` resumes the chain. A step without a name is named after its type.
+     *
+     * @param array<Submission> $steps
+     * @return list<string> The IDs, in the order of the steps.
+     */
+    public function submitChain(array $steps, ?string $idempotencyKey = null): array
+    {
+        $batch = [];
+        $previousName = null;
+        foreach ($steps as $step) {
+            $fields = $step->fields();
+            if ($previousName !== null) {
+                $fields['after'] = ["@$previousName", ...array_values($step->after)];
+            }
+            $fields['name'] = $step->name ?? $step->type;
+            $previousName = $fields['name'];
+            $batch[] = $fields;
+        }
+        return $this->post($batch, $idempotencyKey);
+    }
+
+    /**
+     * The current state of a task, without waiting.
+     *
+     * @throws TaskdException
+     */
+    public function get(string $id): Result
+    {
+        return Result::fromJson($this->connection->request('GET', '/v1/tasks/' . self::checkId($id) . '/result'));
+    }
+
+    /**
+     * Wait until a task has finished, successfully or not.
+     *
+     * @param float $timeout Seconds, or INF. The task continues after a timeout.
+     * @throws WaitTimeoutException
+     * @throws TaskdException
+     */
+    public function wait(string $id, float $timeout): Result
+    {
+        return $this->waitAll([$id], $timeout)[$id];
+    }
+
+    /**
+     * Wait until up to 100,000 tasks have finished. See wait().
+     *
+     * @param array<string> $ids
+     * @return array<string, Result> By ID, in the order of $ids.
+     */
+    public function waitAll(array $ids, float $timeout): array
+    {
+        $deadline = hrtime(true) / 1e9 + $timeout;
+        $pending = array_values(array_unique(array_map(self::checkId(...), $ids)));
+        $finished = [];
+        while ($pending) {
+            $wait = min(max($deadline - hrtime(true) / 1e9, 0.0), self::WAIT_STEP_SECONDS);
+            $body = ['ids' => $pending, 'timeout' => $wait, 'stream' => true];
+            foreach ($this->connection->lines('POST', '/v1/tasks/wait', $body, $wait) as $line) {
+                if (isset(Json::decodeEnvelope($line)['state'])) { // Other lines report progress.
+                    $result = Result::fromJson($line);
+                    $finished[$result->id] = $result;
+                }
+            }
+            $pending = array_values(array_diff($pending, array_keys($finished)));
+            if ($pending && hrtime(true) / 1e9 >= $deadline) {
+                throw new WaitTimeoutException($pending, $finished);
+            }
+        }
+        return array_combine($ids, array_map(static fn (string $id): Result => $finished[$id], $ids));
+    }
+
+    /**
+     * Cancel tasks and their dependents. Finished tasks are skipped. PHP code that is already running is not stopped.
+     *
+     * @throws TaskdException
+     */
+    public function cancel(string ...$ids): void
+    {
+        if ($ids) {
+            $selection = ['ids' => array_map(self::checkId(...), array_values($ids))];
+            $this->connection->json('POST', '/v1/tasks/cancel', $selection);
+        }
+    }
+
+    /**
+     * @param list<array<string, mixed>> $batch
+     * @return list<string>
+     */
+    private function post(array $batch, ?string $idempotencyKey): array
+    {
+        if ($idempotencyKey === '') {
+            throw new InvalidArgumentException('The idempotency key is empty.');
+        }
+        if (!$batch) {
+            return [];
+        }
+        if ($idempotencyKey !== null) {
+            $path = '/v1/tasks?idempotency_key=' . rawurlencode($idempotencyKey);
+            return $this->connection->json('POST', $path, $batch)['ids'];
+        }
+        // IDs are better idempotency keys than random text. A leader derives IDs from a key and the time, so after a
+        // failover it can duplicate a task that only its predecessor had stored.
+        foreach (self::newIds(count($batch)) as $index => $id) {
+            $batch[$index]['id'] = $id;
+        }
+        return $this->connection->json('POST', '/v1/tasks', $batch)['ids'];
+    }
+
+    /**
+     * Consecutive version 7 UUIDs (RFC 9562, section 6.2, method 2), so that a batch keeps its order.
+     *
+     * @return list<string>
+     */
+    private static function newIds(int $count): array
+    {
+        $milliseconds = (int) (microtime(true) * 1000);
+        $prefix = sprintf(
+            '%08x-%04x-7%03x-%04x',
+            $milliseconds >> 16,
+            $milliseconds & 0xFFFF,
+            random_int(0, 0xFFF),
+            0x8000 | random_int(0, 0x3FFF),
+        );
+        $first = random_int(0, (1 << 48) - $count);
+        return array_map(static fn (int $i): string => sprintf('%s-%012x', $prefix, $first + $i), range(0, $count - 1));
+    }
+
+    private static function checkId(string $id): string
+    {
+        if (!preg_match('/^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/D', $id)) {
+            throw new InvalidArgumentException('A task ID must be a complete UUID in lower case.');
+        }
+        return $id;
+    }
+}
