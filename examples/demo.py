@@ -1,343 +1,298 @@
-"""`make demo`: a real cluster on this machine finds itself, works, loses a worker and its leader, and loses no task.
+"""`make demo`: a real cluster on this machine dispatches calls to services, and survives two crashes.
 
-Two schedulers and three workers start as separate processes and find each other by mDNS. They hash and compress files
-of Python's standard library as commands, count the words in them with a Python handler, and call a small HTTP service.
-Meanwhile an array counts the lines of each file, and a report, which waits for the array, adds them up.
-In the middle a worker is killed with signal 9, and then the scheduler that leads; the other one goes on, and the first
-one leads again when it is back. At the end every result is checked against the files themselves.
+Two schedulers and three workers start as separate processes, and discover each other by mDNS. Six service instances
+register with the workers. The demo shows dispatch by type, load and priority. It then kills an instance and the leader
+while orders are flowing, runs some batch jobs, and verifies every result.
 """
 
 from __future__ import annotations
 
-import bz2
-import contextlib
 import hashlib
 import os
-import shutil
-import signal
 import subprocess
 import sys
 import sysconfig
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import CancelledError, ThreadPoolExecutor
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from taskd import Client
+from taskd import Client, Executor
+from taskd.client import Handle
+from taskd.client.errors import TaskdError
 
-EXAMPLES = Path(__file__).resolve().parent
-FILES_MAX = 200
-START_TIMEOUT_S = 30.0
-WAIT_TIMEOUT_S = 150.0
-SCHEDULERS = {"scheduler-1": 1, "scheduler-2": 2}  # With their node ids: the live one with the lowest leads.
+SERVICE_PROGRAM = Path(__file__).resolve().with_name("demo_service.py")
+SCHEDULER_IDS = {"scheduler-1": 1, "scheduler-2": 2}
 WORKERS = ("worker-1", "worker-2", "worker-3")
-ENTRY = "worker-1"  # Whose socket the client uses: any node will do.
-HAND_OVER_AFTER_S = 2.0  # By default 10: nobody likes to watch that.
-console = Console()
+START_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 20.0
+WAIT_TIMEOUT_S = 150.0
+BACKLOG_SIZE = 200
+URGENT_COUNT = 10
+ORDER_COUNT = 400
+ORDER_INTERVAL_S = 0.02
+BATCH_SIZE = 40
+NEXT_STEPS = """\
+Next: [bold]examples/microservices/run[/] starts an order pipeline in PHP, Node.js and Python.
+README.md shows how to install taskd on your own machines."""
 
 
-class Demo:
-    """The processes of one demonstration, in a directory that goes with it."""
+class Instance(NamedTuple):
+    """One process of a service."""
 
-    def __init__(self, directory: Path, service_url: str) -> None:
-        self.directory = directory
-        self.service_url = service_url
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.key = directory / "cluster.key"
+    service: str
+    worker: str
+    max_concurrent: int
 
-    def socket(self, name: str) -> str:
-        """Where a daemon answers."""
-        return str(self.directory / name / "taskd.sock")
 
-    def start(self, name: str) -> None:
-        """Start a daemon in the way a user does, but with a state directory of its own."""
-        home = self.directory / name
-        home.mkdir(exist_ok=True)
-        role = "scheduler" if name in SCHEDULERS else "worker"
-        command = [
-            sys.executable, "-m", "taskd", "start", "--role", role, "--name", name,
-            "--state-dir", str(home), "--key-file", str(self.key),
-        ]  # fmt: skip
-        if name in SCHEDULERS:
-            command += ["--node-id", str(SCHEDULERS[name])]
+class Check(NamedTuple):
+    """A row in the table of verified results."""
+
+    subject: str
+    total: int
+    correct: int
+
+
+INSTANCES = (
+    Instance("pricing", "worker-1", 2),
+    Instance("pricing", "worker-2", 8),
+    Instance("payments", "worker-2", 4),
+    Instance("payments", "worker-3", 4),
+    Instance("receipts", "worker-1", 4),
+    Instance("receipts", "worker-3", 4),
+)
+CRASHING_INSTANCE = INSTANCES[2]
+
+console = Console(highlight=False, soft_wrap=True)
+
+
+class Cluster:
+    """The daemons and service instances of the demo, with their state in one directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self.key_file = directory / "cluster.key"
+        self._directory = directory
+        self._processes: dict[str | Instance, subprocess.Popen[bytes]] = {}
+
+    def socket(self, node: str) -> str:
+        """The path of a node's API socket."""
+        return str(self._directory / node / "taskd.sock")
+
+    def start_node(self, node: str) -> None:
+        """Start a daemon with its own state directory."""
+        arguments = ["-m", "taskd", "start", "--name", node]
+        arguments += ["--state-dir", str(self._directory / node), "--key-file", str(self.key_file)]
+        if node in SCHEDULER_IDS:
+            arguments += ["--role", "scheduler", "--node-id", str(SCHEDULER_IDS[node])]
+        else:
+            arguments += ["--role", "worker"]
         settings = {
-            # A demonstration stays on its machine; on a LAN these two lines are not needed.
+            # The demo stays on this machine. On a LAN, these two settings are not needed.
             "TASKD_NETWORK_INTERFACES": "127.0.0.1",
             "TASKD_NETWORK_LISTEN": "127.0.0.1:0",
-            "TASKD_SCHEDULER_HAND_OVER_AFTER_S": str(HAND_OVER_AFTER_S),
-            "TASKD_WORKER_HANDLERS": "words",
-            "TASKD_WORKER_HANDLER_PATH": str(EXAMPLES / "handlers"),
-            "TASKD_WORKER_SERVICES": f"digest={self.service_url}/execute",
-            "TASKD_WORKER_SLOTS": "2",
+            "TASKD_WORKER_SLOTS": "16",
         }
-        with (home / "log").open("ab") as log:
-            self.processes[name] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env={**os.environ, **settings}
-            )
+        self._processes[node] = self._spawn(node, arguments, settings)
 
-    def kill(self, name: str) -> None:
-        """Signal 9: no goodbye, no clean-up."""
-        process = self.processes.pop(name)
+    def start_instance(self, instance: Instance) -> None:
+        """Start a service instance, which registers itself with its worker."""
+        arguments = [str(SERVICE_PROGRAM), instance.service, str(instance.max_concurrent)]
+        settings = {"TASKD_SOCKET": self.socket(instance.worker)}
+        self._processes[instance] = self._spawn(f"{instance.service}-{instance.worker}", arguments, settings)
+
+    def kill(self, name: str | Instance) -> None:
+        """Crash a node or an instance with SIGKILL."""
+        process = self._processes.pop(name)
         process.kill()
         process.wait()
 
-    def stop(self) -> None:
-        """End everything in good order."""
-        for process in self.processes.values():
-            process.send_signal(signal.SIGTERM)
-        for process in self.processes.values():
-            try:
-                process.wait(20)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+    def close(self) -> None:
+        """Stop the instances, and then the nodes."""
+        for instance in self._processes.keys() & INSTANCES:
+            self.kill(instance)
+        for process in self._processes.values():
+            process.terminate()
+        for node, process in list(self._processes.items()):
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(STOP_TIMEOUT_S)
+            self.kill(node)
 
     def logs(self) -> str:
-        """The last lines of every daemon, for when something went wrong."""
-        parts = [f"--- {log.parent.name}\n{log.read_text()[-2000:]}" for log in self.directory.glob("*/log")]
-        return "\n".join(parts)
+        """The end of each process's log."""
+        return "\n".join(f"--- {log.stem}\n{log.read_text()[-2000:]}" for log in self._directory.glob("*.log"))
+
+    def _spawn(self, name: str, arguments: list[str], settings: dict[str, str]) -> subprocess.Popen[bytes]:
+        with (self._directory / f"{name}.log").open("ab") as log:
+            command = [sys.executable, *arguments]
+            return subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=os.environ | settings
+            )
 
 
-@contextlib.contextmanager
-def microservice() -> Iterator[str]:
-    """The example service in Python, as a process of its own; yields its URL."""
-    command = [sys.executable, str(EXAMPLES / "microservice" / "handler.py"), "--port", "0"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True) as process:
-        assert process.stdout is not None
+def main() -> int:
+    """Run the demo, and return 0 if every result is correct."""
+    with tempfile.TemporaryDirectory(prefix="taskd-demo-") as directory, closing(Cluster(Path(directory))) as cluster:
+        socket = cluster.socket("worker-1")  # Any node will do.
         try:
-            yield process.stdout.readline().split()[-1]
-        finally:
-            process.terminate()
-
-
-def until(check: Callable[[], bool], what: str, timeout_s: float = START_TIMEOUT_S) -> None:
-    """Wait for something to become true."""
-    end = time.monotonic() + timeout_s
-    while True:
-        with contextlib.suppress(Exception):  # The socket may not be there yet.
-            if check():
-                return
-        if time.monotonic() > end:
-            raise SystemExit(f"demo: waited {timeout_s:.0f} s in vain for {what}")
-        time.sleep(0.05)
-
-
-def is_whole(client: Client) -> bool:
-    """Whether everybody is there, and a copy of everything at the second scheduler."""
-    view = client.cluster()
-    return (view.leader_name, view.workers, view.durability) == ("scheduler-1", len(WORKERS), "replicated")
-
-
-def library_files() -> list[Path]:
-    """Some files of the standard library, the same ones each time."""
-    root = Path(sysconfig.get_paths()["stdlib"])
-    return sorted(path for path in root.glob("*.py") if path.stat().st_size > 1000)[:FILES_MAX]
-
-
-class Checked:
-    """What was asked for, and whether what came back is right."""
-
-    def __init__(self) -> None:
-        self.rows: list[tuple[str, str, int, int, str]] = []
-        self.is_good = True
-
-    def add(self, what: str, how: str, total: int, right: int, note: str = "") -> None:
-        self.rows.append((what, how, total, right, note))
-        self.is_good = self.is_good and total == right
-
-    def table(self) -> Table:
-        table = Table(title="Every result, checked against the files themselves")
-        for name, justify in (("task", "left"), ("kind", "left"), ("tasks", "right"), ("right", "right")):
-            table.add_column(name, justify=justify)  # type: ignore[arg-type]
-        table.add_column("")
-        for what, how, total, right, note in self.rows:
-            mark = "[green]✔[/]" if total == right else "[red]✘[/]"
-            table.add_row(what, how, str(total), str(right), f"{mark} {note}".strip())
-        return table
-
-
-class Troubles:
-    """What happens while the cluster works, and what it does about it, told as it comes; in a thread of its own."""
-
-    def __init__(self, demo: Demo, say: Callable[[str], None]) -> None:
-        self._demo = demo
-        self._say = say
-        self._done = 0.0  # which part of the work
-        self._is_over = False
-
-    def progress(self, done: float) -> None:
-        """So much of the work is done, of 1."""
-        self._done = done
-
-    def stop(self) -> None:
-        """The work has failed."""
-        self._is_over = True
-
-    def run(self) -> None:
-        """One trouble after the other."""
-        with Client(self._demo.socket(ENTRY)) as entry:
-            self._wait(lambda: self._done > 0.15)
-            self._demo.kill("worker-2")
-            self._say("[bold red]kill -9 worker-2.[/] Its tasks run again on the other workers after 5 s.")
-            self._wait(lambda: self._done > 0.3)
-            self._demo.kill("scheduler-1")
-            killed_at = time.monotonic()
-            self._say(
-                "[bold red]kill -9 scheduler-1, the leader.[/] No task is lost: scheduler-2 has all of them on its own "
-                "disk. What runs on the workers continues."
-            )
-            self._wait(lambda: entry.cluster().leader_name == "scheduler-2")
-            seconds = time.monotonic() - killed_at
-            term = entry.cluster().term
-            self._say(
-                f"[bold green]scheduler-2 leads[/] {seconds:.1f} s later: it is the live scheduler with the lowest id. "
-                f"This is term {term}. Leaders of older terms are ignored."
-            )
-            self._wait(lambda: self._done > 0.45)
-            self._demo.start("scheduler-1")
-            self._say("[bold]scheduler-1 starts again[/], with its old disk. First it copies what it has missed.")
-            self._wait(lambda: entry.cluster().leader_name == "scheduler-1")
-            self._say(
-                f"[bold green]scheduler-1 leads again[/], in term {entry.cluster().term}: it has the lowest id, "
-                f"has copied everything, and has run for {HAND_OVER_AFTER_S:.0f} s. scheduler-2 is on standby."
-            )
-
-    def _wait(self, check: Callable[[], bool]) -> None:
-        until(lambda: self._is_over or check(), "the cluster to get over its troubles", WAIT_TIMEOUT_S)
-        if self._is_over:
-            raise CancelledError
-
-
-def sha256_command(path: Path) -> list[str]:
-    """Slow enough that daemons can be killed in the middle of it."""
-    return ["sh", "-c", 'sleep 0.2; sha256sum "$0"', str(path)]
-
-
-def compress_command(path: Path, target: Path) -> list[str]:
-    return ["sh", "-c", 'sleep 0.1; bzip2 -c "$0" > "$1.$$" && mv "$1.$$" "$1"', str(path), str(target)]
-
-
-# `{}` is the file. What a command writes to TASKD_RESULT_FILE as JSON, here a number, is its result.
-LINES_COMMAND = ["sh", "-c", 'sleep 0.1; wc -l < "$0" > "$TASKD_RESULT_FILE"', "{}"]
-
-
-def work(demo: Demo, client: Client) -> Checked:
-    """Submit everything, have daemons killed in the middle, wait for the end, and check."""
-    files = library_files()
-    packed = demo.directory / "packed"
-    packed.mkdir()
-    sweep = client.array(
-        LINES_COMMAND, each=files, max_concurrent=4
-    )  # So few that it is open while the leader changes.
-    report = client.submit("total", after=[sweep])
-    hashes = [client.submit_command(sha256_command(path), name=f"sha256 {path.name}") for path in files]
-    compressed = [
-        client.submit_command(compress_command(path, packed / f"{path.name}.bz2"), name=f"bzip2 {path.name}")
-        for path in files
-    ]
-    counts = client.submit_many("count_words", [{"path": str(path)} for path in files])
-    frequent = client.submit_many("frequent_words", [{"path": str(path)} for path in files[:20]])
-    digests = client.submit_many("digest", [{"text": path.name} for path in files[:20]])
-    handles = [*hashes, *compressed, *counts, *frequent, *digests, report]
-    console.print(
-        f"Submitted {len(handles)} tasks, and an array of {len(files)} that one of them waits for. "
-        "All are on the disks of both schedulers."
-    )
-
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    with Progress(*columns, console=console) as progress, ThreadPoolExecutor(1) as pool:
-        bar = progress.add_task("working", total=len(handles))
-        troubles = Troubles(demo, progress.console.print)
-        told = pool.submit(troubles.run)
-        try:
-            for count, handle in enumerate(client.as_completed(handles, timeout=WAIT_TIMEOUT_S), 1):
-                progress.advance(bar)
-                troubles.progress(count / len(handles))
-                assert handle.known_result is not None
-        except BaseException:
-            troubles.stop()
+            with Client(socket) as client:
+                discover_nodes(cluster, client)
+                register_services(cluster, client)
+                checks = [*dispatch(client), *survive_crashes(cluster, client), *run_batch_jobs(client, socket)]
+            print_checks(checks)
+            console.print(NEXT_STEPS)
+            heading("$ taskd service list")
+            subprocess.run([sys.executable, "-m", "taskd", "service", "list", "--socket", socket], check=True)
+        except Exception:
+            console.print(cluster.logs(), style="dim", markup=False)
             raise
-        told.result()
+    return 0 if all(check.correct == check.total for check in checks) else 1
 
-    checked = Checked()
-    sums = {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
-    right = sum(handle.output().split()[0].decode() == sums[path] for handle, path in zip(hashes, files, strict=True))
-    checked.add("hash a file", "command", len(files), right, "sha256 of each file is the same")
-    right = sum(
-        hashlib.sha256(bz2.decompress((packed / f"{path.name}.bz2").read_bytes())).hexdigest() == sums[path]
-        for path in files
+
+def discover_nodes(cluster: Cluster, client: Client) -> None:
+    """Start the nodes, and wait until they have formed a cluster."""
+    heading("1. Nodes discover each other")
+    began = time.monotonic()
+    cluster.start_node("scheduler-1")
+    wait_until(cluster.key_file.exists, "the first scheduler to create the cluster key")
+    for node in ("scheduler-2", *WORKERS):
+        cluster.start_node(node)
+
+    def is_complete() -> bool:
+        view = client.cluster()
+        return (view.leader_name, view.workers, view.durability) == ("scheduler-1", len(WORKERS), "replicated")
+
+    wait_until(is_complete, "the nodes to discover each other")
+    console.print(f"Two schedulers and three workers found each other by mDNS in {time.monotonic() - began:.1f} s.")
+    console.print("scheduler-1 leads, because it has the lowest node ID. scheduler-2 keeps a replica.")
+
+
+def register_services(cluster: Cluster, client: Client) -> None:
+    """Start the service instances, and wait until the leader knows them."""
+    heading("2. Services register, with one request each")
+    for instance in INSTANCES:
+        cluster.start_instance(instance)
+    wait_until(lambda: len(client.services().instances) == len(INSTANCES), "the services to register")
+    for view in sorted(client.services().instances, key=lambda view: (view.types, view.node)):
+        console.print(f"{view.name:<8} on {view.node} runs {view.types[0]}, up to {view.capacity} calls at a time")
+
+
+def dispatch(client: Client) -> list[Check]:
+    """Submit a backlog and then some urgent calls, and report where and when they ran."""
+    heading("3. Calls are dispatched by type, load and priority")
+    backlog = client.submit_many("orders.price", [{"quantity": number} for number in range(BACKLOG_SIZE)])
+    urgent = client.with_options(priority=10).submit_many("orders.price", [{"quantity": 1}] * URGENT_COUNT)
+    calls = [*backlog, *urgent]
+    client.wait(calls, WAIT_TIMEOUT_S)
+
+    calls_by_worker = Counter(call.outcome().worker_name for call in calls)
+    console.print(f"Type: {len(calls)} calls of orders.price ran on {' and '.join(sorted(map(str, calls_by_worker)))}.")
+    for instance in INSTANCES:
+        if instance.service == "pricing":
+            count = calls_by_worker[instance.worker]
+            console.print(f"Load: {instance.worker}, with a capacity of {instance.max_concurrent}, took {count}.")
+    last_urgent_start = max(call.result()["started"] for call in urgent)
+    overtaken = sum(call.result()["started"] > last_urgent_start for call in backlog)
+    console.print(f"Priority: {len(urgent)} urgent calls were submitted last, and overtook {overtaken} queued calls.")
+
+    expected = [250 * number for number in range(BACKLOG_SIZE)] + [250] * URGENT_COUNT
+    return [compare("orders.price", [call.result()["cents"] for call in calls], expected)]
+
+
+def survive_crashes(cluster: Cluster, client: Client) -> list[Check]:
+    """Submit orders at a steady rate, and meanwhile kill an instance and the leader."""
+    heading("4. An instance and the leader crash")
+    console.print(f"Placing {ORDER_COUNT} orders. Each is a chain: price, charge, receipt.")
+    chains = place_orders(client, range(ORDER_COUNT // 4))
+
+    cluster.kill(CRASHING_INSTANCE)
+    console.print(
+        f"[bold red]kill -9 {CRASHING_INSTANCE.service} on {CRASHING_INSTANCE.worker}.[/] "
+        "Its calls go to the other instance."
     )
-    checked.add("compress a file", "command", len(files), right, "unpacked again, the same bytes")
-    sys.path.insert(0, str(EXAMPLES / "handlers"))
-    from words import FrequentWords, count_words  # noqa: PLC0415  # only now: the workers are what loads them
+    chains += place_orders(client, range(len(chains), ORDER_COUNT // 2))
 
-    right = sum(handle.result() == count_words(str(path)) for handle, path in zip(counts, files, strict=True))
-    checked.add("count words", "Python function", len(files), right)
-    frequencies = FrequentWords()
-    right = sum(
-        handle.result() == frequencies.execute({"path": str(path)})
-        for handle, path in zip(frequent, files[:20], strict=True)
+    cluster.kill("scheduler-1")
+    killed_at = time.monotonic()
+    console.print("[bold red]kill -9 scheduler-1, the leader.[/] The next submission waits for the failover.")
+    chains += place_orders(client, range(len(chains), len(chains) + 1))
+    console.print(
+        f"[bold green]{client.cluster().leader_name} accepted it[/] {time.monotonic() - killed_at:.1f} s later."
     )
-    checked.add("frequent words", "Python class", 20, right)
-    right = sum(
-        handle.result()["sha256"] == hashlib.sha256(path.name.encode()).hexdigest()
-        for handle, path in zip(digests, files[:20], strict=True)
-    )
-    checked.add("digest of a name", "HTTP service, by type", 20, right)
-    lines = [path.read_bytes().count(b"\n") for path in files]
-    right = sum(entry.result == count for entry, count in zip(sweep.results(), lines, strict=True))
-    checked.add("count lines", "array of commands", len(files), right, "at most 4 at once")
-    right = int(report.result() == sum(lines))
-    checked.add("add up all lines", "waits for the array", 1, right, f"{report.result():,} lines")
-    moved = sum(handle.known_result.attempts > 1 for handle in handles if handle.known_result is not None)
-    console.print(checked.table())
-    lost = sum(handle.known_result is None for handle in handles)
-    console.print(f"Lost: {lost} of {len(handles)}. Run again because their worker was killed: {moved}.")
-    return checked
+    chains += place_orders(client, range(len(chains), ORDER_COUNT))
+
+    tasks = [task for chain in chains for task in chain]
+    _, pending = client.wait(tasks, WAIT_TIMEOUT_S)
+    retried = sum(task.outcome(0).attempts > 1 for task in tasks if task not in pending)
+    console.print(f"{len(tasks) - len(pending)} of {len(tasks)} tasks finished, {retried} of them in a later attempt.")
+    receipts = [receipt.outcome(0).result for _, _, receipt in chains]
+    expected = [f"Order {order}: paid {order * 2.5:.2f} EUR" for order in range(ORDER_COUNT)]
+    return [compare("orders, across both crashes", receipts, expected)]
 
 
-def main(service_url: str) -> int:
-    directory = Path(tempfile.mkdtemp(prefix="taskd-demo-"))
-    demo = Demo(directory, service_url)
-    begun = time.monotonic()
-    try:
-        console.rule("[bold]taskd: a cluster on one machine")
-        demo.start("scheduler-1")
-        until(demo.key.exists, "the first scheduler to make the cluster's key")
-        for name in ("scheduler-2", *WORKERS):
-            demo.start(name)
-        with Client(demo.socket(ENTRY)) as client:
-            until(lambda: is_whole(client), "the workers and both schedulers to find each other")
-            seconds = time.monotonic() - begun
-            console.print(
-                f"Two schedulers and three workers found each other by mDNS, {seconds:.1f} s after start. "
-                "scheduler-1 leads, because its id is the lowest. scheduler-2 keeps a copy of everything."
-            )
-            checked = work(demo, client)
-    except BaseException:
-        console.print(demo.logs(), style="dim", markup=False, highlight=False)
-        raise
-    finally:
-        demo.stop()
-        shutil.rmtree(directory, ignore_errors=True)
-    console.print(f"Done in {time.monotonic() - begun:.0f} s." if checked.is_good else "[bold red]Something is wrong.")
-    console.print(NEXT)
-    return 0 if checked.is_good else 1
+def place_orders(client: Client, orders: range) -> list[tuple[Handle, Handle, Handle]]:
+    """Submit each order as a chain of three tasks."""
+    chains = []
+    for order in orders:
+        with client.batch() as batch:
+            price = batch.submit("orders.price", quantity=order)
+            charge = batch.submit("orders.charge", after=[price])
+            receipt = batch.submit("orders.receipt", order=order, after=[charge])
+        chains.append((price, charge, receipt))
+        time.sleep(ORDER_INTERVAL_S)
+    return chains
 
 
-NEXT = """
-Now try it yourself:
-  [bold]. .venv/bin/activate[/]                 finds the program taskd
-  [bold]taskd install --role scheduler,worker --now[/]  a cluster of one
-  [bold]taskd node add lab2 lab3[/]  more machines, through ssh
-  [bold]taskd run -- hostname[/]     runs where there is room"""
+def run_batch_jobs(client: Client, socket: str) -> list[Check]:
+    """Run a sweep of commands and some Python functions."""
+    heading("5. The same cluster runs commands and Python functions")
+    files = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))[:BATCH_SIZE]
+    sweep = client.array(["sha256sum", "{}"], each=files)
+    sweep.wait(WAIT_TIMEOUT_S)
+    digests = [client.handle(entry.id).output()[:64].decode() for entry in sweep.results()]
+    with Executor(socket=socket, max_workers=4) as executor:
+        powers = list(executor.map(pow, [2] * BATCH_SIZE, range(BATCH_SIZE), timeout=WAIT_TIMEOUT_S))
+    console.print(f"A sweep ran sha256sum on {len(files)} files, and an Executor called pow() {len(powers)} times.")
+    return [
+        compare("commands", digests, [hashlib.sha256(file.read_bytes()).hexdigest() for file in files]),
+        compare("Python functions", powers, [2**exponent for exponent in range(BATCH_SIZE)]),
+    ]
+
+
+def compare(subject: str, results: Sequence[object], expected: Sequence[object]) -> Check:
+    """Count the results that equal their expected values."""
+    return Check(subject, len(expected), sum(result == value for result, value in zip(results, expected, strict=True)))
+
+
+def print_checks(checks: list[Check]) -> None:
+    """Print how many results of each kind were correct."""
+    heading("6. Every result is verified")
+    table = Table(show_header=False, box=None, pad_edge=False)
+    for subject, total, correct in checks:
+        table.add_row("[green]✔[/]" if correct == total else "[red]✘[/]", subject, f"{correct} of {total} correct")
+    console.print(table, "")
+
+
+def heading(text: str) -> None:
+    """Start a step of the demo."""
+    console.print(f"\n[bold]{text}")
+
+
+def wait_until(condition: Callable[[], bool], subject: str) -> None:
+    """Poll a condition. Raises TimeoutError after START_TIMEOUT_S."""
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while time.monotonic() < deadline:
+        with suppress(TaskdError):  # The daemon may still be starting.
+            if condition():
+                return
+        time.sleep(0.05)
+    raise TimeoutError(f"timed out waiting for {subject}")
 
 
 if __name__ == "__main__":
-    with microservice() as url:
-        raise SystemExit(main(url))
+    raise SystemExit(main())

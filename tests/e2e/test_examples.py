@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -27,23 +25,6 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield made
 
 
-@pytest.fixture(scope="module", params=["python", "php"])
-def service(request: pytest.FixtureRequest) -> Iterator[str]:
-    microservice = EXAMPLES / "microservice"
-    command = [sys.executable, str(microservice / "handler.py"), "--port", "0"]
-    if request.param == "php":
-        if shutil.which("php") is None:
-            pytest.skip("there is no php on this machine")
-        # Without any module that Debian's php-cli does not contain.
-        command = ["php", "-n", "-S", "127.0.0.1:0", str(microservice / "handler.php")]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
-        assert process.stdout is not None
-        found = re.search(r"http://[\d.:]+", process.stdout.readline())
-        assert found is not None
-        yield found[0]
-        process.terminate()
-
-
 def test_the_handlers(made: Cluster, tmp_path: Path) -> None:
     text = tmp_path / "text"
     text.write_text("the cat and the dog and the bird\n")
@@ -52,18 +33,6 @@ def test_the_handlers(made: Cluster, tmp_path: Path) -> None:
     assert count["result"] == 8
     (frequent,) = made.head.ok("POST", "/v1/tasks?wait=30", {"type": "frequent_words", "params": params})["results"]
     assert frequent["result"] == {"the": 3, "and": 2, "cat": 1, "dog": 1, "bird": 1}
-
-
-def test_the_microservice(made: Cluster, service: str) -> None:
-    call = {"type": "http", "http": {"url": f"{service}/execute"}, "params": {"text": "some words"}}
-    (good,) = made.head.ok("POST", "/v1/tasks?wait=30", call)["results"]
-    assert good["result"] == {"length": 10, "sha256": hashlib.sha256(b"some words").hexdigest()}
-    (bad,) = made.head.ok("POST", "/v1/tasks?wait=30", {**call, "params": {"txt": "?"}})["results"]
-    assert bad["state"] == "failed"
-    assert bad["error"]["type"] in ("KeyError", "InvalidArgumentException")
-    bare = {"type": "http", "http": {"url": f"{service}/execute", "method": "GET"}}
-    (without,) = made.head.ok("POST", "/v1/tasks?wait=30", bare)["results"]
-    assert without["state"] == "failed", "a GET carries no params"
 
 
 def test_the_pages_about_sweeps_and_pipelines(made: Cluster, tmp_path: Path) -> None:

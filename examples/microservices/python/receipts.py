@@ -1,0 +1,14 @@
+"""Step 3: write the receipt for a payment."""
+
+from typing import Any
+
+from service import serve
+
+
+def execute(params: dict[str, Any], upstream: list[Any]) -> str:
+    (payment,) = upstream
+    return f"Order {params['order']}: {payment['customer']} paid {payment['cents'] / 100:.2f} EUR"
+
+
+if __name__ == "__main__":
+    serve("receipts", {"orders.receipt": execute}, max_concurrent=4)
