@@ -19,7 +19,7 @@ $(error STRICT and WEEKLY must be 1 or empty)
 endif
 GATE = $(PYTHON) tests/suites.py $(if $(STRICT),--strict) $(if $(WEEKLY),--weekly)
 BIN := $(VENV)/bin
-MARKDOWN := $(wildcard *.md) docs examples
+MARKDOWN := $(wildcard *.md examples/*.md examples/*/*.md) docs clients/php/README.md
 WEB := packaging/web
 PIP_INSTALL := -m pip install --disable-pip-version-check --quiet --constraint constraints.txt
 # Copies, not hard links: a test that changes an installed file or its owner must not change uv's cache.
@@ -33,7 +33,7 @@ PYTEST_BY_FILE = $(BIN)/pytest --dist loadfile --no-loadscope-reorder -r sEf
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help executables check test format docs demo sim venv clean test-all test-weekly list-suites coverage test-sample test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
+.PHONY: help executables check test format docs demo sim venv clean test-all test-weekly list-suites coverage test-sample test-slow test-php test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
 
 # Extra prerequisites of individual benchmarks and soak tests.
 NEEDS_celery := $(VENV)/.applications
@@ -45,8 +45,8 @@ NEEDS_release := $(VENV)/.applications $(VENV)/.benches
 NEEDS_real := executables
 
 # What `make test-all` runs. Each suite builds what it needs, because hosted CI runs them on separate machines.
-ALL_SUITES = check docs executables test demo sim fuzz test-slow test-postgres test-applications test-web test-faults \
-	test-deploy test-guest test-pythons test-container test-windows test-others test-workflows test-trainings
+ALL_SUITES = check docs executables test demo sim fuzz test-slow test-php test-postgres test-applications test-web \
+	test-faults test-deploy test-guest test-pythons test-container test-windows test-others test-workflows test-trainings
 SUITES ?= $(ALL_SUITES)
 ifneq ($(filter-out $(ALL_SUITES),$(SUITES)),)
 $(error unknown suite: $(filter-out $(ALL_SUITES),$(SUITES)); see `make list-suites`)
@@ -110,7 +110,7 @@ docs: $(VENV)/.documents ## Generate the reference, and build the manual in buil
 	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going --fresh-env --doctree-dir build/doctrees docs build/docs
 	@echo "open build/docs/index.html"
 
-demo: $(VENV)/.runs ## Run five nodes, then kill a worker and the leader
+demo: $(VENV)/.runs ## Run five nodes and three services, with two crashes
 	$(BIN)/python examples/demo.py $(ARGS)
 
 sim: $(VENV)/.develops ## Simulate SEEDS clusters with faults, starting at SEED
@@ -150,6 +150,12 @@ coverage: $(VENV)/.develops ## Run test-all, and list untested lines (Python 3.1
 # Includes projects and the installed service.
 test-slow: $(VENV)/.develops $(VENV)/.builds executables ## Real daemons, attacks and all mutants (45 min)
 	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and not browser' tests $(ARGS)
+
+# Runs the package's own tests, and then the guide and the example behind nginx and php-fpm.
+test-php: $(VENV)/.develops ## The PHP package (1 min; PHP, Composer, PHPUnit, nginx)
+	@for tool in composer phpcs phpunit; do command -v $$tool >/dev/null || { echo "$$tool is missing; run: .ci/setup"; exit 1; }; done
+	cd clients/php && composer validate --no-check-version --no-interaction && phpcs && phpunit
+	$(PYTEST_BY_FILE) -n $(TEST_JOBS) tests/php $(ARGS)
 
 # Skipped without PostgreSQL.
 test-postgres: $(VENV)/.develops ## The PostgreSQL store and forwarder (2 min; PostgreSQL)

@@ -14,7 +14,7 @@ from tests.support.markdown import fences
 # Pages whose commands other tests type.
 TYPED_ELSEWHERE = {
     "deploy-an-application.md": "tests/install/deploy/test_application.py",
-    "php.md": "tests/e2e/test_php.py",
+    "php.md": "tests/install/deploy/test_php.py",
 }
 
 # Programs that the guides name. These stand-ins fail unless taskd has brought their input.
@@ -173,13 +173,14 @@ IN_THE_CLUSTER = {
     ),
     "http-services.md": Story(
         files={
+            "digest.py": block("http-services.md", "class Digest"),
             "services.toml": block("http-services.md", "[api.restricted_users]"),
             "api-token": "s3cret",
             "api-token.access": 'users = ["anna"]',
         },
         changes={"https://shop.example.org/jobs/sync": "http://127.0.0.1:8765/execute", '"since"': '"text"'},
         before={
-            "python3 examples": f"{ONE_DISK} && cp -r /mnt/taskd/examples . && {setting('services.toml')}",
+            "python3 digest.py": f"{ONE_DISK} && {setting('services.toml')}",
             "taskd submit --http": "sudo install -o taskd -m 600 api-token* /etc/taskd/secrets",
         },
         check="! taskd wait last && taskd show last | grep KeyError && kill %1 && ! wait %1",

@@ -1,0 +1,59 @@
+"""Each module has one cluster, and each test has its own PHP servers."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from tests.php.site import FPM, NGINX, Site, create_project
+from tests.support.cluster import Cluster, free_port
+
+WORKER_COUNT = 3
+
+
+@pytest.fixture(scope="session")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if not (NGINX and FPM and shutil.which("composer")):
+        pytest.skip("apt install nginx php-fpm php-curl composer")
+    return create_project(tmp_path_factory.mktemp("home"))
+
+
+@pytest.fixture(scope="module")
+def made(project: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A scheduler with HTTPS, and the workers web0, web1 and web2."""
+    address = f"127.0.0.1:{free_port()}"
+    env = {"TASKD_NETWORK_MDNS": "false", "TASKD_WORKER_SLOTS": "8"}
+    with closing(Cluster(tmp_path_factory.mktemp("cluster"))) as made:
+        config = made.directory / "head.toml"
+        config.write_text(
+            f'[node]\nkey_file = "{made.key}"\n[api]\nlisten = ["127.0.0.1:{free_port()}"]\n'
+            '[api.restricted_users]\nwww-data = ["shop.*"]\n'
+        )
+        made.add("head", "scheduler", "--listen", address, "--config", str(config), env=env).start()
+        for number in range(WORKER_COUNT):
+            made.add(f"web{number}", "worker", "--join", address, env=env).start()
+        made.wait_for_workers(WORKER_COUNT)
+        yield made
+
+
+@pytest.fixture
+def start_site(made: Cluster, project: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Site]]:
+    """Starts and registers a site on the next worker. The arguments are extra lines for its php-fpm pool."""
+    workers = iter(made.daemons[1:])
+
+    def start(*pool_settings: str) -> Site:
+        site = Site(tmp_path_factory.mktemp("site") / "shop", project, next(workers))
+        stack.callback(site.worker.ask, "DELETE", "/v1/node/services/shop")
+        stack.callback(site.stop)
+        site.start_fpm(*pool_settings)
+        site.start_nginx()
+        site.register()
+        made.head.ok("POST", f"/v1/nodes/{site.worker.home.name}/resume")  # Earlier tests may have opened its breakers.
+        return site
+
+    with ExitStack() as stack:
+        yield start

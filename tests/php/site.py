@@ -1,0 +1,111 @@
+"""The nginx and php-fpm of docs/how-to/php.md, with other ports and paths, and without systemd."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+from pathlib import Path
+
+from tests.support import php_guide
+from tests.support.cluster import Daemon, eventually, free_port, is_listening
+from tests.support.package_index import fill
+
+NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
+FPM = max(glob.glob("/usr/sbin/php-fpm*"), default=None)
+PRODUCTION = php_guide.files("Run it in production")
+EVAL_TASK = php_guide.ROOT / "clients/php/tests/Support/EvalTask.php"
+
+
+def create_project(home: Path) -> Path:
+    """Type the guide's installation, and add the type shop.eval, which runs the PHP code in its param `code`."""
+    (home / "taskd").symlink_to(php_guide.ROOT)
+    env = {**os.environ, "HOME": str(home), "COMPOSER_HOME": str(home / "composer"), "COMPOSER_ALLOW_SUPERUSER": "1"}
+    script = f"composer config --global repo.packagist false\n{php_guide.listing('composer init')}"
+    subprocess.run(["bash", "-ec", script], cwd=home, env=env, check=True)
+    files = php_guide.files("Write a service", "Submit from PHP")
+    files["src/EvalTask.php"] = EVAL_TASK.read_text().replace("Taskd\\Tests\\Support", "Acme\\Shop")
+    files["service.php"] = files["service.php"].replace(
+        "tasks: [", "tasks: ['shop.eval' => Acme\\Shop\\EvalTask::class,"
+    )
+    return fill(home / "shop", files)
+
+
+def run_php(project: Path, daemon: Daemon, code: str, stdin: str = "") -> str:
+    """Run PHP code that has a `$client`, and return its output, including any warnings."""
+    prelude = "use Taskd\\Submission; require 'vendor/autoload.php'; $client = new Taskd\\Client();"
+    command = ["php", "-d", "display_errors=1", "-d", "log_errors=0", "-r", f"{prelude} {code}"]
+    env = {**os.environ, "TASKD_SOCKET": str(daemon.socket)}
+    done = subprocess.run(command, cwd=project, env=env, input=stdin, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+class Site:
+    """A copy of the project with its own servers, next to one worker. nginx logs the task ID of each call."""
+
+    def __init__(self, directory: Path, project: Path, worker: Daemon) -> None:
+        self.directory = directory
+        self.worker = worker
+        self._port = free_port()
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        shutil.copytree(project, directory)
+        self.write("service.php", (project / "service.php").read_text())
+        site = self._localized(PRODUCTION["/etc/nginx/conf.d/shop-tasks.conf"])
+        temporary = "".join(f"{kind}_temp_path .;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+        log = "log_format ids '$http_x_taskd_task_id'; access_log calls ids;"
+        user = "user root;" if os.geteuid() == 0 else ""
+        self.write("nginx.conf", f"daemon off; pid nginx.pid; {user} events {{}} http {{ {temporary} {log} {site} }}")
+
+    def write(self, path: str, text: str) -> None:
+        fill(self.directory, {path: self._localized(text)})
+
+    def start_nginx(self) -> None:
+        self._start("nginx", [f"{NGINX}", "-p", str(self.directory), "-c", "nginx.conf", "-e", "nginx.log"])
+        eventually(self._accepts_connections)
+
+    def start_fpm(self, *pool_settings: str) -> None:
+        """`pool_settings` are extra lines. Those with a `[name]` replace the guide's lines for that PHP setting."""
+        replaced = re.findall(r"\[.*?\]", " ".join(pool_settings))
+        lines = PRODUCTION["/etc/php/shop-tasks.conf"].splitlines()
+        kept = [line for line in lines if not any(name in line for name in replaced)]
+        self.write("fpm.conf", "\n".join([*kept, f"env[TASKD_SOCKET] = {self.worker.socket}", *pool_settings]))
+        self._start("php-fpm", [f"{FPM}", "--nodaemonize", "-R", "--fpm-config", f"{self.directory}/fpm.conf"])
+        eventually(lambda: is_listening(self.directory / "fpm.sock"))
+
+    def stop(self, *names: str) -> None:
+        """Kill these servers, or all."""
+        for name in names or tuple(self._processes):
+            process = self._processes.pop(name)
+            os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+    def reload_fpm(self) -> None:
+        self._processes["php-fpm"].send_signal(signal.SIGUSR2)
+
+    def taskd_service(self, action: str) -> subprocess.CompletedProcess[str]:
+        command = ["vendor/bin/taskd-service", action, "service.php"]
+        env = {**os.environ, "TASKD_SOCKET": str(self.worker.socket)}
+        return subprocess.run(command, cwd=self.directory, env=env, capture_output=True, text=True, check=False)
+
+    def register(self) -> None:
+        done = self.taskd_service("register")
+        assert (done.returncode, done.stderr) == (0, "")
+
+    def calls(self) -> list[str]:
+        return (self.directory / "calls").read_text().splitlines()
+
+    def _start(self, name: str, command: list[str]) -> None:
+        self._processes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
+
+    def _accepts_connections(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self._port)) == 0
+
+    def _localized(self, text: str) -> str:
+        text = text.replace(":8765", f":{self._port}").replace("= syslog", f"= {self.directory}/php.log")
+        return text.replace("/srv/shop", str(self.directory)).replace("/run/shop-tasks", str(self.directory))

@@ -1,0 +1,127 @@
+"""However a PHP task misbehaves, a failure stays a failure."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable
+from itertools import product
+from typing import Any
+
+import pytest
+
+from tests.php.site import Site
+from tests.support.cluster import Cluster
+
+POOLS = {
+    "production": (),
+    "development": ("php_value[display_errors] = 1", "php_value[output_buffering] = 0", "php_value[html_errors] = 0"),
+    "locked": ("php_admin_value[memory_limit] = 16M",),
+}
+LOW_MEMORY = "@ini_set('memory_limit', '16M');"
+
+# These leave the response under the package's control.
+NOISE = [
+    "",
+    "echo str_repeat('x', 9000);",
+    'for ($i = 0; $i < 3000; $i++) echo str_repeat("\\xff\\0", 5000);',
+    "for ($i = 0; $i < 300; $i++) echo $undefined;",
+    "ob_start(); echo 'left open';",
+    "echo 'x'; ob_flush();",
+    "while (ob_get_level()) ob_end_clean();",
+    "http_response_code(200);",
+    "header('HTTP/1.1 200 OK'); header('Status: 200 OK'); header('Content-Length: 2');",
+    "header('Location: /login'); header('Content-Encoding: gzip');",
+    "register_shutdown_function(function () { @http_response_code(200); echo 'late'; });",
+    "set_exception_handler(function () { echo '{}'; exit(0); });",
+]
+# These send the headers before the outcome is known.
+EARLY_RESPONSES = [
+    "http_response_code(200); echo str_repeat('x', 9000); flush();",
+    "header('Status: 200'); while (ob_get_level()) ob_end_flush(); echo str_repeat('x', 100000);",
+    "header('HTTP/1.1 200 OK'); echo '{}'; fastcgi_finish_request();",
+]
+# The code, and a part of the reported error.
+FAILURES = {
+    "throw new RuntimeException('boom');": "boom",
+    'throw new RuntimeException(str_repeat("\\1\\xff", 100000));': "RuntimeException",
+    "throw new RuntimeException();": "RuntimeException",
+    "missing();": "undefined function",
+    "exit(0);": "exit()",
+    "die('db is down');": "exit()",
+    "trigger_error('boom', E_USER_ERROR);": "boom",
+    "eval('function strlen() {}');": "Cannot redeclare",
+    LOW_MEMORY + "for ($all = []; ; $all[] = str_repeat('x', 100));": "Allowed memory size",
+    LOW_MEMORY + "$f = function () use (&$f) { $f(); }; $f();": "Allowed memory size",
+    "$unsaved = new class { function __destruct() { throw new Exception('boom'); } }; return 1;": "boom",
+    "return (function () { yield 1; })();": "Generator is not a JSON value",
+    "return str_repeat('x', 1 << 20);": "larger than 1 MiB",
+    "posix_kill(getmypid(), 9);": "502",
+}
+
+
+def run(made: Cluster, codes: list[str], **options: Any) -> dict[str, dict[str, Any]]:
+    ids = made.head.submit(
+        *({"type": "shop.eval", "params": {"code": code}, "retries": 0, **options} for code in codes)
+    )
+    results = made.head.wait(ids, 120)
+    return {code: results[task_id] for code, task_id in zip(codes, ids, strict=True)}
+
+
+@pytest.mark.parametrize("pool", POOLS.values(), ids=POOLS)
+def test_no_combination_of_output_and_failure_succeeds(
+    made: Cluster, start_site: Callable[..., Site], pool: tuple[str, ...]
+) -> None:
+    start_site(*pool)
+    succeeded = run(made, [f"{noise} return [7];" for noise in NOISE])
+    assert {code: result["error"] for code, result in succeeded.items() if result["result"] != [7]} == {}
+
+    expected = {noise + code: text for noise, (code, text) in product(NOISE, FAILURES.items())}
+    expected |= {early + code: "" for early, code in product(EARLY_RESPONSES, FAILURES)}
+    wrong = {
+        code: (result["state"], str(result["error"])[:200])
+        for code, result in run(made, list(expected)).items()
+        if result["state"] != "failed"
+        or expected[code] not in f"{result['error']['type']} {result['error']['message']}"
+    }
+    assert wrong == {}
+
+
+def test_the_pool_of_the_guide_keeps_a_task_from_displaying_errors(
+    made: Cluster, start_site: Callable[..., Site]
+) -> None:
+    start_site()
+    code = f"ini_set('display_errors', '1'); http_response_code(200); {LOW_MEMORY} str_repeat('x', 1 << 30);"
+    assert run(made, [code])[code]["error"]["type"] == "FatalError"
+
+
+def test_a_task_that_flushes_is_told_why_it_failed(made: Cluster, start_site: Callable[..., Site]) -> None:
+    start_site()
+    (result,) = run(made, ["while (ob_get_level()) ob_end_flush(); echo 'x'; return 1;"]).values()
+    assert "Remove calls such as flush()" in result["error"]["message"]
+
+
+def test_taskd_show_prints_the_stack_trace(made: Cluster, start_site: Callable[..., Site]) -> None:
+    site = start_site()
+    (result,) = run(made, ["(new Acme\\Shop\\Invoice())->execute([]);"]).values()
+    command = [sys.executable, "-m", "taskd", "show", "--socket", str(made.head.socket), result["id"]]
+    shown = "".join(subprocess.check_output(command, text=True).split())
+    assert f"{site.directory}/src/Invoice.php(12):Taskd\\Context->upstreamValue()" in shown
+
+
+def test_only_failures_that_may_be_transient_use_the_declared_retries(
+    made: Cluster, start_site: Callable[..., Site]
+) -> None:
+    start_site()
+    codes = ["throw new Taskd\\Exception\\InvalidParamsException('no');", "return NAN;", "exit;"]
+    ids = made.head.submit(
+        *({"type": "shop.eval", "params": {"code": code}, "backoff": {"initial": 0.001, "factor": 1}} for code in codes)
+    )
+    results = made.head.wait(ids)
+    assert [results[task_id]["attempts"] for task_id in ids] == [1, 1, 11]
+
+
+def test_php_fpm_kills_a_job_that_hangs(made: Cluster, start_site: Callable[..., Site]) -> None:
+    start_site("request_terminate_timeout = 1s")
+    (result,) = run(made, ["sleep(600);"]).values()
+    assert "502" in result["error"]["message"]

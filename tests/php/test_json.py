@@ -1,0 +1,123 @@
+"""JSON values survive the way from PHP through taskd to PHP, or are rejected. Python's json module is the oracle."""
+
+from __future__ import annotations
+
+import json
+import random
+import struct
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.php.site import Site, run_php
+from tests.support.cluster import Cluster
+
+VALUE_COUNT = 3000
+ECHO = "return $params['value'];"
+INTEGERS = [0, -1, 2**31, 2**53 + 1, 2**63 - 1, -(2**63)]
+FLOATS = [0.0, -0.0, 1.0, 0.1, 1e15, 1e19, 1e22, 5e-324, 1.7976931348623157e308, 2.0**63]
+STRINGS = [
+    "",
+    "0",
+    "1",
+    "-1",
+    "01",
+    "1.5",
+    "a\0",
+    "\n\r",
+    "\u2028\x85",
+    "é😀",
+    "\ufeff",
+    '"\\/',
+    "9" * 30,
+    "error",
+    " ",
+]
+
+# Submits the PHP values of the lines on stdin, and prints the results by task ID.
+ROUND_TRIP = """
+ini_set('serialize_precision', '5');
+$tasks = array_map(
+    fn ($line) => new Submission('shop.eval', ['code' => 'return $params["value"];', 'value' => eval("return $line;")]),
+    file('php://stdin'),
+);
+$ids = $client->submitBatch($tasks);
+$values = array_map(fn ($result) => $result->value(), $client->waitAll($ids, 120));
+ini_set('serialize_precision', '-1');
+echo json_encode($values, JSON_PRESERVE_ZERO_FRACTION);
+"""
+
+
+def generate(chance: random.Random, depth: int = 0) -> Any:
+    size = chance.choice((0, 0, 1, 2, 4))
+    match chance.randrange(9 if depth < 4 else 6):
+        case 0:
+            return chance.choice((None, True, False))
+        case 1:
+            return chance.choice((*INTEGERS, chance.randrange(-(2**63), 2**63)))
+        case 2:
+            return chance.choice(FLOATS)
+        case 3:
+            return chance.uniform(-1, 1) * 10.0 ** chance.randrange(-320, 308)
+        case 4:
+            return chance.choice(STRINGS)
+        case 5:
+            return "".join(chr(chance.randrange(0xD800)) for _ in range(size))
+        case 6:
+            return [generate(chance, depth + 1) for _ in range(size)]
+        case 7:
+            return {str(index): generate(chance, depth + 1) for index in range(size)}
+    return {chance.choice(STRINGS): generate(chance, depth + 1) for _ in range(size)}
+
+
+def php_expression(value: Any) -> str:
+    """Independent of any JSON code, and of PHP's parsing of numbers."""
+    match value:
+        case None | bool():
+            return json.dumps(value)
+        case int() | float():
+            code = "q" if isinstance(value, int) else "d"
+            return f"unpack('{code}', hex2bin('{struct.pack(code, value).hex()}'))[1]"
+        case str():
+            return f"hex2bin('{value.encode().hex()}')"
+        case list():
+            return f"[{', '.join(map(php_expression, value))}]"
+    return f"(object) [{', '.join(f'{php_expression(key)} => {php_expression(it)}' for key, it in value.items())}]"
+
+
+def test_generated_values_arrive_unchanged(made: Cluster, start_site: Callable[..., Site], project: Path) -> None:
+    start_site("php_value[serialize_precision] = 5")
+    chance = random.Random(0)
+    values = [generate(chance) for _ in range(VALUE_COUNT)]
+    seen_by_php = json.loads(run_php(project, made.head, ROUND_TRIP, "\n".join(map(php_expression, values))))
+    stored = made.head.wait(list(seen_by_php))
+    # Unlike ==, repr distinguishes 1, 1.0 and True, and 0.0 from -0.0.
+    assert list(map(repr, seen_by_php.values())) == list(map(repr, values))
+    assert [repr(stored[task_id]["result"]) for task_id in seen_by_php] == list(map(repr, values))
+
+
+def test_the_deepest_value_that_the_client_accepts_arrives(
+    made: Cluster, start_site: Callable[..., Site], project: Path
+) -> None:
+    start_site()
+    nested = "[" * 126 + "]" * 126
+    assert nested in run_php(project, made.head, ROUND_TRIP, nested)
+    with pytest.raises(AssertionError, match="nested more than 128 levels"):
+        run_php(project, made.head, ROUND_TRIP, f"[[{nested}]]")
+
+
+def test_values_that_php_cannot_represent_fail_without_a_retry(made: Cluster, start_site: Callable[..., Site]) -> None:
+    start_site()
+    expected = [
+        ({"code": ECHO, "value": 2**63}, "64 bits"),
+        ({"code": ECHO, "value": [-(2**64)]}, "64 bits"),
+        ({"code": ECHO, "value": {"\0key": 1}}, "property name"),
+        ({"code": 'return "\\xff";'}, "UTF-8"),
+        ({"code": "return INF;"}, "Inf and NaN"),
+    ]
+    for params, text in expected:
+        (result,) = made.head.ok("POST", "/v1/tasks?wait=30", {"type": "shop.eval", "params": params})["results"]
+        assert (result["state"], result["attempts"]) == ("failed", 1)
+        assert text in result["error"]["message"]

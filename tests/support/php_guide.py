@@ -1,0 +1,25 @@
+"""The listings of docs/how-to/php.md."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from tests.support.markdown import fences
+
+ROOT = Path(__file__).parents[2]
+GUIDE = (ROOT / "docs/how-to/php.md").read_text()
+
+_FILE = re.compile(r"[Ww]rite\s+`([^`]+)`[^:]*:\n\n```\w+\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+def files(*headings: str) -> dict[str, str]:
+    """The files that these sections tell the reader to write, by path."""
+    sections = {section.partition("\n")[0]: section for section in GUIDE.split("\n## ")}
+    return {path: text for heading in headings for path, text in _FILE.findall(sections[heading])}
+
+
+def listing(words: str) -> str:
+    """The only listing that contains these words."""
+    (text,) = (fence.text for fence in fences(GUIDE) if words in fence.text)
+    return text
