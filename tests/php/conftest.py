@@ -15,7 +15,7 @@ from tests.support.cluster import Cluster, free_port
 WORKER_COUNT = 3
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if not (NGINX and FPM and shutil.which("composer")):
         pytest.skip("apt install nginx php-fpm php-curl composer")
