@@ -6,12 +6,15 @@ Three machines are real daemons that run real sweeps. A hundred machines are mad
 from __future__ import annotations
 
 import argparse
+import math
+import os
 import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -24,6 +27,15 @@ from tests.support.cluster import Cluster, eventually, free_port
 
 DOCS = Path(__file__).parents[2] / "docs"
 SETTLE_MS = 2500  # The parts of a page arrive one by one.
+SERVICE_LOAD_S = 180  # Long enough for the sparklines to have a shape.
+SERVICE_INSTANCES = (
+    ("pricing", "lab1", 2),
+    ("pricing", "lab2", 8),
+    ("payments", "lab2", 4),
+    ("payments", "lab3", 4),
+    ("receipts", "lab1", 4),
+    ("receipts", "lab3", 4),
+)
 TRAIN = """
 import json, math, os, random, sys, time
 rate, layers, seconds = float(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
@@ -40,10 +52,10 @@ print(json.dumps({"loss": round(loss, 4)}))
 
 
 @contextmanager
-def three_machines(directory: Path) -> Iterator[Cluster]:
+def three_machines(directory: Path, slots: int) -> Iterator[Cluster]:
     """lab1 has a scheduler and a worker, in two daemons, as an installed service has."""
     address = f"127.0.0.1:{free_port()}"
-    env = {"TASKD_NETWORK_MDNS": "false", "TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_TASK_USER": "self"}
+    env = {"TASKD_NETWORK_MDNS": "false", "TASKD_WORKER_SLOTS": str(slots), "TASKD_WORKER_TASK_USER": "self"}
     with closing(Cluster(directory)) as lab:
         lab.add("scheduler", "scheduler", "--name", "lab1", "--listen", address, env=env).start()
         for name in ("lab1", "lab2", "lab3"):
@@ -83,6 +95,28 @@ def running_trainings(lab: Cluster) -> Iterator[str]:
     lab.head.ok("POST", f"/v1/tasks/{sweep}/cancel")
 
 
+@contextmanager
+def running_services(lab: Cluster) -> Iterator[None]:
+    """The services of `make demo`, after they have handled a varying load for some minutes."""
+    workers = {daemon.home.name: daemon for daemon in lab.daemons}
+    with ExitStack() as stack:
+        for name, machine, capacity in SERVICE_INSTANCES:
+            command = [sys.executable, str(DOCS.parent / "examples/demo_service.py"), name, str(capacity)]
+            env = {**os.environ, "TASKD_SOCKET": str(workers[machine].socket)}
+            process = stack.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL))
+            stack.callback(process.terminate)
+        chain = [
+            {"name": "price", "type": "orders.price", "params": {"quantity": 2}},
+            {"name": "charge", "type": "orders.charge", "after": ["@price"]},
+            {"name": "receipt", "type": "orders.receipt", "params": {"order": 17}, "after": ["@charge"]},
+        ]
+        for second in range(SERVICE_LOAD_S):
+            lab.head.submit(*chain * round(30 + 20 * math.sin(second / 20)))
+            time.sleep(1)
+        lab.head.submit(*chain * 400)
+        yield
+
+
 def take(visitor: Visitor, place: str, path: Path, width: int, height: int) -> None:
     visitor.page.set_viewport_size({"width": width, "height": height})
     visitor.go(place)
@@ -111,6 +145,11 @@ def take_for_manual(lab: Cluster, visitor: Visitor) -> None:
     take(visitor, f"/task/{ended}?sort=loss", DOCS / "dashboard-sweep.png", 1200, 800)
 
 
+def take_services(lab: Cluster, visitor: Visitor) -> None:
+    with running_services(lab):
+        take(visitor, "/services", DOCS / "dashboard-services.png", 1200, 680)
+
+
 def take_each_state(lab: Cluster, visitor: Visitor, browser: Any, directory: Path) -> None:
     others = {name: f"/{name}" for name in ("services", "queues", "schedules", "usage")}
     take_all(visitor, directory / "3-idle", **others)
@@ -129,23 +168,31 @@ def take_each_state(lab: Cluster, visitor: Visitor, browser: Any, directory: Pat
             take_all(Visitor(browser.new_page(), address), directory / f"100-{state}", sweep=sweep)
 
 
+@contextmanager
+def visited_cluster(browser: Any, slots: int) -> Iterator[tuple[Cluster, Visitor]]:
+    with (
+        tempfile.TemporaryDirectory() as home,
+        three_machines(Path(home), slots) as lab,
+        dashboard(lab.head) as address,
+    ):
+        visitor = Visitor(browser.new_page(), address)
+        yield lab, visitor
+        print(*visitor.wrong, sep="\n")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--all", type=Path, metavar="DIRECTORY", help="write each page in each state there")
     directory = parser.parse_args().all
-    with (
-        tempfile.TemporaryDirectory() as home,
-        three_machines(Path(home)) as lab,
-        dashboard(lab.head) as address,
-        sync_playwright() as playwright,
-    ):
+    with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
-        visitor = Visitor(browser.new_page(), address)
-        if directory is None:
+        with visited_cluster(browser, slots=2) as (lab, visitor):
+            if directory is not None:
+                take_each_state(lab, visitor, browser, directory)
+                return
             take_for_manual(lab, visitor)
-        else:
-            take_each_state(lab, visitor, browser, directory)
-        print(*visitor.wrong, sep="\n")
+        with visited_cluster(browser, slots=16) as (lab, visitor):
+            take_services(lab, visitor)
 
 
 if __name__ == "__main__":

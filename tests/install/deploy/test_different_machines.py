@@ -61,9 +61,10 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: Lab) -> None:
-    top, *sections = (ROOT / "README.md").read_text().split("\n## ")
+    sections = (ROOT / "README.md").read_text().split("\n## ")
     (section,) = (text for text in sections if text.startswith("Share a machine"))
-    own = [step.command for step in steps_of(top)]
+    (install,) = (text for text in sections if text.startswith("Install"))
+    own = [step.command for step in steps_of(install)]
     (shared,) = (step.command for step in steps_of(section))
     clone = "cp -r /mnt/taskd . && cd taskd"
     lab[1].run("loginctl disable-linger anna")  # The installation has to enable it, without root.

@@ -81,13 +81,13 @@ def test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped(
     readme = (ROOT / "README.md").read_text()
     commands = [step.command for step in steps_of(readme)]
     (join,) = (command.replace("lab1", "lab2") for command in commands if command.startswith("ssh "))
-    run_command, call_service = (command for command in commands if command.startswith("curl "))
+    (install,) = (command for command in commands if command.startswith("taskd install"))
+    (call_service,) = (command for command in commands if command.startswith("curl "))
     (register,) = (command for command in commands if command.startswith("taskd service register"))
     (stop,) = re.findall("`(systemctl --user stop .*?)`", readme)
 
     lab[2].run("loginctl enable-linger anna")
-    assert lab.anna(f"/mnt/folder/{commands[1]}", number=2).startswith("ready: lab2")
-    assert '"succeeded"' in lab.anna(run_command, number=2)
+    assert lab.anna(f"/mnt/folder/{install}", number=2).startswith("ready: lab2")
     for role in ("worker", "scheduler"):
         assert "joined the cluster that lab2 leads" in lab.anna(
             f"PATH=$PATH:/mnt/folder; {join.replace('worker', role)}"
