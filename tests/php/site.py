@@ -83,6 +83,8 @@ class Site:
             process = self._processes.pop(name)
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
+            if name == "php-fpm":  # Its children may hold the socket a moment longer.
+                eventually(lambda: not is_listening(self.directory / "fpm.sock"))
 
     def reload_fpm(self) -> None:
         self._processes["php-fpm"].send_signal(signal.SIGUSR2)

@@ -6,12 +6,13 @@ import subprocess
 import sys
 from collections.abc import Callable
 from itertools import product
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.php.site import Site
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 
 POOLS = {
     "production": (),
@@ -52,7 +53,7 @@ FAILURES = {
     "trigger_error('boom', E_USER_ERROR);": "boom",
     "eval('function strlen() {}');": "Cannot redeclare",
     LOW_MEMORY + "for ($all = []; ; $all[] = str_repeat('x', 100));": "Allowed memory size",
-    LOW_MEMORY + "$f = function () use (&$f) { $f(); }; $f();": "Allowed memory size",
+    LOW_MEMORY + "$f = function () use (&$f) { $f(); }; $f();": "",  # PHP may be unable to call any handler.
     "$unsaved = new class { function __destruct() { throw new Exception('boom'); } }; return 1;": "boom",
     "return (function () { yield 1; })();": "Generator is not a JSON value",
     "return str_repeat('x', 1 << 20);": "larger than 1 MiB",
@@ -93,6 +94,34 @@ def test_the_pool_of_the_guide_keeps_a_task_from_displaying_errors(
     start_site()
     code = f"ini_set('display_errors', '1'); http_response_code(200); {LOW_MEMORY} str_repeat('x', 1 << 30);"
     assert run(made, [code])[code]["error"]["type"] == "FatalError"
+
+
+def test_output_before_the_front_controller_hides_no_failure(
+    made: Cluster, start_site: Callable[..., Site], tmp_path: Path
+) -> None:
+    (tmp_path / "prepend.php").write_text("x" * 9000)
+    prepend = f"php_admin_value[auto_prepend_file] = {tmp_path}/prepend.php"
+    start_site(prepend, "php_admin_value[disable_functions] = ini_set")
+    assert [result["state"] for result in run(made, ["return 1;", "exit;"]).values()] == ["succeeded", "failed"]
+
+
+def test_an_incomplete_package_fails_the_call(made: Cluster, start_site: Callable[..., Site]) -> None:
+    site = start_site(*POOLS["development"])
+    (site.directory / "vendor/taskd/taskd/src/Internal/Responder.php").unlink()
+    assert run(made, ["return 1;"])["return 1;"]["state"] == "failed"
+
+
+def test_an_error_after_an_early_response_is_logged(made: Cluster, start_site: Callable[..., Site]) -> None:
+    site = start_site()
+    run(made, [EARLY_RESPONSES[1] + "throw new Exception('boom');"])
+    eventually(lambda: "Exception: boom in" in (site.directory / "php.log").read_text())
+
+
+@pytest.mark.parametrize("code", ["die('no database');", "set_exception_handler(fn () => 0); throw new Exception();"])
+def test_a_drain_fails_if_the_application_exits(start_site: Callable[..., Site], code: str) -> None:
+    site = start_site()
+    site.write("service.php", f"<?php {code}")
+    assert site.taskd_service("deregister").returncode == 1
 
 
 def test_a_task_that_flushes_is_told_why_it_failed(made: Cluster, start_site: Callable[..., Site]) -> None:

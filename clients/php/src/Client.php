@@ -30,7 +30,8 @@ final class Client
      * Submit a task, and return its ID once it is stored durably.
      *
      * @param string|null $idempotencyKey For one day, a submission with the same key returns the same task. Use it if
-     *     your own code may repeat the call; the client's retries are safe without it.
+     *     your own code may repeat the call; the client's retries are safe without it. Rarely, a failover
+     *     defeats a key: see the guide.
      * @throws JsonException The params are not a JSON value.
      * @throws ApiException taskd rejected the task.
      * @throws UnavailableException The task may or may not have been accepted.
@@ -55,8 +56,8 @@ final class Client
     /**
      * Atomically submit tasks that run one after another. Throws as submit() does.
      *
-     * Each step can read the result of the previous one with Context::upstreamValue(). If a step fails, the rest are
-     * cancelled, and `taskd retry` resumes the chain. A step without a name is named after its type.
+     * The previous step is each step's first upstream task, and its only one unless the step has its own `after`. If a
+     * step fails, the rest are cancelled, and `taskd retry` resumes the chain. A step's default name is its type.
      *
      * @param array<Submission> $steps
      * @return list<string> The IDs, in the order of the steps.

@@ -21,7 +21,7 @@ final class Connection
 {
     private const SYSTEM_SOCKET = '/run/taskd/taskd.sock';
     private const CONNECT_TIMEOUT_SECONDS = 5;
-    private const RESPONSE_TIMEOUT_SECONDS = 40; // The daemon itself waits up to 30 s for a worker.
+    private const RESPONSE_TIMEOUT_SECONDS = 30;
     private const FIRST_BACKOFF_SECONDS = 0.05;
     private const MAX_BACKOFF_SECONDS = 1.0;
     private const RETRYABLE_STATUSES = [429, 503];
@@ -38,7 +38,7 @@ final class Connection
      *
      * @param string|null $socket By default $TASKD_SOCKET, or the socket of this user's daemon if one exists, or else
      *     that of the system service.
-     * @param float $retryFor Seconds to keep retrying after a request's first failure.
+     * @param float $retryFor Seconds for which a request is retried. A daemon that hangs is given 30 s to respond.
      */
     public function __construct(private readonly ?string $socket = null, private readonly float $retryFor = 15.0)
     {
@@ -82,13 +82,14 @@ final class Connection
     {
         $json = $body === null ? null : Json::encode($body);
         $backoff = self::FIRST_BACKOFF_SECONDS;
+        $responseDue = hrtime(true) / 1e9 + $wait;
         $deadline = null;
         while (true) {
             try {
                 return $this->send($method, $path, $json, $wait);
             } catch (UnavailableException $error) {
                 $now = hrtime(true) / 1e9;
-                $deadline ??= $now + $this->retryFor;
+                $deadline ??= min($now, $responseDue) + $this->retryFor;
                 if ($now >= $deadline) {
                     throw $error;
                 }

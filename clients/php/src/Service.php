@@ -8,6 +8,7 @@ use Closure;
 use InvalidArgumentException;
 use Psr\Container\ContainerInterface;
 use SensitiveParameter;
+use SensitiveParameterValue;
 use Taskd\Exception\TaskdException;
 
 /**
@@ -15,6 +16,10 @@ use Taskd\Exception\TaskdException;
  */
 final class Service
 {
+    private const WORKER_WAIT_SECONDS = 30.0; // A scheduler holds a registration this long for its machine's worker.
+
+    private readonly SensitiveParameterValue $password;
+
     /**
      * @param string $name Unique on one machine.
      * @param string $url Where the local worker reaches the front controller, without credentials.
@@ -30,7 +35,7 @@ final class Service
     public function __construct(
         public readonly string $name,
         public readonly string $url,
-        #[SensitiveParameter] private readonly string $password,
+        #[SensitiveParameter] string $password,
         public readonly array $tasks,
         public readonly ?int $maxConcurrent = null,
         public readonly float|string|null $timeout = null,
@@ -43,6 +48,7 @@ final class Service
         if (!preg_match('/^[ -~]+$/D', $password)) {
             throw new InvalidArgumentException('The password must be printable ASCII, not empty, without a newline.');
         }
+        $this->password = new SensitiveParameterValue($password);
     }
 
     /**
@@ -78,14 +84,14 @@ final class Service
         }
         [$scheme, $address] = explode('://', $this->url, 2);
         $declaration = [
-            'url' => "$scheme://taskd:" . rawurlencode($this->password) . "@$address",
+            'url' => "$scheme://taskd:" . rawurlencode($this->password->getValue()) . "@$address",
             'types' => array_map(strval(...), array_keys($this->tasks)),
             'max_concurrent' => $this->maxConcurrent,
             'timeout' => $this->timeout,
             'retries' => $this->retries,
         ];
         $declaration = array_filter($declaration, static fn (mixed $value): bool => $value !== null);
-        $registered = $connection->json('PUT', $this->path(), $declaration);
+        $registered = $connection->json('PUT', $this->path(), $declaration, self::WORKER_WAIT_SECONDS);
         if ($registered['health'] === 'down') {
             return ["$this->url accepts no connections yet", ...$registered['warnings']];
         }
@@ -111,7 +117,7 @@ final class Service
      */
     public function hasPassword(#[SensitiveParameter] string $password): bool
     {
-        return hash_equals($this->password, $password);
+        return hash_equals($this->password->getValue(), $password);
     }
 
     /**
@@ -120,8 +126,11 @@ final class Service
     public function createTask(string $type): TaskInterface
     {
         $class = $this->tasks[$type];
+        if ($this->container === null) {
+            return new $class();
+        }
         $container = $this->container instanceof Closure ? ($this->container)() : $this->container;
-        return $this->container === null ? new $class() : $container->get($class);
+        return $container->get($class);
     }
 
     private function path(): string

@@ -2,10 +2,12 @@
 
 from typing import Any
 
-from service import serve
+from service import InvalidParams, serve
 
 
 def execute(params: dict[str, Any], upstream: list[Any]) -> str:
+    if "order" not in params:
+        raise InvalidParams("order is missing")
     (payment,) = upstream
     return f"Order {params['order']}: {payment['customer']} paid {payment['cents'] / 100:.2f} EUR"
 

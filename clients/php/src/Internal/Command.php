@@ -7,6 +7,7 @@ namespace Taskd\Internal;
 use InvalidArgumentException;
 use Taskd\Exception\TaskdException;
 use Taskd\Service;
+use Throwable;
 
 /**
  * The command taskd-service.
@@ -40,14 +41,30 @@ final class Command
             return 2;
         }
         [$action, $file] = $arguments;
+        // die('message') in the application exits with 0, and a deployment script would take that for a drain.
+        $hasFinished = false;
+        register_shutdown_function(static function () use (&$hasFinished, $file): void {
+            if (!$hasFinished) {
+                fwrite(STDERR, "taskd-service: PHP exited while loading $file or its classes.\n");
+                exit(1);
+            }
+        });
         try {
             $service = Service::fromFile($file);
-            $action === 'register' ? self::register($service) : self::deregister($service);
+            match ($action) {
+                'register' => self::register($service),
+                'deregister' => self::deregister($service),
+            };
+            return 0;
         } catch (InvalidArgumentException | TaskdException $error) {
             fwrite(STDERR, "taskd-service: {$error->getMessage()}\n");
             return 1;
+        } catch (Throwable $error) {
+            fwrite(STDERR, "taskd-service: $error\n");
+            return 1;
+        } finally {
+            $hasFinished = true;
         }
-        return 0;
     }
 
     private static function register(Service $service): void

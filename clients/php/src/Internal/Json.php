@@ -32,13 +32,15 @@ final class Json
     public static function encode(mixed $value): string
     {
         $plain = self::toPlain($value, 0);
-        $precision = ini_set('serialize_precision', '-1'); // Older php.ini files round floats.
+        $precision = (string) ini_get('serialize_precision');
+        if ($precision === '-1') {
+            return json_encode($plain, self::ENCODE_FLAGS);
+        }
+        ini_set('serialize_precision', '-1'); // Older php.ini files round floats.
         try {
             return json_encode($plain, self::ENCODE_FLAGS);
         } finally {
-            if ($precision !== false) {
-                ini_set('serialize_precision', $precision);
-            }
+            ini_set('serialize_precision', $precision);
         }
     }
 

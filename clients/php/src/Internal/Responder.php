@@ -10,7 +10,7 @@ use Throwable;
  * Owns the HTTP response of a call, so that only succeed() can produce a 200.
  *
  * It captures stray output, overrides the status and headers that other code sets, and reports a fatal error or
- * exit(). If other code forces the response out early, its status is 500.
+ * exit(). If other code forces the response out early, it has the status 500 that the front controller has set.
  *
  * @internal
  */
@@ -34,9 +34,9 @@ final class Responder
     public function __construct()
     {
         $this->reservedMemory = str_repeat(' ', self::RESERVED_BYTES);
-        // At the memory limit, PHP would display its error without running the callbacks below.
-        ini_set('display_errors', '0');
-        $this->setHeaders();
+        if (ini_get('display_errors')) {
+            ini_set('display_errors', '0'); // At the memory limit, PHP would display it without running our callbacks.
+        }
         header_register_callback($this->setHeaders(...));
         register_shutdown_function($this->onShutdown(...));
         $this->captureOutput();
@@ -54,8 +54,9 @@ final class Responder
     {
         if (headers_sent($file, $line)) {
             $place = $file ? " at $file:$line" : '';
-            $this->reject(500, 'ResponseAlreadySent', "The task returned, but had already sent a response$place."
-                . ' Remove calls such as flush(), ob_end_flush() and fastcgi_finish_request().');
+            $message = "The task returned, but had already sent a response$place."
+                . ' Remove calls such as flush(), ob_end_flush() and fastcgi_finish_request().';
+            $this->report(500, 'ResponseAlreadySent', $message, '');
             return;
         }
         $this->send(200, $json);
@@ -102,6 +103,9 @@ final class Responder
             error_log("taskd: cannot load the service file: $type: $message\n$trace");
             $this->reject(500, 'ServiceNotLoaded', "Cannot load the file in TASKD_SERVICE; see PHP's error log.");
             return;
+        }
+        if (headers_sent()) { // taskd will see only the output that came first.
+            error_log("taskd: the task failed: $type: $message\n$trace");
         }
         $this->closeBuffers();
         if ($this->outputTail !== '') {

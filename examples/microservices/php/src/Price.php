@@ -25,8 +25,8 @@ final class Price implements TaskInterface
         }
         $cents = 0;
         foreach ($items as $product => $quantity) {
-            if (!isset(self::CENTS[$product]) || !is_int($quantity) || $quantity < 1) {
-                throw new InvalidParamsException("$product is unknown, or its quantity is not a positive integer");
+            if (!isset(self::CENTS[$product]) || !is_int($quantity) || $quantity < 1 || $quantity > 1000) {
+                throw new InvalidParamsException("$product is unknown, or its quantity is not from 1 to 1000");
             }
             $cents += self::CENTS[$product] * $quantity;
         }
