@@ -210,6 +210,21 @@ def test_a_rolling_deploy_and_a_reboot_fail_no_task_without_retries(lab: Lab) ->
     wait_for_all_instances(lab)
 
 
+def test_a_restart_of_nginx_waits_for_a_running_job_whose_output_is_in_the_journal(lab: Lab) -> None:
+    slow = 'echo "stray output"; touch("/var/tmp/started"); sleep(3); return'
+    lab.anna(f"cp shop/src/Price.php . && sed -i 's|return|{slow}|' shop/src/Price.php")
+    deploy(lab, 1)
+    options = """--type shop.price --params '{"quantity": 1}' --constraint node=lab1 --retries 0"""
+    task_id = lab.anna(f"taskd submit --quiet {options}")
+    lab[1].until("test -e /var/tmp/started")
+    lab[1].run("systemctl restart nginx")
+    assert request(lab, f"/v1/tasks/{task_id}/result?wait=30")["state"] == "succeeded"
+    lab[1].until("journalctl -u shop-tasks | grep 'stray output'")
+    wait_for_all_instances(lab)
+    lab.anna("mv Price.php shop/src")
+    deploy(lab, 1)
+
+
 def test_a_release_that_does_not_load_receives_no_calls(lab: Lab) -> None:
     lab.anna("cd shop && cp src/Mail.php .. && echo '}' >> src/Mail.php", number=3)
     with pytest.raises(AssertionError, match=r"shop-tasks\.service failed"):
