@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gzip
+import json
 import os
 import socketserver
 import sys
@@ -135,7 +136,7 @@ def withstands(cluster: Replicas, service: str, kind: str, seeds: range | list[i
     with as_another_user():
         last = [bystander, *leader.submit({"type": "harmless"})]
     ends = leader.wait(last)
-    assert [end["state"] for end in ends.values()] == ["succeeded"] * 2, ends
+    assert [end["state"] for end in ends.values()] == ["succeeded"] * 2, json.dumps(ends)
     for path in ("/v1/tasks", "/v1/failures", "/v1/usage"):
         leader.ok("GET", path)
     eventually(lambda: replication(leader, 2) == "in_sync")
