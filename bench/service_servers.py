@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.support.cluster import eventually, free_port, is_listening
+from tests.support.cluster import accepts_connections, eventually, free_port, is_listening
 
 SLOTS = 4  # PHP processes of one instance
 SCRIPT = Path(__file__).with_name("service.php")
@@ -82,7 +81,7 @@ class PhpInstance:
         php_options = ("--nodaemonize", "--allow-to-run-as-root", "--fpm-config", directory / "php.conf")
         stack.enter_context(_running("php-fpm", *php_options))
         self._nginx = stack.enter_context(_running("nginx", "-p", directory, "-c", "nginx.conf", "-e", "nginx.log"))
-        eventually(lambda: is_listening(directory / "php.sock") and _accepts(self.port))
+        eventually(lambda: is_listening(directory / "php.sock") and accepts_connections(self.port))
 
     def calls(self) -> int:
         """How many calls have reached PHP."""
@@ -105,7 +104,7 @@ def haproxy(directory: Path, instances: Sequence[PhpInstance], *, has_retry: boo
     config = directory / "haproxy.cfg"
     config.write_text(HAPROXY.format(port=port, retry_on=retry_on) + servers)
     with _running("haproxy", "-q", "-db", "-f", config):
-        eventually(lambda: _accepts(port))
+        eventually(lambda: accepts_connections(port))
         yield f"http://127.0.0.1:{port}/"
 
 
@@ -119,8 +118,3 @@ def _running(name: str, *arguments: str | Path) -> Iterator[subprocess.Popen[byt
             yield process
         finally:
             process.terminate()
-
-
-def _accepts(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0

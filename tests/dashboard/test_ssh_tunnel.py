@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.dashboard.conftest import Visitor
-from tests.support.cluster import eventually, free_port
+from tests.support.cluster import accepts_connections, eventually, free_port
 from tests.support.replicas import Replicas
 
 pytestmark = pytest.mark.browser
@@ -33,11 +32,6 @@ def ssh(tmp_path: Path) -> list[str]:
     config.write_text(f"HostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\n")
     options = [f"ProxyCommand={sshd} -i -f {config}", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null"]
     return ["ssh", "-q", "-F", "none", "-i", str(key), *(f"-o{option}" for option in [*options, "BatchMode=yes"])]
-
-
-def is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def test_the_dashboard_works_through_another_local_port(browser: Any, lab: Replicas, ssh: list[str]) -> None:
@@ -59,4 +53,4 @@ def test_the_dashboard_works_through_another_local_port(browser: Any, lab: Repli
         finally:
             context.close()
             tunnel.terminate()
-    eventually(lambda: not is_listening(port))  # The dashboard ends with ssh.
+    eventually(lambda: not accepts_connections(port))  # The dashboard ends with ssh.

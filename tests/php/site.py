@@ -7,12 +7,11 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 from pathlib import Path
 
 from tests.support import php_guide
-from tests.support.cluster import Daemon, eventually, free_port, is_listening
+from tests.support.cluster import Daemon, accepts_connections, eventually, free_port, is_listening
 from tests.support.package_index import fill
 
 NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
@@ -66,7 +65,7 @@ class Site:
 
     def start_nginx(self) -> None:
         self._start("nginx", [f"{NGINX}", "-p", str(self.directory), "-c", "nginx.conf", "-e", "nginx.log"])
-        eventually(self._accepts_connections)
+        eventually(lambda: accepts_connections(self._port))
 
     def start_fpm(self, *pool_settings: str) -> None:
         """`pool_settings` are extra lines. Those with a `[name]` replace the guide's lines for that PHP setting."""
@@ -103,10 +102,6 @@ class Site:
 
     def _start(self, name: str, command: list[str]) -> None:
         self._processes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
-
-    def _accepts_connections(self) -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self._port)) == 0
 
     def _localized(self, text: str) -> str:
         text = text.replace(":8765", f":{self._port}").replace("= syslog", f"= {self.directory}/php.log")

@@ -311,6 +311,12 @@ def is_listening(path: Path) -> bool:
         return probe.connect_ex(str(path)) == 0
 
 
+def accepts_connections(port: int) -> bool:
+    """Whether a TCP port on loopback accepts connections."""
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 def free_port() -> int:
     """A TCP port that nobody uses, and that neither an outgoing connection nor another test gets while we run.
 
