@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from pathlib import Path
 
-from taskd import TaskHandler, current, task
+from taskd import TaskHandler, task
 
 _WORD = re.compile(r"[A-Za-z]+")
 
@@ -15,12 +15,6 @@ _WORD = re.compile(r"[A-Za-z]+")
 def count_words(path: str) -> int:
     """Count the words in a text file."""
     return len(_WORD.findall(Path(path).read_text(encoding="utf-8", errors="replace")))
-
-
-@task("total")
-def total() -> int:
-    """Add up the results of the tasks that this one waited for."""
-    return sum(found.result for found in current().inputs())
 
 
 class FrequentWords(TaskHandler):
