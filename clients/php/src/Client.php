@@ -115,9 +115,9 @@ final class Client
             $wait = min(max($deadline - hrtime(true) / 1e9, 0.0), self::WAIT_STEP_SECONDS);
             $body = ['ids' => $pending, 'timeout' => $wait, 'stream' => true];
             foreach ($this->connection->lines('POST', '/v1/tasks/wait', $body, $wait) as $line) {
-                if (isset(Json::decodeEnvelope($line)['state'])) { // Other lines report progress.
-                    $result = Result::fromJson($line);
-                    $finished[$result->id] = $result;
+                $fields = Json::decodeEnvelope($line);
+                if (isset($fields['state'])) { // Other lines report progress.
+                    $finished[$fields['id']] = Result::fromFields($fields, $line);
                 }
             }
             $pending = array_values(array_diff($pending, array_keys($finished)));

@@ -55,7 +55,17 @@ final class Result
      */
     public static function fromJson(string $json): self
     {
-        $fields = Json::decodeEnvelope($json);
+        return self::fromFields(Json::decodeEnvelope($json), $json);
+    }
+
+    /**
+     * As fromJson(), for a caller that has already decoded the JSON.
+     *
+     * @internal
+     * @param array<string, mixed> $fields
+     */
+    public static function fromFields(array $fields, string $json): self
+    {
         return new self(
             $fields['id'],
             $fields['name'],

@@ -33,7 +33,7 @@ final class Json
     {
         $plain = self::toPlain($value, 0);
         $precision = (string) ini_get('serialize_precision');
-        if ($precision === '-1') {
+        if ($precision === '-1') { // Some hosts disable ini_set().
             return json_encode($plain, self::ENCODE_FLAGS);
         }
         ini_set('serialize_precision', '-1'); // Older php.ini files round floats.
