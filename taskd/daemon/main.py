@@ -12,11 +12,10 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from taskd.config.settings import Config, changes, key_path
 from taskd.config.settings import load as load_config
@@ -56,7 +55,7 @@ from taskd.transport.keyring import Keys, load_keys
 from taskd.transport.mesh import Mesh
 from taskd.transport.tls import SchedulerKey
 from taskd.util.formats.problem import Problem
-from taskd.util.system import linux
+from taskd.util.system import event_loop, linux
 from taskd.util.system.named_path import NamedPath
 from taskd.util.system.thread_pool import started_thread_pool
 from taskd.version import VERSION
@@ -88,7 +87,7 @@ def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, 
         gc.set_threshold(GARBAGE_THRESHOLD)
         daemon = Daemon(roles, config, lambda: load_config(config_path, os.environ, overrides))
         try:
-            return _run_event_loop(daemon.run)
+            return event_loop.run(daemon.run())
         except BaseExceptionGroup as group:
             raise _first_taskd_error(group) or group from None
     except TaskdError as error:
@@ -103,14 +102,6 @@ def _first_taskd_error(group: BaseExceptionGroup[BaseException]) -> TaskdError |
     while isinstance(known, BaseExceptionGroup):
         known = known.exceptions[0]  # type: ignore[assignment]  # a leaf at last
     return known if unknown is None and isinstance(known, TaskdError) else None
-
-
-def _run_event_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
-    try:
-        import uvloop  # noqa: PLC0415  # not on every platform
-    except ImportError:
-        return asyncio.run(main())
-    return uvloop.run(main())
 
 
 class Daemon:

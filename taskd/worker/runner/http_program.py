@@ -16,7 +16,7 @@ from taskd.protocol.messages import AttemptKey
 from taskd.util.ipc.asyncio_loop import AsyncioWatcher
 from taskd.util.ipc.frames import FrameStream, framed, write_all
 from taskd.util.ipc.loop import FrameChannel
-from taskd.util.system import linux
+from taskd.util.system import event_loop, linux
 from taskd.worker.runner.http import CallResult, DirectCalls, unexpected_failure
 
 ANSWERS_FD = 3
@@ -50,7 +50,7 @@ _decode = msgspec.msgpack.Decoder(StartCall | CancelCall).decode
 def main(_arguments: list[str]) -> None:
     """Run the program."""
     linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read secrets from our memory.
-    asyncio.run(_serve(socket.socket(fileno=REQUESTS_FD)))
+    event_loop.run(_serve(socket.socket(fileno=REQUESTS_FD)))
 
 
 async def _serve(worker: socket.socket) -> None:

@@ -1,0 +1,34 @@
+"""The daemon's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+import pytest
+
+from taskd.util.system import event_loop
+
+
+def test_an_ip_address_is_resolved_without_a_thread() -> None:
+    """uvloop's `sock_connect` makes this call for every connection."""
+    pytest.importorskip("uvloop")
+
+    async def resolve() -> None:
+        lookup = asyncio.get_running_loop().getaddrinfo("127.0.0.1", 80, family=socket.AF_INET)
+        with pytest.raises(StopIteration) as returned:
+            lookup.send(None)  # A lookup in a thread would suspend.
+        assert [address for *_, address in returned.value.value] == [("127.0.0.1", 80)]
+
+    event_loop.run(resolve())
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_sockets_connect_by_address_and_by_name(host: str) -> None:
+    async def connect() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as client:
+            client.setblocking(False)
+            await asyncio.get_running_loop().sock_connect(client, (host, server.getsockname()[1]))
+            assert client.getpeername() == server.getsockname()
+
+    event_loop.run(connect())
