@@ -5,6 +5,8 @@ See docs/decisions/0137-apptainer-is-the-engine-for-tasks.md.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from functools import cache
 from pathlib import PurePath
 
 from taskd.worker.supervisor import process_tree
@@ -15,7 +17,8 @@ _RUNTIME_NAMES = frozenset({"starter", "starter-suid", "appinit"})
 _RUNTIME_TITLES = (b"Apptainer runtime parent", b"appinit")
 
 
-def variables(shim_directory: str, home: str) -> dict[str, str]:
+@cache
+def variables(shim_directory: str, home: str) -> Mapping[str, str]:
     """The variables that show the task's files and its home in each container that it starts."""
     top = PurePath(shim_directory).parents[1]  # The supervisor's directory, with all private directories and the cache.
     quoted = str(top).replace('"', '""')  # The value is a line of CSV.

@@ -59,7 +59,9 @@ def require_program(line: CommandLine, environment: dict[str, str]) -> str:
     return program
 
 
-def start_process(line: CommandLine, environment: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
+def start_process(
+    line: CommandLine, environment: dict[str, str], files: Sequence[int], cgroup: int | None, program: str = ""
+) -> int:
     """Start a process in the current directory and in a new process group, and return its id. Raises NotStarted.
 
     Args:
@@ -67,8 +69,9 @@ def start_process(line: CommandLine, environment: dict[str, str], files: Sequenc
         files: Its descriptors 0, 1, 2, and any more that it inherits. They stay with the caller. If descriptor 1 is a
             terminal, the process gets a new session with that terminal.
         cgroup: The open file `cgroup.procs` of the control group that the process joins before it becomes the command.
+        program: The result of `require_program`, if the caller already has it.
     """
-    program = require_program(line, environment)
+    program = program or require_program(line, environment)
     name = line.argv[0]
     try:
         try:

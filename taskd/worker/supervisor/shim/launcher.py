@@ -82,7 +82,7 @@ class CommandLauncher:
             environment["TASKD_PORT"] = str(self._sessions.port)
         if self._config.start.is_command:
             directories.require_mounts(line.argv)
-        command.require_program(line, environment)
+        program = command.require_program(line, environment)
 
         is_private = not os.path.isabs(line.cwd) and (line.submit_dir is None or self.missed_submit_dir)
         self._retention.on_command_starting(is_private=is_private)
@@ -92,7 +92,7 @@ class CommandLauncher:
             files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
 
         self._loop.raise_if_ending()
-        self._processes.add_first(self._spawner.spawn(line, environment, files, self._descriptors.cgroup))
+        self._processes.add_first(self._spawner.spawn(line, environment, files, self._descriptors.cgroup, program))
         self._snapshots.on_command_started()
         os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
         self._sessions.on_task_started(self._processes.first_pid)

@@ -17,9 +17,16 @@ class ProcessSpawner:
         self._config = config
         self._oom = oom
 
-    def spawn(self, line: msg.CommandLine, variables: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
-        """Start a process with the OOM score of this task, and return its id. Raises NotStarted."""
+    def spawn(
+        self,
+        line: msg.CommandLine,
+        variables: dict[str, str],
+        files: Sequence[int],
+        cgroup: int | None,
+        program: str = "",
+    ) -> int:
+        """Call `command.start_process` with the OOM score of this task, and return the pid. Raises NotStarted."""
         if cgroup is None and self._oom.group is not None:
             cgroup = self._oom.group.fd_for_children
         with self._oom.score.for_children(has_reservation=self._config.reserved_bytes is not None):
-            return command.start_process(line, variables, files, cgroup)
+            return command.start_process(line, variables, files, cgroup, program)
