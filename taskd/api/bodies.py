@@ -41,7 +41,7 @@ def decode(decoder: msgspec.json.Decoder[_Answer], body: bytes | msgspec.Raw) ->
             body.decode()
         decoded = decoder.decode(body)
         if len(body) <= KEYS_CHECKED_BYTES_MAX and body.lstrip().startswith(b"{"):
-            json.loads(body, object_pairs_hook=refuse_duplicates, parse_int=str)  # int() refuses very long numbers.
+            _check_keys(body.decode())
         return decoded
     except msgspec.ValidationError as error:
         raise _invalid_request(str(error)) from None
@@ -66,6 +66,9 @@ def refuse_duplicates(pairs: list[tuple[str, object]]) -> None:
     if len(dict(pairs)) < len(pairs):
         ((name, _),) = Counter(name for name, _ in pairs).most_common(1)
         raise InvalidRequest(f"an object has the key {name!r} twice")
+
+
+_check_keys = json.JSONDecoder(object_pairs_hook=refuse_duplicates, parse_int=str).decode  # int() refuses long numbers.
 
 
 class _Counted(Struct, gc=False):

@@ -225,6 +225,7 @@ class _RestrictedTasks:
         self.jobs = tasks.jobs
         self.newest = tasks.newest
         self.states = tasks.states
+        self.stored_ids = tasks.stored_ids
 
     def __getattr__(self, name: str) -> NoReturn:
         raise denied(self._caller, "do this")

@@ -387,6 +387,9 @@ class TaskService(Protocol):
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         """The durable state of those tasks that exist, in the order of the ids; up to 1,000 ids."""
 
+    async def stored_ids(self, tasks: list[NewTask]) -> set[bytes]:
+        """The ids of those submitted tasks that already exist. For new ids this usually needs no read."""
+
     async def states(self, ids: list[bytes]) -> dict[bytes, int]:
         """The states of those tasks that exist; any number of ids."""
 

@@ -174,6 +174,7 @@ class _OwnTasks:
         self.jobs = service.jobs
         self.newest = service.newest
         self.states = service.states
+        self.stored_ids = service.stored_ids
         self.progress = service.progress
         self.count = service.count
         self.is_provisional = service.is_provisional

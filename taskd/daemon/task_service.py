@@ -170,7 +170,7 @@ class DaemonTasks:
         scheduling_classes: set[SchedulingClassKey] = set()
         accepted = 0
         for number, part in enumerate(parts):
-            found = await self._stored_ids(part)
+            found = await self.stored_ids(part)
             if accepted == number * PART_TASKS:  # All earlier parts are stored completely.
                 accepted += next((place for place, task in enumerate(part) if task.id not in found), len(part))
             demand = demand_of(owner, [task.spec for task in part if task.id not in found])
@@ -203,7 +203,7 @@ class DaemonTasks:
         term = self._shell.term
         # A task may be accepted and end while the store is read.
         with self._scheduler.outbox.recent_changes.reading():
-            known = await self._stored_ids(tasks)
+            known = await self.stored_ids(tasks)
             if shell.term != term:
                 raise NoLeader()  # `known` lacks the tasks that another leader has accepted meanwhile.
             new = [task for task in tasks if task.id not in known] if known else tasks
@@ -221,7 +221,7 @@ class DaemonTasks:
         durability = answered.durability or self._scheduler.durability
         return Receipt(known, "replicated" if durability == "replicated" else "local")
 
-    async def _stored_ids(self, tasks: list[ev.NewTask]) -> set[bytes]:
+    async def stored_ids(self, tasks: list[ev.NewTask]) -> set[bytes]:
         """The ids of the tasks that are already stored. Ids are ordered by time, so an id above all stored ids is new
         and needs no disk read."""
         ids = [task.id for task in tasks]

@@ -451,6 +451,9 @@ class FakeService:
         await asyncio.sleep(0)  # The database may be far away.
         return [self.stored[task_id] for task_id in ids if task_id in self.stored]
 
+    async def stored_ids(self, tasks: list[NewTask]) -> set[bytes]:
+        return {task.id for task in tasks if task.id in self.stored}
+
     async def states(self, ids: list[bytes]) -> dict[bytes, int]:
         await asyncio.sleep(0)  # Another process reads them.
         return {task_id: self.stored[task_id].state for task_id in ids if task_id in self.stored}

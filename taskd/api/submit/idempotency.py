@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 from msgspec.structs import asdict
@@ -62,7 +63,11 @@ async def count_known(tasks: list[NewTask], service: Service) -> int:
     deleted since are new again."""
     count = 0
     for start in range(0, len(tasks), ROWS_AT_ONCE):
-        part = {task.id: task.spec for task in tasks[start : start + ROWS_AT_ONCE]}
+        submitted = tasks[start : start + ROWS_AT_ONCE]
+        if not (stored := await service.tasks.stored_ids(submitted)):
+            await asyncio.sleep(0)
+            continue
+        part = {task.id: task.spec for task in submitted}
 
         def compare(row: TaskRow, part: dict[bytes, TaskSpec] = part) -> None:
             spec = part[row.id]
@@ -72,7 +77,7 @@ async def count_known(tasks: list[NewTask], service: Service) -> int:
                     "use a new Idempotency-Key, or a new id, for each new task"
                 )
 
-        count += len(await service.time_slicer.each(compare, await service.tasks.rows(list(part))))
+        count += len(await service.time_slicer.each(compare, await service.tasks.rows(list(stored))))
     return count
 
 
