@@ -27,7 +27,7 @@ from taskd.protocol import messages as msg
 from taskd.transport.keyring import Keys, load_keys
 from taskd.transport.mesh import Mesh, MeshEvent
 from taskd.version import VERSION
-from taskd.worker.state.outcomes import OutcomeBatch
+from taskd.worker.state.reports import ReportBatch
 from taskd.worker.state.worker import INVENTORY_S
 
 FIRST_ID = 1 << 40
@@ -54,7 +54,7 @@ class Worker:
         self._waiting: deque[msg.AttemptKey] = deque()
         self._running = 0
         self._has_had_tasks = False
-        self._outcomes = OutcomeBatch()
+        self._outcomes = ReportBatch()
         self._timer: asyncio.Handle | None = None  # to tell outcomes
 
     def on_event(self, event: MeshEvent) -> None:
@@ -102,7 +102,8 @@ class Worker:
     def _end(self, keys: list[msg.AttemptKey], started_utc: float) -> None:
         self._running -= 1
         now_utc = time.time()
-        self._outcomes.add([msg.AttemptEnded(key, int(Outcome.OK), started_utc, now_utc, self.report) for key in keys])
+        ended = [msg.AttemptEnded(key, int(Outcome.OK), started_utc, now_utc, self.report) for key in keys]
+        self._outcomes.add((), ended)
         self._begin()
         self._tell()
 
@@ -111,7 +112,7 @@ class Worker:
         given = [key for key in keys if key in waiting]
         for key in given:
             self._waiting.remove(key)
-        self._outcomes.add([msg.AttemptEnded(key, int(Outcome.PREEMPTED), 0.0, time.time()) for key in given])
+        self._outcomes.add((), [msg.AttemptEnded(key, int(Outcome.PREEMPTED), 0.0, time.time()) for key in given])
         self._outcomes.make_due(self._loop.time())
         self._tell()
 
@@ -123,7 +124,8 @@ class Worker:
             if self._timer is None:
                 self._timer = self._loop.call_at(due, self._tell_late)
         elif due is not None:
-            self._send(msg.Finished(tuple(self._outcomes.take(now))))
+            _, ended = self._outcomes.take(now)
+            self._send(msg.Finished(tuple(ended)))
 
     def _tell_late(self) -> None:
         self._timer = None

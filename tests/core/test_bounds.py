@@ -38,7 +38,7 @@ from taskd.protocol import frames
 from taskd.protocol import messages as msg
 from taskd.scheduler.replication.merge_rules import join
 from taskd.scheduler.replication.page_sender import PAGE_BYTES
-from taskd.worker.state.outcomes import FINISHED_BYTES_MAX
+from taskd.worker.state.reports import FINISHED_BYTES_MAX
 from taskd.worker.supervisor.shim.attempt_output import WARNING_CHARS_MAX, WARNINGS_MAX
 from tests.support.core_world import Host, World, offer
 

@@ -261,12 +261,22 @@ def test_how_many_tasks_wait_at_a_worker(
     mean_s: float | None, prefetch_s: float, prefetch_max: int, per_slot: int
 ) -> None:
     floor = Floor()
-    floor.arrive(1, Offer(2, {"cpus": 2000}, {}, ("command",)))
-    scheduling_class = floor.queue.class_of(TaskSpec("command"))
+    floor.arrive(1, Offer(2, {"cpus": 2000}, {}, ("http",)))
+    scheduling_class = floor.queue.class_of(TaskSpec("http"))
     scheduling_class.mean_s = mean_s
     for _ in range(2000):
-        floor.push()
+        floor.push(type="http")
     assert len(floor.place(prefetch_s, prefetch_max)) == 2 + 2 * per_slot
+
+
+def test_the_overhead_of_instant_commands_limits_how_many_wait_at_a_worker() -> None:
+    """Otherwise they would wait there for more than a second, and be recalled."""
+    floor = Floor()
+    floor.arrive(1, Offer(1, {}, {}, ("command",)))
+    floor.queue.class_of(TaskSpec("command")).mean_s = 0.0
+    for _ in range(2000):
+        floor.push()
+    assert len(floor.place(prefetch_s=0.25, prefetch_max=512)) == 1 + 50
 
 
 def test_prefetch_follows_the_scarce_resource_and_not_slots() -> None:
@@ -275,7 +285,7 @@ def test_prefetch_follows_the_scarce_resource_and_not_slots() -> None:
     floor.push(resources={"gpus": 1000}).scheduling_class.mean_s = 0.01  # type: ignore[union-attr]
     for _ in range(100):
         floor.push(resources={"gpus": 1000})
-    assert len(floor.place(prefetch_s=0.05, prefetch_max=512)) == 1 + 5
+    assert len(floor.place(prefetch_s=0.05, prefetch_max=512)) == 1 + 3
 
 
 def test_no_worker_is_given_more_than_it_can_name_in_one_message() -> None:

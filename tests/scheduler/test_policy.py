@@ -10,6 +10,7 @@ from taskd.core import effects as fx
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.errors import Overloaded
+from taskd.worker.state.reports import REPORT_S
 from tests.support.core_world import World, offer
 
 
@@ -64,6 +65,7 @@ def test_prefetched_tasks_of_a_paused_queue_are_recalled(world: World) -> None:
     world.submit(20, queue="ci")  # So short that more of them may wait there.
     world.work = lambda begin: None
     ids = world.submit(10, queue="ci")
+    world.run(REPORT_S)
     assert Counter(map(world.state, ids)) == {TaskState.RUNNING: 4, TaskState.ASSIGNED: 6}
     world.set_queue("ci", b'{"paused": true}')
     assert Counter(map(world.state, ids)) == {TaskState.RUNNING: 4, TaskState.QUEUED: 6}

@@ -1,10 +1,13 @@
-"""Tasks that were sent ahead do not keep more urgent tasks waiting."""
+"""Prefetching saves messages, spreads a burst evenly, and does not keep more urgent tasks waiting."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import pytest
 
 from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState
+from taskd.protocol import messages as msg
 from taskd.scheduler.leader.dispatch import RECALL_GAP_S
 from taskd.scheduler.leader.prefetch import RECALL_WAITED_S
 from tests.scheduler.arrays import submit
@@ -70,3 +73,44 @@ def test_a_limit_on_the_default_queue_keeps_a_slot_for_calls() -> None:
     submit(lab, 100)
     lab.run(5.0)
     assert lab.state(*lab.submit(1, "http", queue="calls")) is TaskState.RUNNING
+
+
+def work_off(lab: Lab, node_ids: Sequence[int], duration_s: float) -> None:
+    """Let every task take this long until all have finished."""
+    while running := [task for node_id in node_ids for task in lab.running(node_id)]:
+        lab.run(duration_s)
+        for task in running:
+            lab.end(task, took_s=duration_s)
+
+
+@pytest.mark.parametrize("is_sweep", [False, True])
+def test_the_first_worker_to_finish_a_short_task_does_not_get_the_whole_burst(is_sweep: bool) -> None:
+    lab = Lab(4, slots=2)
+    if is_sweep:
+        submit(lab, 80)
+    else:
+        lab.submit(80, "http")
+    workers = range(11, 15)
+    work_off(lab, workers, 0.001)
+    assert max(map(lab.starts_on, workers)) <= 26
+
+
+def test_a_burst_of_short_calls_needs_few_reports_and_commits() -> None:
+    lab = Lab(2, slots=4)
+    ids = lab.submit(1000, "http")
+    lab.sent.clear()
+    first_lsn = lab.scheduler.outbox.lsn
+    work_off(lab, (11, 12), 0.004)
+    assert {lab.state(task) for task in ids} == {TaskState.SUCCEEDED}
+    reports = sum(isinstance(message, msg.Started | msg.Finished) for _, _, message in lab.sent)
+    assert reports <= 100
+    assert lab.scheduler.outbox.lsn - first_lsn <= 100
+
+
+def test_a_lost_worker_fails_only_the_running_tasks_of_those_that_must_not_run_twice() -> None:
+    lab = Lab(2, slots=1)
+    lab.scheduler.task_cache.queue.class_of(TaskSpec("command", on_lost="fail")).record_duration(0.001)
+    ids = lab.submit(20, on_lost="fail")
+    lab.crash(11)
+    lab.run(60.0)
+    assert [lab.state(task) for task in ids].count(TaskState.FAILED) == 1

@@ -184,6 +184,6 @@ def _check_memory(world: World) -> None:
                     if known.assigned or any(known.used.values()):
                         raise Violation("11", f"{host.name} thinks that {known.node_id} has work")
         if worker is not None:
-            lists = (worker._run_queue, worker._running, worker._unacknowledged, worker._unreported_starts)
+            lists = (worker._run_queue, worker._running, worker._unacknowledged, worker._newly_started)
             if any(lists) or any(worker._run_queue._used.values()) or len(worker._attempt_deadlines):
                 raise Violation("11", f"worker {host.name} keeps attempts in memory")

@@ -260,6 +260,13 @@ class ReadyQueue:
         """Whether tasks of this class are kept back, because they may have run and must not run twice."""
         return self.kept_until_utc is not None and scheduling_class.runs_once
 
+    def mark_fresh(self, scheduling_class: SchedulingClass) -> None:
+        """Let the tasks of this class try all workers again, if they are stuck."""
+        class_queue = self._class_queues.get(scheduling_class)
+        if class_queue in self.stuck:
+            del self.stuck[class_queue]
+            self.fresh[class_queue] = None
+
     def mark_all_fresh(self) -> None:
         """Make all stuck class queues fresh, because the conditions of placement have changed."""
         self.fresh |= self.stuck

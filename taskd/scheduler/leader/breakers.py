@@ -25,6 +25,7 @@ PAUSE_S_MIN = 2.0
 FIRST_PAUSE_S_MAX = 60.0
 PROBE_PAUSE_S_MAX = 300.0  # Does not apply to a sweep that is making progress on another worker.
 SUCCESSES_PER_PROBE = 20  # Applies while no task waits. Otherwise every one of a few calls a day would be a probe.
+PREFETCHED_PER_SUCCESS = 4  # The slope of a sweep's slow start on a worker.
 CALLS_KEPT_S = 7 * 86_400.0
 
 NOBODY: frozenset[int] = frozenset()
@@ -131,12 +132,18 @@ class Breakers:
         return False
 
     def may_prefetch(self, task: Task, worker: KnownWorker) -> bool:
-        """Return whether the task's group is healthy enough on this worker for the task to wait there."""
+        """Return whether the task's group is healthy enough on this worker for the task to wait there.
+
+        A sweep has a slow start, as in TCP. Otherwise the first worker with a success would get all of a small sweep.
+        """
         group = self._groups.get(group_of(task.id, task.spec))
         breaker = group.breakers.get(worker.node_id) if group is not None else None
         if breaker is None:
             return task.spec.entry is None
-        return breaker.success_s is not None and not breaker.is_suspect
+        if task.spec.entry is None:
+            return not breaker.is_suspect
+        window = worker.offer.slots + PREFETCHED_PER_SUCCESS * breaker.successes
+        return breaker.successes > 0 and len(worker.assigned) < window and not breaker.is_suspect
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
         """Record a placement. On an ejected worker it is a probe, and starts the next pause."""

@@ -270,6 +270,8 @@ class TaskLifecycle:
             self._stats.observe_duration(task.spec.type, duration_s)
             assert task.scheduling_class is not None
             if not task.record.cancel_wanted:  # Otherwise this is not how long such a task takes.
+                if task.scheduling_class.mean_s is None:  # All workers can now prefetch, and not only this one.
+                    self.queue.mark_fresh(task.scheduling_class)
                 task.scheduling_class.record_duration(duration_s)
         if outcome is _LOST:
             # The worker's journal shows that the attempt started, but not when. This is the earliest possible time.

@@ -180,6 +180,8 @@ class _Round:
             return NO_LOAD_ALLOWED
         if class_queue.has_estimate or scheduling_class.has_deadline or self._policy.is_capped(scheduling_class):
             return FULL  # Never prefetched, because a worker knows no estimates, deadlines or limits.
+        if scheduling_class.runs_once:
+            return FULL  # If its worker is lost, a prefetched task would fail although it has never started.
         return load_max(scheduling_class, self._prefetch_s, self._prefetch_max)
 
     def _advance(self, turn: _Turn) -> None:

@@ -43,6 +43,7 @@ from taskd.scheduler.leader.policy import SchedulingPolicy
 
 # A longer task gains nothing from prefetching, because sending it takes about a millisecond.
 PREFETCH_TASK_S_MAX = 1.0
+COMMAND_OVERHEAD_S = 0.005  # A command holds its slot about this much longer than its measured duration.
 
 SCHEMAS_BYTES_MAX = 1 << 20  # Total size of the schemas of one worker's handlers.
 DECLARATIONS_MAX = 10_000  # Service types whose last declaration the leader remembers.
@@ -600,8 +601,9 @@ def load_max(scheduling_class: SchedulingClass, prefetch_s: float, prefetch_max:
     mean_s = scheduling_class.mean_s
     if mean_s is None or not is_short(scheduling_class):
         return 1
-    if mean_s * prefetch_max > prefetch_s:
-        return 1 + max(int(prefetch_s / mean_s), 1)
+    slot_s = mean_s + (COMMAND_OVERHEAD_S if scheduling_class.type == "command" else 0.0)
+    if slot_s * prefetch_max > prefetch_s:
+        return 1 + max(int(prefetch_s / slot_s), 1)
     return 1 + prefetch_max
 
 

@@ -47,7 +47,7 @@ from taskd.protocol.messages import IDLE_S_MAX, NOTHING_OFFERED
 from taskd.worker.state.begun_attempt import BegunAttempt
 from taskd.worker.state.failing_groups import FailingGroups
 from taskd.worker.state.idle_time import IDLE_CHECK_S, count_idle_time
-from taskd.worker.state.outcomes import OutcomeBatch, finished_messages
+from taskd.worker.state.reports import ReportBatch, finished_messages
 from taskd.worker.state.run_queue import RunQueue
 
 HANDLERS_BYTES_MAX = 8 << 20  # Half a frame. The other half is enough for the rest of Register.
@@ -102,11 +102,11 @@ class Worker:
         # By kind: timeout, stop, grace (after TERM).
         self._attempt_deadlines: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()
         self._timers: Deadlines[str] = Deadlines()
-        self._unreported_starts: dict[msg.AttemptKey, None] = {}
+        self._newly_started: dict[msg.AttemptKey, None] = {}  # in this turn, or with a change that the leader needs
         self._has_progress = False  # some progress has not yet been sent to the leader
         self._term_proof = b""  # the leader's signature of our term, which schedulers require from workers
         self._newly_ended: list[msg.AttemptEnded] = []  # the attempts that ended in this turn
-        self._outcome_batch = OutcomeBatch()
+        self._report_batch = ReportBatch()
         self._newly_acknowledged: list[msg.AttemptKey] = []
 
     # -- The leader ----------------------------------------------------------------------------------------------------
@@ -202,7 +202,7 @@ class Worker:
         self._runs_seen = 0
         self._send_started([key for key, running in self._running.items() if running.started_utc or running.progress])
         self._send_usage()
-        self._outcome_batch.forget()
+        self._report_batch.forget()
         fresh = {ended.key for ended in self._newly_ended}  # These are sent at the end of the turn.
         self._send_finished([ended for key, ended in self._unacknowledged.items() if key not in fresh])
         self._timers.set("inventory", now + INVENTORY_S)
@@ -343,7 +343,7 @@ class Worker:
         With an `obstacle`, the leader pauses before it sends such a task again.
         """
         self._run_queue.discard(key)
-        self._outcome_batch.make_due(now)
+        self._report_batch.make_due(now)
         if obstacle is None:
             self._record_outcome(msg.AttemptEnded(key, Outcome.PREEMPTED, 0.0, self.utc(now)))
         else:
@@ -377,7 +377,7 @@ class Worker:
             if has_just_started:
                 running.started_utc = started.started_utc
                 running.started_awake_at = self._awake(now)
-                self._unreported_starts[started.key] = None
+                self._newly_started[started.key] = None
             has_new_copies = started.copies is not None and started.copies != running.copies
             has_new_size = started.memory_bytes not in (0, running.memory_bytes)  # 0: not measured
             if has_new_copies or has_new_size:
@@ -410,14 +410,16 @@ class Worker:
         The start of a delivery, and a change in whether the file store is full, are reported to the leader in this
         turn, because they affect which tasks can start here.
         """
-        was_store_full = running.progress is not None and running.progress.is_store_full
+        before = running.progress or msg.NO_PROGRESS
+        is_new_delivery = progress.is_delivery and key not in self._deliveries
+        has_changed_upload = progress.is_store_full != before.is_store_full
         self._has_progress |= running.advance(progress, now)
-        if progress.is_delivery and key not in self._deliveries:
+        if is_new_delivery:
             self._deliveries[key] = running
             self._run_queue.release(key, running.allocation)
-            self._unreported_starts[key] = None
-        elif progress.is_store_full != was_store_full:
-            self._unreported_starts[key] = None
+        if is_new_delivery or has_changed_upload:
+            self._newly_started[key] = None
+            self._report_batch.make_due(now)
 
     def _on_ended(self, ended: msg.AttemptEnded) -> None:
         """Free the resources and timers of an attempt that a runner has ended, and record its outcome."""
@@ -435,7 +437,7 @@ class Worker:
             self._attempt_deadlines.clear(("timeout", key))
             self._attempt_deadlines.clear(("stop", key))
             self._attempt_deadlines.clear(("grace", key))
-        self._unreported_starts.pop(key, None)
+        self._newly_started.pop(key, None)
         reported = running.reported_end(ended)
         self._failing_groups.on_ended(reported, running.spec)
         self._record_outcome(reported)
@@ -648,13 +650,6 @@ class Worker:
             self._send_finished(again)
         self._unacknowledged_before = dict.fromkeys(unacknowledged)
 
-    def _report_started(self) -> None:
-        """Write the newly started attempts to the journal, and report them to the leader if we are registered."""
-        self._effects.append(WriteJournal(term=None, begun=list(self._unreported_starts), ended=[], acknowledged=[]))
-        if self._is_registered:
-            self._send_started(self._unreported_starts)
-        self._unreported_starts.clear()
-
     def _send_started(self, keys: Iterable[msg.AttemptKey], *, with_copies: bool = True) -> None:
         """Send the leader the start time and progress of these attempts; `with_copies` adds their checkpoint status."""
         assert self.leader is not None
@@ -673,9 +668,9 @@ class Worker:
             self._effects.append(Send(self.leader, msg.Started(attempts[first : first + msg.ATTEMPTS_MAX])))
 
     def end_turn(self, now: float) -> list[Effect]:
-        """At the end of a turn: start what fits, and report what ended."""
-        if self._unreported_starts:
-            self._report_started()
+        """At the end of a turn: start what fits, and journal and report what has started or ended."""
+        if self._newly_started:
+            self._effects.append(WriteJournal(term=None, begun=list(self._newly_started), ended=[], acknowledged=[]))
         if self._has_progress and self._is_registered and self._timers.get("progress") is None:
             self._has_progress = False
             self._timers.set("progress", now + PROGRESS_S)
@@ -698,8 +693,9 @@ class Worker:
                 WriteJournal(None, [], self._newly_ended, self._newly_acknowledged, newest=self._newest_attempt)
             )
         if self._is_registered:
-            self._outcome_batch.add(self._newly_ended)
-            self._report_outcomes(now)
+            self._report_batch.add(self._newly_started, self._newly_ended)
+            self._send_reports(now)
+        self._newly_started = {}
         self._newly_ended = []
         self._newly_acknowledged = []
         effects = self._effects
@@ -727,16 +723,18 @@ class Worker:
             for key in self._run_queue.returning_files(owners):
                 self._give_back(key, now, DELIVERIES_WAIT)
 
-    def _report_outcomes(self, now: float) -> None:
-        """Send the batch of outcomes if it is due. Otherwise set a timer for it."""
+    def _send_reports(self, now: float) -> None:
+        """Send the batch of reports if it is due. Otherwise set a timer for it."""
         # Throttled calls start only as fast as the open calls finish, however many slots are free.
         parallelism = len(self._running) if self._run_queue.has_throttled_calls else self.offer.slots
-        due = self._outcome_batch.due_at(len(self._run_queue), parallelism)
+        due = self._report_batch.due_at(len(self._run_queue), parallelism)
         if due is not None and now < due:
-            self._timers.set("outcomes", due)
+            self._timers.set("reports", due)
         elif due is not None:
-            self._timers.clear("outcomes")
-            self._send_finished(self._outcome_batch.take(now))
+            self._timers.clear("reports")
+            started, ended = self._report_batch.take(now)
+            self._send_finished(ended)  # Outcomes go first, so that the leader never shows more runs than slots.
+            self._send_started(started)
 
     def _send_finished(self, ended: list[msg.AttemptEnded]) -> None:
         assert self.leader is not None

@@ -10,7 +10,7 @@ from taskd.core import events as ev
 from taskd.core.tasks.spec import SERVICE_TIMEOUT_S, Outcome, Report, TaskSpec, decode_report, encode, to_thousandths
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED
-from taskd.worker.state.outcomes import FINISHED_BYTES_MAX, REPORT_S
+from taskd.worker.state.reports import FINISHED_BYTES_MAX, REPORT_S
 from taskd.worker.state.run_queue import SCANNED_MAX
 from taskd.worker.state.worker import (
     INTERRUPTED_S,
@@ -345,6 +345,42 @@ def test_batched_outcomes_are_sent_once_to_the_next_leader(bench: Bench) -> None
     assert told(bench.register(msg.Term(4, 2, 9), 2)) == [keys[0], keys[1]]
     bench.worker.on_ticked(ev.Ticked(), NOW + REPORT_S)
     assert told(bench.settle(NOW + REPORT_S)) == []
+
+
+def reported_starts(effects: list[fx.Effect]) -> list[msg.AttemptKey]:
+    return [started.key for message in of(msg.Started, effects) for started in message.attempts]  # type: ignore[attr-defined]
+
+
+def test_a_busy_worker_journals_starts_at_once_and_reports_only_those_that_still_run(bench: Bench) -> None:
+    first, short, long, *_ = keys = bench.keys(20)
+    bench.run(*keys)
+    bench.progress(ended={first: Outcome.OK})
+    assert bench.progress(started=[short, long], now=NOW + 0.01) == [fx.WriteJournal(None, [short, long], [], [])]
+    bench.progress(ended={short: Outcome.OK}, now=NOW + 0.02)
+    assert bench.worker.next_deadline() == NOW + REPORT_S
+    bench.worker.on_ticked(ev.Ticked(), NOW + REPORT_S)
+    effects = bench.settle(NOW + REPORT_S)
+    assert (told(effects), reported_starts(effects)) == ([short], [long])
+
+
+def test_a_worker_without_a_backlog_reports_starts_at_once(bench: Bench) -> None:
+    first, second, *_ = keys = bench.keys(4)
+    bench.run(*keys)
+    assert reported_starts(bench.progress(started=[first])) == [first]
+    assert reported_starts(bench.progress(started=[second])) == [second]
+
+
+def test_a_batched_start_that_ends_without_a_leader_reaches_the_next_one_as_an_outcome(bench: Bench) -> None:
+    first, second, *_ = keys = bench.keys(20)
+    bench.run(*keys)
+    bench.progress(started=[first])
+    assert reported_starts(bench.progress(started=[second])) == []
+    bench.worker.on_peer_down(ev.PeerDown(1, "gone", False), NOW)
+    bench.progress(ended={second: Outcome.OK})
+    effects = bench.register(msg.Term(4, 2, 9), 2)
+    bench.worker.on_ticked(ev.Ticked(), NOW + REPORT_S)
+    effects += bench.settle(NOW + REPORT_S)
+    assert (told(effects), reported_starts(effects)) == ([second], [first])
 
 
 def test_large_reports_go_in_several_messages() -> None:
