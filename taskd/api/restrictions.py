@@ -218,6 +218,7 @@ class _RestrictedTasks:
         self.progress = tasks.progress
         self.count = tasks.count
         self.reported_progress = tasks.reported_progress
+        self.uploading_archive = tasks.uploading_archive
         self.held_up = tasks.held_up
         self.is_provisional = tasks.is_provisional
         # These resolve a reference, whose row is read next.

@@ -402,6 +402,9 @@ class TaskService(Protocol):
         Each task id maps to the id of its array, or to b"" if it has none.
         """
 
+    def uploading_archive(self, id: bytes, caller: Caller) -> str:
+        """The name of the results that a task is uploading. Empty if there are none that the caller may read."""
+
     def reported_progress(self, id: bytes, user: str = "") -> ProgressView | None:
         """The progress that a running task has reported, if the task belongs to `user` (empty: to any user)."""
 

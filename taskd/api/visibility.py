@@ -165,6 +165,7 @@ class _OwnTasks:
         self.send_signal = service.send_signal
         self.protect_files = service.protect_files
         self.end_executor = service.end_executor
+        self.uploading_archive = service.uploading_archive  # It checks the owner itself.
         # Methods that are only called for a command. The row of a hidden task has no type.
         self.stored_series = service.stored_series
         self.recorded_series = service.recorded_series

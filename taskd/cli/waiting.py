@@ -22,8 +22,9 @@ from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.answers import Result, decode_result
 from taskd.client.arrays import entry_id, entry_ids, is_array
+from taskd.client.files.prefetch import prefetch_results
 from taskd.client.left_files import has_left_files, may_have_results
-from taskd.client.request import ENDLESS, Deadline
+from taskd.client.request import ENDLESS, Deadline, Json
 from taskd.client.result_table import failure_lines, memory_advice, retry_state_options
 from taskd.client.results import MapWindow
 from taskd.client.streams import ResultMultiplexer
@@ -100,12 +101,18 @@ class Waiting:
 
     def _wait_for_results(self, downloading_ids: Collection[str], deadline: Deadline) -> None:
         """Record each result and download its files, until all have arrived or the time is up."""
+
+        def on_news(task_id: str, progress: Json) -> None:
+            self._progress.on_news(task_id, progress)
+            if task_id in downloading_ids:
+                prefetch_results(self._session.transport, progress)
+
         # To write the files of each entry of an array when it ends, we wait for the entries too.
         array_ids = filter(is_array, downloading_ids)
         details = (self._session.ask(endpoints.task(array_id)) for array_id in array_ids)
         wanted = set(self._ids)
         entries = (entry for array in details for entry in entry_ids(array) if entry not in wanted)
-        window = MapWindow(groups_of(chain(self._ids, entries), self._progress.on_news), is_ordered=False)
+        window = MapWindow(groups_of(chain(self._ids, entries), on_news), is_ordered=False)
         try:
             with (
                 self._fetched_files or nullcontext(),

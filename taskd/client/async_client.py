@@ -21,9 +21,10 @@ from taskd.client.curves import PAUSE_S, is_being_read
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.packer import names_files
+from taskd.client.files.prefetch import prefetch_results
 from taskd.client.files.retry import retry_task
 from taskd.client.ids import whole_id
-from taskd.client.request import ANSWER_S, Deadline, HttpRequest
+from taskd.client.request import ANSWER_S, ENDLESS, Deadline, HttpRequest, Json
 from taskd.client.result_table import row_of
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference, final_result
 from taskd.client.schedules import Scheduled, Times
@@ -188,8 +189,16 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         self, directory: str | os.PathLike[str] = ".", patterns: Sequence[str] = (), *, force: bool = False
     ) -> list[str]:
         """See `Handle.fetch`."""
-        await self.wait()
-        return await asyncio.to_thread(self._client.files.fetch, self.id, directory, patterns, force=force)
+        files = self._client.files
+
+        def on_news(_: str, progress: Json) -> None:
+            asyncio.get_running_loop().run_in_executor(None, prefetch_results, files.api, progress)
+
+        if final_result(self) is None:
+            window = MapWindow(groups_of([self.id], None if patterns else on_news), is_ordered=False)
+            results = AsyncResultMultiplexer(self._client.transport, window, ENDLESS).results()
+            (self.known_result,) = [result async for result in results]
+        return await asyncio.to_thread(files.fetch, self.id, directory, patterns, force=force)
 
 
 class AsyncClient(AnyClient[AsyncTransport]):

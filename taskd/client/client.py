@@ -18,10 +18,11 @@ from taskd.client.arrays import short_id
 from taskd.client.curves import PAUSE_S, is_being_read
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
+from taskd.client.files.prefetch import prefetch_results
 from taskd.client.files.retry import retry_task
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.ids import whole_id
-from taskd.client.request import ANSWER_S, RETRY_TIMEOUT_S, Deadline, HttpRequest
+from taskd.client.request import ANSWER_S, ENDLESS, RETRY_TIMEOUT_S, Deadline, HttpRequest, Json
 from taskd.client.result_table import row_of
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference, final_result
 from taskd.client.schedules import Scheduled, Times
@@ -359,7 +360,14 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        self.wait()
+        transport = self._client.transport
+
+        def on_news(_: str, progress: Json) -> None:
+            prefetch_results(transport, progress)
+
+        if final_result(self) is None:
+            window = MapWindow(groups_of([self.id], None if patterns else on_news), is_ordered=False)
+            (self.known_result,) = ResultMultiplexer(transport, window, ENDLESS).results()
         return self._client.files.fetch(self.id, directory, patterns, force=force)
 
     def left_files(self) -> dict[str, int]:

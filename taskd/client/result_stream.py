@@ -13,7 +13,7 @@ from contextlib import closing
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from taskd.client import endpoints
-from taskd.client.endpoints import Chunk
+from taskd.client.endpoints import Chunk, OnNews
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.request import (
     ANSWER_S,
@@ -44,9 +44,10 @@ class ResultLine(Protocol):
 Decoded = TypeVar("Decoded", bound=ResultLine)
 
 
-def wait_for_result(transport: Transport, task_id: str) -> Json:
+def wait_for_result(transport: Transport, task_id: str, on_news: OnNews | None = None) -> Json:
     """Wait without a time limit until one task has ended, and return its result. Raises ApiError, NoDaemon."""
-    with closing(ResultStream(transport, Chunk([task_id], body=None), ENDLESS, _decode_json)) as stream:
+    chunk = Chunk([task_id], body=None, on_news=on_news)
+    with closing(ResultStream(transport, chunk, ENDLESS, _decode_json)) as stream:
         while True:
             if results := stream.read():
                 return results[0].document

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from msgspec.structs import asdict, replace
 
 from taskd.api.service import (
+    Caller,
     Receipt,
     Watch,
 )
@@ -287,6 +288,12 @@ class DaemonTasks:
         if not (progress.line or progress.phase or problem or origin):
             return None
         return ProgressView(progress.fraction, progress.text, progress.phase or None, progress.idle_s, problem, origin)
+
+    def uploading_archive(self, id: bytes, caller: Caller) -> str:
+        task = self._scheduler.task_cache.tasks.get(id)
+        if task is None or task.progress is None or not (caller.is_admin or caller.user == task.spec.owner):
+            return ""
+        return task.progress.archive
 
     def held_up(self) -> dict[bytes, bytes]:
         """The tasks that cannot store their files or whose setup takes long, each with its array. Briefly cached."""

@@ -25,6 +25,8 @@ SIZE_CHECK_NAME = "f" * 64  # An upload with this name only asks whether the sto
 # With this query, a node passes an archive on while it still fetches that archive from a scheduler. The transfer breaks
 # off if the fetch fails, so the client must be able to ask again.
 WHILE_FETCHING_QUERY = "follow"
+# A POST with this query makes a node download an archive into its cache while the leader is still receiving it.
+PREFETCH_QUERY = "prefetch"
 NAMES_MAX = 2_000_000  # Files and directories in one archive.
 # Directories that an archive only implies, beyond one for each member. Each takes 4 KiB on a disk, and two bytes here.
 IMPLIED_MAX = 100_000

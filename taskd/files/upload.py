@@ -21,7 +21,7 @@ from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, Hashing
 from taskd.files.manifest import NO_MANIFEST, ResultManifest
 from taskd.files.results import pack_results, result_name
 from taskd.files.staging import FileTransfer
-from taskd.protocol.messages import COMPRESSED_BYTES_MAX
+from taskd.protocol.messages import COMPRESSED_BYTES_MAX, OptionalArchiveName
 
 # The store is asked for room before more than this is read. A sparse file can have petabytes.
 UNCHECKED_BYTES_MAX = 256 << 20
@@ -44,6 +44,7 @@ class DeliveryProgress(Struct, array_like=True, frozen=True):
     waits_because: str = ""
     is_store_full: bool = False
     part: int = 0  # A copy has several parts, and `fraction` starts again for each.
+    archive: OptionalArchiveName = ""  # the results, while the store is receiving them
 
     def waiting(self, error: TaskdError) -> DeliveryProgress:
         """Return a report that the upload has stalled because of this error."""
@@ -172,11 +173,13 @@ class ResultUpload:
         changed = TaskdError("a file changed while it was being sent: copy it into the task's directory first")
 
         def send(request: Sink) -> None:
-            sent = _ProgressSink(request, size_bytes, partial(self._report, "sends"))
+            report = partial(self._report, "sends", archive=name)
+            report(0.0)
+            sent = _ProgressSink(request, size_bytes, report)
             pack(sent)
             if sent.done_bytes != size_bytes:
                 raise changed
-            self._report("sends", 1.0)
+            report(1.0)
 
         self._report("sends", 0.0)
         while True:
@@ -188,8 +191,8 @@ class ResultUpload:
                 self._on_progress(self._progress.waiting(error))
                 self._wait(error)
 
-    def _report(self, step: Step, fraction: float) -> None:
-        self._on_progress(replace(self._progress, step=step, fraction=fraction))
+    def _report(self, step: Step, fraction: float, archive: str = "") -> None:
+        self._on_progress(replace(self._progress, step=step, fraction=fraction, archive=archive))
 
 
 class CopyUpload:

@@ -697,7 +697,7 @@ class Upload:
             self.temporary = path.with_name(f"{secrets.token_hex(8)}.new")
         self.used_utc = used_utc
         self.is_kept = False
-        self._sender = sender
+        self.sender = sender
         # Make the file private, regardless of the umask. Otherwise a task could reopen its descriptor for writing,
         # through /proc.
         self._file = open(os.open(self.temporary, _NEW_FILE, 0o600), "wb")  # noqa: SIM115  # `drop` closes it
@@ -727,7 +727,7 @@ class Upload:
             self._file.flush()
             os.fsync(self._file)
             os.utime(self.temporary, (self.used_utc, self.used_utc))
-            if self._sender != NO_SENDER:
+            if self.sender != NO_SENDER:
                 self._write_sender()
             self.temporary.rename(self.path)
             sync_directory(self.path.parent)
@@ -741,7 +741,7 @@ class Upload:
         """
         temporary = self.temporary.with_suffix(f"{SENDER_SUFFIX}.new")
         try:
-            temporary.write_text(self._sender.text)
+            temporary.write_text(self.sender.text)
             temporary.rename(self.path.with_suffix(SENDER_SUFFIX))
         finally:
             temporary.unlink(missing_ok=True)

@@ -16,6 +16,8 @@ from taskd.fileserver.blob_store import ArchiveStore, Upload
 # With this header, a stored archive is sent without hashing it. The receiver is another file process, which verifies
 # the archive itself, and asks again without the header if it finds damage.
 RECEIVER_VERIFIES_HEADER = "X-Taskd-Receiver-Verifies"
+# With this header, the leader sends an archive that it is still receiving.
+FOLLOWS_UPLOAD_HEADER = "X-Taskd-Follows-Upload"
 FOLLOW_S = 0.1  # Interval between two looks at an archive that is arriving.
 # A client waits until a smaller archive has arrived. That costs little time, and a failure can be answered as an error.
 FOLLOWED_BYTES_MIN = 16 << 20
@@ -64,9 +66,9 @@ async def send_while_fetching(
         while not fetching.done():
             upload = arriving()
             if upload is not None and upload.size_bytes >= FOLLOWED_BYTES_MIN:
-                # The file may just have been completed and renamed.
-                with contextlib.suppress(FileNotFoundError), upload.temporary.open("rb") as file:
-                    return await _send_growing_file(request, upload, file.fileno(), fetching)
+                response = await send_growing_file(request, upload, fetching, headers={})
+                if response is not None:
+                    return response
             await asyncio.wait([fetching], timeout=FOLLOW_S)
         fetching.result()
         return None
@@ -75,25 +77,37 @@ async def send_while_fetching(
         await asyncio.gather(fetching, return_exceptions=True)
 
 
-async def _send_growing_file(
-    request: web.BaseRequest, upload: Upload, descriptor: int, fetching: asyncio.Task[None]
-) -> web.StreamResponse:
-    """Send the file of `upload` as it grows, and its last byte only when the whole has been verified.
+async def send_growing_file(
+    request: web.BaseRequest, upload: Upload, receiving: asyncio.Future[None], headers: dict[str, str]
+) -> web.StreamResponse | None:
+    """Send the file of `upload` as it grows, and its last byte only when the whole is verified and durable.
 
-    If `upload` fails, the transfer breaks off after `fetching` has tried the other schedulers. The client asks again.
+    Args:
+        receiving: Done when no more bytes will arrive.
+
+    Returns:
+        The response, or None if the upload has just ended and nothing was sent.
+
+    Raises:
+        ConnectionResetError: The upload has failed, or the receiver has left. The connection is aborted.
     """
+    try:
+        file = upload.temporary.open("rb")
+    except FileNotFoundError:
+        return None
     name = upload.path.name
-    response = web.StreamResponse()
+    descriptor = file.fileno()
+    response = web.StreamResponse(headers=headers)
     response.content_type = "application/octet-stream"
     response.content_length = upload.size_bytes
     sent_bytes = 0
-    with contextlib.suppress(FilesDamaged, OSError):
+    with file, contextlib.suppress(FilesDamaged, OSError):
         await response.prepare(request)
-        while not fetching.done():
+        while not receiving.done():
             available_bytes = min(os.fstat(descriptor).st_size, upload.size_bytes - 1)
             await _send_range(request, response, descriptor, name, sent_bytes, available_bytes)
             sent_bytes = available_bytes
-            await asyncio.wait([fetching], timeout=FOLLOW_S)
+            await asyncio.wait([receiving], timeout=FOLLOW_S)
         if upload.is_kept:
             await _send_range(request, response, descriptor, name, sent_bytes, upload.size_bytes)
             return response

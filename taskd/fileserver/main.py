@@ -5,7 +5,7 @@ It answers `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, o
 A node that does not lead passes on what it gets to the leader. Schedulers can also ask each other for the list of their
 archives, `GET /v1/files/`. The daemon of the leader gets from that path what each owner has, and asks with
 `POST /v1/files/NAME` how many copies an archive has. The leader asks its standbys with a `POST` whether they have room.
-old_replication.py has two more requests.
+A waiting client starts a prefetch with a `POST`. old_replication.py has two more requests.
 
 It also carries the streams of `taskd exec`, `-t` and `--port`: see streams.py.
 """
@@ -51,13 +51,13 @@ from taskd.errors import (
     TooLarge,
     Unavailable,
 )
-from taskd.files.archive import SIZE_CHECK_NAME, WHILE_FETCHING_QUERY
+from taskd.files.archive import PREFETCH_QUERY, SIZE_CHECK_NAME, WHILE_FETCHING_QUERY
 from taskd.files.keys import TaskRights, rights_of, task_of_ticket
 from taskd.files.upload import COPY_HEADER
 from taskd.fileserver import replication
 from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimChecks, ClaimVerdict
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
-from taskd.fileserver.download import send_stored, send_while_fetching
+from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, send_growing_file, send_stored, send_while_fetching
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.local_worker import LocalWorker, StoreRoomMade, StoreRoomWanted
 from taskd.fileserver.old_replication import LISTING_NAME, LOOKUP_NAME, ArchiveLookup, OldReplicas
@@ -323,12 +323,17 @@ class FileProcess:
         used_header = request.headers.get(replication.USED_HEADER) if client.is_scheduler else None
         used_utc = None if used_header is None else float(used_header)
         match request.method:
+            case "GET" if client.node_id and FOLLOWS_UPLOAD_HEADER in request.headers:
+                return await self._get_while_uploading(request, client, name)
             case "GET" | "HEAD":
                 return await self._get(request, client, name, used_utc)
             case "PUT" if used_utc is not None:  # Only replication sends a time of last use.
                 return await self._put_replica(request, name, used_utc)
             case "PUT":
                 return await self._put(request, client, name, task_rights)
+            case "POST" if client.caller is not None and PREFETCH_QUERY in request.query:
+                self._replicas.prefetch(name)
+                return web.Response(status=HTTPStatus.ACCEPTED)
             case "POST" | "DELETE" if _is_about_pack(request):
                 return await self._keep_or_release(request, name, _sender(request, client, task_rights), client)
             case "DELETE":
@@ -421,15 +426,26 @@ class FileProcess:
             return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
         return await send_stored(request, self._store, name, headers, on_damaged=self._replicas.compare_now.set)
 
+    async def _get_while_uploading(
+        self, request: web.BaseRequest, client: FilesConnection, name: str
+    ) -> web.StreamResponse:
+        """Answer another node's prefetch. If the archive is still arriving, it is passed on as it grows."""
+        if not self._store.path(name).exists() and (found := self._replicas.open_upload(name)):
+            upload, receiving = found
+            headers = replication.replica_headers(upload.used_utc, upload.sender) if client.is_scheduler else {}
+            if (response := await send_growing_file(request, upload, receiving, headers)) is not None:
+                return response
+        return await self._get(request, client, name, used_utc=None)
+
     def _replica_headers(self, name: str) -> dict[str, str]:
-        """The headers from which another scheduler learns an archive's time of last use and its sender."""
+        """`replica_headers` for a stored archive. Raises NotFound."""
         # Check that the archive exists before reading its sender. Otherwise an archive that arrives in between would
         # be sent without its sender.
         try:
             used_utc = self._store.path(name).stat().st_mtime
         except FileNotFoundError:
             raise self._store.why_absent(name) from None
-        return {replication.USED_HEADER: str(used_utc), replication.SENDER_HEADER: self._store.sender(name).text}
+        return replication.replica_headers(used_utc, self._store.sender(name))
 
     async def _put(
         self, request: web.BaseRequest, client: FilesConnection, name: str, task: TaskRights | None
@@ -492,6 +508,7 @@ class FileProcess:
 
     async def _put_replica(self, request: web.BaseRequest, name: str, used_utc: float) -> web.Response:
         """Store an archive that the leader replicates to this scheduler, unless it is already here."""
+        await self._replicas.wait_for_prefetch(name)
         if not self._store.path(name).exists():
             sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
             size = archive_size(request)

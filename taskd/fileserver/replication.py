@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
 from collections.abc import Callable, Coroutine
 from http import HTTPStatus
 from math import inf
@@ -32,7 +31,7 @@ from taskd.errors import (
 )
 from taskd.files.archive import SIZE_CHECK_NAME
 from taskd.fileserver.blob_store import NAME, RELEASED_UTC, ArchiveStore, Sender, Upload, parse_sender
-from taskd.fileserver.download import RECEIVER_VERIFIES_HEADER
+from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, RECEIVER_VERIFIES_HEADER
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 
@@ -74,12 +73,14 @@ class Copies:
         self._evictor = evictor
         self._downloads: dict[str, asyncio.Task[None]] = {}
         self._download_targets: dict[str, Upload] = {}
-        self._arriving: Counter[str] = Counter()  # An archive has its name before its disk has confirmed that.
+        self._prefetches: dict[str, asyncio.Task[None]] = {}
+        # Each future is done when its upload is closed. An archive has its name before its disk has confirmed that.
+        self._open_uploads: dict[Upload, asyncio.Future[None]] = {}
         self._replication_tasks: dict[str, asyncio.Task[int]] = {}
 
     async def fill(self, upload: Upload, content: aiohttp.StreamReader) -> None:
         """Receive an archive. Raises TaskdError, OSError, aiohttp.ClientError."""
-        self._arriving[upload.path.name] += 1
+        self._open_uploads[upload] = asyncio.get_running_loop().create_future()
         try:
             while True:
                 async with asyncio.timeout(SILENCE_S):
@@ -100,18 +101,37 @@ class Copies:
         try:
             await asyncio.to_thread(upload.drop)
         finally:
-            self._arriving -= Counter((upload.path.name,))
+            self._open_uploads.pop(upload).set_result(None)
         self._store.end(upload)
 
     # -- One archive ---------------------------------------------------------------------------------------------------
 
     async def fetch(self, name: str, used_utc: float | None = None) -> None:
         """Download an archive from any scheduler, unless this node has it. Raises TaskdError."""
+        await self.wait_for_prefetch(name)
         if not self._store.path(name).exists():
             await _single_flight(self._downloads, name, lambda: self._download(name, used_utc))
 
+    def prefetch(self, name: str) -> None:
+        """Start downloading an archive that the leader may still be receiving (cut-through).
+
+        A failure is ignored, because `fetch` then downloads the archive as usual.
+        """
+        is_on_its_way = name in self._downloads or self.open_upload(name) is not None
+        if not (is_on_its_way or self._other_schedulers.is_led_from_here or self._store.path(name).exists()):
+            _start_once(self._prefetches, name, lambda: self._follow_upload(name))
+
+    async def wait_for_prefetch(self, name: str) -> None:
+        """Wait until no prefetch of this archive runs, so that it does not cross the network twice."""
+        while name in self._prefetches:
+            await asyncio.wait([self._prefetches[name]])
+
+    def open_upload(self, name: str) -> tuple[Upload, asyncio.Future[None]] | None:
+        """The newest upload through which this archive is arriving, and a future that is done when it is closed."""
+        return next((item for item in reversed(self._open_uploads.items()) if item[0].path.name == name), None)
+
     def arriving(self, name: str) -> Upload | None:
-        """The file into which `fetch` is downloading this archive, if any."""
+        """The file into which `fetch` or `prefetch` is downloading this archive, if any."""
         return self._download_targets.get(name)
 
     async def copy(self, name: str) -> int:
@@ -185,6 +205,10 @@ class Copies:
                 problem = port.error(f"{port.name} has stopped sending the files {name}")
         raise problem
 
+    async def _follow_upload(self, name: str) -> None:
+        headers = {FOLLOWS_UPLOAD_HEADER: "1", RECEIVER_VERIFIES_HEADER: "1"}
+        await self._download_from(self._other_schedulers.leader(), name, None, headers)
+
     async def _download_from(self, port: FilesPort, name: str, used_utc: float | None, headers: dict[str, str]) -> None:
         """Download an archive from one scheduler into our store.
 
@@ -224,7 +248,7 @@ class Copies:
         path = self._store.path(name)
         with contextlib.suppress(TaskdError, OSError):
             status = path.stat()
-            headers = {USED_HEADER: str(status.st_mtime), SENDER_HEADER: self._store.sender(name).text}
+            headers = replica_headers(status.st_mtime, self._store.sender(name))
             async with self._other_schedulers.ask(
                 port, "HEAD", name, headers=headers, timeout=_QUESTION_TIMEOUT
             ) as response:
@@ -319,7 +343,8 @@ class Copies:
     def _in_transit(self) -> set[str]:
         """The archives that this node is receiving, or sending to the standbys."""
         # A copy that has just failed and asked for a comparison keeps its task here for one more turn of the loop.
-        return {name for name, copying in self._replication_tasks.items() if not copying.done()} | self._arriving.keys()
+        sending = {name for name, copying in self._replication_tasks.items() if not copying.done()}
+        return sending | {upload.path.name for upload in self._open_uploads}
 
     def _unexpired(self, used_by_name: dict[str, float]) -> set[str]:
         """The names of the archives that have not expired."""
@@ -342,6 +367,11 @@ class Copies:
         return listing
 
 
+def replica_headers(used_utc: float, sender: Sender) -> dict[str, str]:
+    """The headers from which another scheduler learns an archive's time of last use and its sender."""
+    return {USED_HEADER: str(used_utc), SENDER_HEADER: sender.text}
+
+
 async def _deletion_in(response: aiohttp.ClientResponse) -> FilesDeleted | None:
     """The reason in an answer with the status 404, if it has one."""
     answer = await response.json()
@@ -360,7 +390,12 @@ async def _single_flight(
     running: dict[str, asyncio.Task[_Result]], name: str, work: Callable[[], Coroutine[Any, Any, _Result]]
 ) -> _Result:
     """Run `work` once for all concurrent callers with the same name. It continues if they are cancelled."""
+    return await asyncio.shield(_start_once(running, name, work))
 
+
+def _start_once(
+    running: dict[str, asyncio.Task[_Result]], name: str, work: Callable[[], Coroutine[Any, Any, _Result]]
+) -> asyncio.Task[_Result]:
     def on_done(task: asyncio.Task[_Result]) -> None:
         del running[name]
         if not task.cancelled():
@@ -369,4 +404,4 @@ async def _single_flight(
     if name not in running:
         running[name] = asyncio.create_task(work())
         running[name].add_done_callback(on_done)
-    return await asyncio.shield(running[name])
+    return running[name]

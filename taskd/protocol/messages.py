@@ -28,7 +28,7 @@ from taskd.util.formats.limits import (
 )
 from taskd.util.formats.problem import Problem, one_line
 
-PROTOCOL_VERSION = 24  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 25  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -36,6 +36,7 @@ Unsigned = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 # No cluster changes its leader 2**48 times, so a higher epoch means corruption or an attack.
 Epoch = Annotated[int, Meta(ge=0, le=(1 << 48) - 1)]
 ArchiveName = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+OptionalArchiveName = Annotated[str, Meta(pattern=r"\A([0-9a-f]{64})?\Z")]
 Moment = Annotated[float, Meta(ge=0, le=MOMENT_MAX)]
 Fraction = Annotated[float, Meta(ge=0, le=1)]
 Proof = Annotated[bytes, Meta(max_length=64)]
@@ -390,6 +391,8 @@ class AttemptProgress(Part, frozen=True):
     is_store_full: bool = False  # The results wait for room in the leader's file store.
     idle_s: Unsigned = 0  # for how long the phase has made no progress; set by worker/state/idle_time.py
     metrics: NewestMetrics = {}
+    # The results that the leader's store is receiving. The name grants access to them, so it must not go into `text`.
+    archive: OptionalArchiveName = ""
 
     def bounded(self) -> AttemptProgress:
         """The same progress within the protocol's limits: the fraction from 0 to 1, and the text one short line."""

@@ -394,7 +394,9 @@ class ProgressView(Answer, frozen=True):
     code runs. Before and afterwards they are the worker's, and `phase` is `getting_files`, `unpacking`, `installing`,
     `starting`, `blocked` or `sending_results`. `idle_s` is for how many seconds that phase has made no progress.
     `copy_problem` says why the directory of a task with `resume` has not been copied for a long time, or that its
-    results wait for room in the file store. `origin` is the newest line of `origins` in a result."""
+    results wait for room in the file store. `origin` is the newest line of `origins` in a result. `archive` names the
+    results while they are being uploaded. It is set only in a streamed wait for one task, and only for the task's owner
+    and administrators."""
 
     fraction: float | None
     text: str
@@ -402,6 +404,7 @@ class ProgressView(Answer, frozen=True):
     idle_s: int = 0
     copy_problem: str = ""
     origin: str = ""
+    archive: str = ""
 
 
 class TaskView(Answer, frozen=True):

@@ -146,10 +146,8 @@ async def test_a_wait_for_one_task_receives_its_progress(service: FakeService) -
     response = await service.response("POST", "/v1/tasks/wait", {"ids": [one], "stream": True})
     assert response.stream is not None
     line = msgspec.json.decode(await anext(response.stream) or await anext(response.stream))
-    assert line == {
-        "id": one,
-        "progress": {"fraction": 0.4, "text": "epoch 3", "phase": None, "idle_s": 0, "copy_problem": "", "origin": ""},
-    }
+    unset = {"phase": None, "idle_s": 0, "copy_problem": "", "origin": "", "archive": ""}
+    assert line == {"id": one, "progress": {"fraction": 0.4, "text": "epoch 3", **unset}}
     assert (await service.ask("GET", f"/v1/tasks/{one}"))[1]["progress"] == line["progress"]
     service.end(one)
     assert [msgspec.json.decode(it)["state"] async for it in response.stream] == ["succeeded"]

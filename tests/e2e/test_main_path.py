@@ -119,6 +119,7 @@ def test_commands_and_handlers_report_progress(node: Daemon) -> None:
             "idle_s": 0,
             "copy_problem": "",
             "origin": "",
+            "archive": "",
         }
         assert node.ok("GET", f"/v1/tasks/{task}/explain")["text"].endswith(": 30% files")
         node.ok("POST", f"/v1/tasks/{task}/cancel")

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import os
 import secrets
 import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection, IncompleteRead
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.core.tasks.checkpoints import CopyId
 from taskd.errors import DiskFull, Forbidden, TaskdError
-from taskd.files.archive import Member
+from taskd.files.archive import PREFETCH_QUERY, Member
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.files.upload import CopyUpload, DeliveryProgress, ResultUpload, StoreConnection
@@ -39,6 +40,7 @@ from tests.support.file_nodes import KEY, SECRET, TASK, Node, named
 Make = Callable[..., Node]
 CONTENT = b"0123456789" * 300_000
 NAME = named(CONTENT)
+HALF = len(CONTENT) // 2
 DAY_S = 86_400.0
 
 
@@ -195,6 +197,80 @@ def test_other_clients_never_see_the_damage_of_the_leaders_copy(make: Make, monk
     assert head.ask("PUT", NAME, CONTENT) == (200, b'{"copies": 2}')
     (head.files / NAME).write_bytes(CONTENT[::-1])
     assert hand.ask("GET", NAME) == (200, CONTENT)
+
+
+@contextmanager
+def half_uploaded(node: Node, leader: Node) -> Iterator[socket.socket]:
+    """A task's connection, after the first half of CONTENT has reached the leader."""
+    with socket.socket(socket.AF_UNIX) as task:
+        task.connect(node.socket)
+        headers = f"Content-Length: {len(CONTENT)}\r\nAuthorization: {TASK['Authorization']}"
+        task.sendall(f"PUT /v1/files/{NAME} HTTP/1.0\r\n{headers}\r\n\r\n".encode() + CONTENT[:HALF])
+        eventually(lambda: has_half(leader))
+        yield task
+
+
+def has_half(node: Node) -> bool:
+    return any(path.stat().st_size > HALF - io.DEFAULT_BUFFER_SIZE for path in node.files.glob("*.new"))
+
+
+def prefetch(node: Node) -> None:
+    assert node.ask("POST", f"{NAME}?{PREFETCH_QUERY}") == (202, b"")
+
+
+@pytest.mark.parametrize("role", ["worker", "standby"])
+def test_a_prefetch_receives_a_result_while_it_is_uploaded_and_only_once(
+    make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, role: str
+) -> None:
+    receive_copy = blob_store.ArchiveStore.receive_copy
+
+    def logged(store: blob_store.ArchiveStore, *arguments: Any) -> blob_store.Upload:
+        with (tmp_path / "copies").open("a") as log:
+            log.write("x")
+        return receive_copy(store, *arguments)
+
+    monkeypatch.setattr(blob_store.ArchiveStore, "receive_copy", logged)
+    head, near, hand = cluster(make, 2, 1) if role == "standby" else cluster(make, 1, 2)
+    with half_uploaded(hand, head) as task:
+        prefetch(near)
+        eventually(lambda: has_half(near))
+        prefetch(near)
+        task.sendall(CONTENT[HALF:])
+        with task.makefile("rb") as response:
+            assert response.read().endswith(b'{"copies": 2}' if role == "standby" else b'{"copies": 1}')
+    assert near.ask("GET", NAME) == (200, CONTENT)
+    assert (tmp_path / "copies").read_text() == "x"
+    if role == "standby":
+        assert (near.files / f"{NAME}.sender").read_text() == (head.files / f"{NAME}.sender").read_text()
+
+
+@pytest.mark.parametrize("fault", ["the upload breaks off", "the upload is damaged", "the leader dies"])
+def test_a_prefetch_of_a_failed_upload_leaves_nothing_and_does_not_fail_the_fetch(make: Make, fault: str) -> None:
+    head, standby, hand, near = cluster(make, 2, 2)
+    with half_uploaded(hand, head) as task:
+        prefetch(near)
+        eventually(lambda: has_half(near))
+        if fault == "the upload is damaged":
+            task.sendall(CONTENT[HALF:][::-1])
+            assert b" 409 " in task.recv(100)
+        elif fault == "the leader dies":
+            head.stop()
+            for node in (standby, hand, near):
+                node.tell(standby, standby)
+    eventually(lambda: not os.listdir(near.files))
+    eventually(lambda: hand.ask("PUT", NAME, CONTENT, **TASK)[0] == 200)
+    assert near.ask("GET", NAME) == (200, CONTENT)
+
+
+def test_a_fetch_that_waits_for_a_failing_prefetch_downloads_the_archive_itself(make: Make) -> None:
+    head, hand, near = cluster(make, 1, 2)
+    with ThreadPoolExecutor(1) as pool, half_uploaded(hand, head) as task:
+        prefetch(near)
+        eventually(lambda: has_half(near))
+        assert head.ask("PUT", NAME, CONTENT)[0] == 200  # Another attempt has returned the same bytes.
+        fetch = pool.submit(near.ask, "GET", NAME)
+        task.close()
+        assert fetch.result() == (200, CONTENT)
 
 
 def begin_upload(node: Node, number: int, size: int, user: str) -> socket.socket:
@@ -359,7 +435,7 @@ def test_a_result_that_changes_while_it_is_sent_is_an_error(make: Make, tmp_path
     path.write_bytes(CONTENT)
 
     def change_after_packing(progress: DeliveryProgress) -> None:
-        if (progress.step, progress.fraction) != ("sends", 0.0):
+        if (progress.step, progress.fraction) != ("sends", 0.0) or progress.archive:
             return
         if change == "content":
             path.write_bytes(CONTENT[::-1])

@@ -464,6 +464,9 @@ class FakeService:
     def held_up(self) -> dict[bytes, bytes]:
         return {}
 
+    def uploading_archive(self, id: bytes, caller: Caller) -> str:
+        return ""
+
     def reported_progress(self, id: bytes, user: str = "") -> ProgressView | None:
         is_hidden = user and id in self.reports and self.stored[id].owner != user
         return None if is_hidden else self.reports.get(id)

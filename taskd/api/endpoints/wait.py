@@ -166,7 +166,7 @@ async def lines(
     """
     missing = len(ids)
     clock = asyncio.get_running_loop().time
-    progress = _ProgressLines(ids, service)
+    progress = _ProgressLines(ids, service, caller)
     progress_due_at = held_up_due_at = clock()
     with closing(await watch_all(ids, service)) as watch:
         first = await _already_ended(watch, ids, service)
@@ -194,17 +194,18 @@ async def lines(
 class _ProgressLines:
     """Makes the progress lines of one stream. Remembers what was sent, so that only changes get a line."""
 
-    def __init__(self, ids: list[bytes], service: Service) -> None:
+    def __init__(self, ids: list[bytes], service: Service, caller: Caller) -> None:
         self.watched = _with_progress_lines(ids)  # the unfinished tasks whose progress is always reported
         self.held_up: dict[bytes, ProgressView | None] = {}  # as last sent, by task id
         self._sent_progress: dict[bytes, dict[str, int] | ProgressView | None] = {}  # of the watched tasks
         self._awaited_ids = ids
         self._service = service
+        self._caller = caller
 
     async def changes_of_watched(self) -> list[bytes]:
         """A line for each watched task or sweep whose progress has changed."""
         sweeps = Sweeps(self._service)
-        current = {task_id: await _progress(task_id, sweeps, self._service) for task_id in self.watched}
+        current = {task_id: await self._progress(task_id, sweeps) for task_id in self.watched}
         changes = []
         for task_id, progress in current.items():
             if progress is not None and progress != self._sent_progress.get(task_id):
@@ -212,6 +213,15 @@ class _ProgressLines:
                 changes.append(encode_lines([{"id": id_text(task_id), field: progress}]))
         self._sent_progress = current
         return changes
+
+    async def _progress(self, task_id: bytes, sweeps: Sweeps) -> dict[str, int] | ProgressView | None:
+        """What a single task has reported about its progress, or the counts by state of a sweep."""
+        if is_array(task_id):
+            return await sweeps.count(await sweeps.of(task_id))
+        progress = self._service.tasks.reported_progress(task_id)
+        if progress is None:
+            return None
+        return replace(progress, archive=self._service.tasks.uploading_archive(task_id, self._caller))
 
     async def changes_of_held_up(self) -> list[bytes]:
         """A line for each task whose delay has begun, changed or ended."""
@@ -232,13 +242,6 @@ def _with_progress_lines(ids: list[bytes]) -> list[bytes]:
     if len(ids) == 1:
         return list(ids)
     return list(filter(is_array, ids))[:COUNTED_MAX]
-
-
-async def _progress(task_id: bytes, sweeps: Sweeps, service: Service) -> dict[str, int] | ProgressView | None:
-    """What a single task has reported about its progress, or the counts by state of a sweep."""
-    if not is_array(task_id):
-        return service.tasks.reported_progress(task_id)
-    return await sweeps.count(await sweeps.of(task_id))
 
 
 async def _held_up(ids: list[bytes], watched: list[bytes], service: Service) -> list[bytes]:

@@ -152,6 +152,10 @@ class Run:
         self._is_submitted = True
         if self._signal:  # It arrived during the submission, when there was nothing to cancel yet.
             self._cancel()
+        if self._work.destination is not None:
+            from taskd.client.files.prefetch import prefetch_in_background
+
+            prefetch_in_background(self._session.transport, self._id)
         result = self._relay_until_end()
 
         lacks_files = not self._fetch(result)

@@ -408,11 +408,11 @@ class Worker:
         """Record an attempt's progress, and free its slot when its delivery begins.
 
         The start of a delivery, and a change in whether the file store is full, are reported to the leader in this
-        turn, because they affect which tasks can start here.
+        turn, because they affect which tasks can start here. So is the start of its upload, which a client may follow.
         """
         before = running.progress or msg.NO_PROGRESS
         is_new_delivery = progress.is_delivery and key not in self._deliveries
-        has_changed_upload = progress.is_store_full != before.is_store_full
+        has_changed_upload = progress.is_store_full != before.is_store_full or progress.archive != before.archive
         self._has_progress |= running.advance(progress, now)
         if is_new_delivery:
             self._deliveries[key] = running

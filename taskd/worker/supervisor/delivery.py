@@ -67,7 +67,8 @@ class Delivery:
         """
         before = self._progress
         self._progress = progress
-        if not self._was_reported and progress.size_bytes >= REPORT_AT_ONCE_BYTES:
+        has_begun_upload = bool(progress.archive) and not (before and before.archive)  # A client may want to follow it.
+        if (has_begun_upload or not self._was_reported) and progress.size_bytes >= REPORT_AT_ONCE_BYTES:
             self._report_at = now
         if before is not None and progress.part != before.part:
             self._tries = 0
@@ -103,7 +104,7 @@ class Delivery:
         if now < self._advanced_at + _replication_s(progress):
             self.activity += 1
         text = f"{progress.step} {_describe_files(progress)}"
-        return AttemptProgress(progress.fraction, text, "sending_results", self.activity)
+        return AttemptProgress(progress.fraction, text, "sending_results", self.activity, archive=progress.archive)
 
     def why_stalled(self, told_to_end_at: float, now: float) -> str:
         """Why this delivery has to be given up; empty if it may go on.

@@ -370,6 +370,16 @@ def test_a_worker_without_a_backlog_reports_starts_at_once(bench: Bench) -> None
     assert reported_starts(bench.progress(started=[second])) == [second]
 
 
+def test_a_busy_worker_reports_a_delivery_and_its_archive_at_once(bench: Bench) -> None:
+    first, second, *_ = keys = bench.keys(20)
+    bench.run(*keys)
+    bench.progress(started=[first, second])
+    for archive in ("", "a" * 64):
+        started = msg.AttemptStarted(first, NOW, msg.AttemptProgress(0.0, phase="sending_results", archive=archive))
+        bench.worker.on_progressed(ev.Progressed([started], []), NOW)
+        assert msg.Started((started,)) in of(msg.Started, bench.settle())
+
+
 def test_a_batched_start_that_ends_without_a_leader_reaches_the_next_one_as_an_outcome(bench: Bench) -> None:
     first, second, *_ = keys = bench.keys(20)
     bench.run(*keys)

@@ -1,0 +1,41 @@
+"""Cut-through for results: this machine's node downloads them into its cache while the worker is still uploading.
+
+Nothing is written to the user's directory before the task has finished. All failures are ignored, because the fetch
+then downloads the results as usual. A client over HTTPS has no node, and prefetches nothing.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from threading import Thread
+
+from taskd.client.http1 import quote
+from taskd.client.request import HttpRequest, Json
+from taskd.client.result_stream import wait_for_result
+from taskd.client.transport import Transport
+from taskd.errors import TaskdError
+from taskd.files.archive import PREFETCH_QUERY
+from taskd.util.system.paths import files_socket
+
+REQUEST_S_MAX = 1.0  # The next progress report is due by then, and repeats the request.
+
+
+def prefetch_results(api: Transport, progress: Json) -> None:
+    """Start downloading the archive that a progress report names, if any. Does not wait for the download."""
+    if not progress.get("archive") or api.is_remote:
+        return
+    call = HttpRequest("POST", f"/v1/files/{quote(progress['archive'])}?{PREFETCH_QUERY}", timeout_s=REQUEST_S_MAX)
+    with suppress(TaskdError, OSError), Transport(files_socket(api.path)) as transport:
+        transport.request(call)
+
+
+def prefetch_in_background(api: Transport, task_id: str) -> None:
+    """Call `prefetch_results` from a thread until the task has finished, for a caller that reads no progress itself."""
+
+    def watch() -> None:
+        # A transport of its own, so that `api.on_trouble` does not report each outage twice.
+        with suppress(TaskdError, OSError), Transport(api.path, retry_timeout_s=api.retry_timeout_s) as transport:
+            wait_for_result(transport, task_id, lambda _, progress: prefetch_results(api, progress))
+
+    if not api.is_remote:
+        Thread(target=watch, name="taskd-prefetch", daemon=True).start()

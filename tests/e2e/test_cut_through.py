@@ -1,0 +1,130 @@
+"""A waiting client's node downloads a result while the worker is still uploading it."""
+
+from __future__ import annotations
+
+import filecmp
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from taskd import Client
+from taskd.client import endpoints
+from taskd.client.transport import Transport
+from tests.support.cluster import Daemon, eventually
+from tests.support.lan import lan, why_not
+from tests.support.replicas import Replicas, replicas
+from tests.support.stage import open_directory
+from tests.support.strangers import STRANGER, stranger
+
+pytestmark = pytest.mark.namespaces
+
+RESULT_BYTES = 12_000_000
+UPLOAD_S = 4
+UPLOADER = 3  # the host of the first worker
+SETTINGS = {"TASKD_WORKER_TASK_USER": "self", "TASKD_API_SOCKET_MODE": "0666"}
+TASKD = (sys.executable, "-m", "taskd")
+OPTIONS = ("--constraint", "node=worker1", "--fetch", "model", "--")
+SUBMIT = "submit_command(sys.argv[1:], fetch=['model'], constraints=['node=worker1'])"
+FETCH = f"import sys, taskd; taskd.Client().{SUBMIT}.fetch()"
+FETCH_ASYNC = f"""
+import asyncio, sys, taskd
+async def main():
+    async with taskd.AsyncClient() as client:
+        await (await client.{SUBMIT}).fetch()
+asyncio.run(main())
+"""
+CLIENTS = {
+    "run": (*TASKD, "run", *OPTIONS),
+    "submit --wait": (*TASKD, "submit", "--wait", *OPTIONS),
+    "Client": (sys.executable, "-c", FETCH),
+    "AsyncClient": (sys.executable, "-c", FETCH_ASYNC),
+}
+
+
+@pytest.fixture(scope="module")
+def lab() -> Iterator[Replicas]:
+    """Two schedulers, a worker with a slow link, and the client's worker."""
+    if why := why_not():
+        pytest.skip(why)
+    with open_directory() as directory, lan(4) as network, replicas(directory, 2, 2, network, SETTINGS) as made:
+        network.limit(UPLOADER, RESULT_BYTES // UPLOAD_S)
+        yield made
+
+
+@pytest.fixture
+def original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The file that the task returns. The working directory is empty."""
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    (tmp_path / "original").write_bytes(os.urandom(RESULT_BYTES))
+    return tmp_path / "original"
+
+
+@contextmanager
+def mid_transfer(lab: Replicas, client: str, original: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a client, and wait until its node has a part of a result that the leader is still receiving."""
+    lab.wait_until_whole()
+    near = lab.workers[1]
+    command = (*CLIENTS[client], "cp", str(original), "model")
+    variables = {**os.environ, "TASKD_SOCKET": str(near.socket)}
+    with subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL) as process:
+        try:
+            eventually(lambda: arriving(near) & arriving(lab.schedulers[0]))
+            assert not os.listdir()
+            yield process
+        finally:
+            process.kill()
+
+
+def arriving(daemon: Daemon) -> set[str]:
+    return {path.stem for path in daemon.home.glob("*/files/*.new")}
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_a_result_is_downloaded_while_it_is_uploaded(lab: Replicas, original: Path, client: str) -> None:
+    with mid_transfer(lab, client, original) as process:
+        assert process.wait(60) == 0
+    assert os.listdir() == ["model"]
+    assert filecmp.cmp("model", original, shallow=False)
+
+
+@pytest.mark.parametrize("victim", ["leader", "worker", "client's node"])
+def test_the_file_is_intact_after_a_daemon_is_killed_mid_transfer(lab: Replicas, original: Path, victim: str) -> None:
+    killed = {"leader": lab.schedulers[0], "worker": lab.workers[0], "client's node": lab.workers[1]}[victim]
+    with mid_transfer(lab, "run", original) as process:
+        killed.kill()
+        killed.start()
+        assert process.wait(120) == 0
+    assert os.listdir() == ["model"]
+    assert filecmp.cmp("model", original, shallow=False)
+
+
+def test_a_client_that_is_killed_mid_transfer_leaves_no_file(lab: Replicas, original: Path) -> None:
+    with mid_transfer(lab, "run", original) as process:
+        process.kill()
+    with Client(lab.workers[1].socket) as client:
+        handle = client.find("last")
+        handle.result(timeout=60)
+        assert not os.listdir()
+        (fetched,) = handle.fetch()
+    assert filecmp.cmp(fetched, original, shallow=False)
+
+
+def test_only_the_owner_learns_the_name_of_the_archive(lab: Replicas, original: Path) -> None:
+    near = lab.workers[1]
+    with mid_transfer(lab, "run", original) as process, Transport(str(near.socket)) as transport:
+        (name,) = arriving(near)
+        task_id = near.ok("GET", "/v1/tasks/last")["id"]
+        with stranger(STRANGER):
+            seen = [near.ok("GET", f"/v1/tasks/{task_id}{path}") for path in ("", "/explain", "/result")]
+            seen += [near.ok("GET", "/v1/tasks"), *map(json.loads, transport.lines(endpoints.wait([task_id])))]
+        assert process.wait(60) == 0
+    assert seen[4]["progress"]["phase"] == "sending_results"
+    assert name not in json.dumps(seen)
+    assert not any(name in daemon.log.read_text() for daemon in lab.daemons)
