@@ -1,6 +1,6 @@
 """`make bench NAME=release`: measures every figure of docs/explanation/performance.md, and writes that page again.
 
-It takes a quarter of an hour on an idle machine, and needs root and the programs of `.ci/setup --all`. The text of the
+It takes twenty minutes on an idle machine, and needs root and the programs of `.ci/setup --all`. The text of the
 page is in release.md.in. The measurements are shorter runs of the other benchmarks.
 """
 
@@ -23,9 +23,9 @@ from typing import NamedTuple
 
 import matplotlib.pyplot as plt
 
-from bench import beside_celery, data, depth, fleet, jobs, links, scale, services, takeover, workloads
+from bench import beside_celery, ceilings, client, data, depth, fleet, jobs, links, scale, services, takeover, workloads
 from bench.figures import Figure, seconds, text
-from bench.run import HANDLERS
+from bench.run import HANDLERS, NOOP
 from taskd import Executor
 from taskd.version import VERSION
 from tests.support.cluster import cluster
@@ -45,6 +45,14 @@ WORKER_COUNTS = (10, 100, 1000)
 REAL_WORKERS = 60  # An idle worker uses up to 1 % of a slow core, so twice as many can saturate a small machine.
 QUEUE_LENGTHS = (10_000, 100_000, 1_000_000)
 LEADER_FAILURES = 3
+SINGLE_CALLS = 500
+STORED = {
+    services.DIRECT: "nothing",
+    "HAProxy": "nothing",
+    "taskd": "each task, its attempts and its result",
+    "taskd with a standby": "the same, on two schedulers",
+    "Gearman": "each job until it is done; no result",
+}
 
 
 class Job(NamedTuple):
@@ -69,8 +77,13 @@ def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
     if reason := why_not():
         sys.exit(reason)
-    measured = []
-    for measure in (service_calls, background_tasks, functions, scripts, small_files, slow_links):
+    with scratch() as directory:
+        service_jobs = services.time_alternatives(directory, 1.0)
+    measured = [
+        Job(f"PHP service: {name}", services.DIRECT, seconds_by_tool["taskd"], seconds_by_tool[services.DIRECT])
+        for name, seconds_by_tool in service_jobs.items()
+    ]
+    for measure in (background_tasks, functions, scripts, small_files, slow_links):
         for job in measure():
             print(job, flush=True)
             measured.append(job)
@@ -80,6 +93,9 @@ def main() -> None:
         date=date.today(),
         cores=os.cpu_count(),
         python=platform.python_version(),
+        service_jobs=" | ".join(service_jobs),
+        services="".join(service_rows(service_jobs)),
+        **single_call(),
         jobs="".join(map(job_row, measured)),
         failover="".join(failover_rows()),
         workers="".join(worker_rows()),
@@ -92,12 +108,6 @@ def main() -> None:
 
 
 # -- Jobs beside the usual tool ----------------------------------------------------------------------------------------
-
-
-def service_calls() -> Iterator[Job]:
-    with scratch() as directory, closing(services.healthy(directory, 1.0)) as figures:
-        name = f"{services.CALLS:,} calls of a PHP service, {services.CALL_MS} ms each"
-        yield Job.of(name, "direct calls", next(figures))
 
 
 def background_tasks() -> Iterator[Job]:
@@ -164,6 +174,20 @@ def median_job(name: str, tool: str, turns: list[tuple[float, float]]) -> Job:
 
 
 # -- Tables and the picture --------------------------------------------------------------------------------------------
+
+
+def service_rows(jobs: dict[str, dict[str, float]]) -> Iterator[str]:
+    for tool, stored in STORED.items():
+        times = (f"{text(it[tool])} s ({it[tool] / it[services.DIRECT]:.2f})" for it in jobs.values())
+        yield row(tool, *times, stored)
+
+
+def single_call() -> dict[str, str]:
+    """The median milliseconds of one empty Python task from submission to result, and of two disk syncs."""
+    with scratch() as directory, cluster(directory, env=HANDLERS) as made:
+        call_s = median(client.latencies_s(made.head, NOOP, SINGLE_CALLS))
+        sync_s = median(ceilings.fdatasync_s(directory))
+    return {"call_ms": f"{call_s * 1000:.1f}", "syncs_ms": f"{2 * sync_s * 1000:.1f}"}
 
 
 def job_row(job: Job) -> str:

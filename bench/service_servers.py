@@ -1,11 +1,13 @@
-"""The servers of `make bench NAME=services`: instances of a PHP service, and HAProxy in front of them."""
+"""The servers of `make bench NAME=services`: instances of a PHP service, HAProxy in front of them, and Gearman."""
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from tests.support.cluster import accepts_connections, eventually, free_port, is
 
 SLOTS = 4  # PHP processes of one instance
 SCRIPT = Path(__file__).with_name("service.php")
+GEARMAN_SCRIPT = Path(__file__).with_name("gearman.php")
 
 PHP_FPM = """
 [global]
@@ -93,6 +96,40 @@ class PhpInstance:
             self._nginx.send_signal(signal.SIGQUIT)
         else:
             (self._directory / "fault").write_text(fault)
+
+
+class Gearman:
+    """gearmand with its persistent queue in SQLite, and resident PHP workers. All run until `stack` closes."""
+
+    def __init__(self, stack: ExitStack, directory: Path, workers: int) -> None:
+        self._port = free_port()
+        self._finished = directory / "finished"
+        directory.mkdir()
+        self._finished.touch()
+        options = {
+            "listen": "127.0.0.1",
+            "port": self._port,
+            "queue-type": "libsqlite3",
+            "libsqlite3-db": directory / "queue.db",
+            "log-file": directory / "log",
+            "config-file": "/dev/null",
+        }
+        stack.enter_context(_running("gearmand", *(f"--{name}={value}" for name, value in options.items())))
+        eventually(lambda: accepts_connections(self._port))
+        for _ in range(workers):
+            worker = subprocess.Popen(["php", GEARMAN_SCRIPT, "work", str(self._port), self._finished])
+            stack.enter_context(worker)
+            stack.callback(worker.terminate)
+
+    def run(self, jobs: Sequence[Mapping[str, int]], timeout_s: float) -> None:
+        """Submit background jobs with these params in one pipeline, and wait until all have finished."""
+        deadline = time.monotonic() + timeout_s
+        total = self._finished.stat().st_size + len(jobs)
+        submit = ["php", str(GEARMAN_SCRIPT), "submit", str(self._port)]
+        subprocess.run(submit, input=json.dumps(jobs), text=True, check=True, timeout=timeout_s)
+        while self._finished.stat().st_size < total:
+            assert time.monotonic() < deadline, "Gearman has not finished its jobs"
+            time.sleep(0.002)
 
 
 @contextmanager

@@ -11,7 +11,7 @@ import asyncio
 import signal
 import tempfile
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from functools import partial
@@ -22,8 +22,9 @@ import aiohttp
 
 from bench import figures
 from bench.figures import Figure, seconds
-from bench.service_servers import SLOTS, PhpInstance, haproxy
+from bench.service_servers import SLOTS, Gearman, PhpInstance, haproxy
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.replicas import replication
 
 INSTANCES = 3
 CALLS = 1000
@@ -35,10 +36,12 @@ BAD_INPUTS = 40
 CALLS_AFTER_BAD_INPUTS = 100
 SEQUENTIAL_CALLS = 60
 REGISTERED_TYPES = 200
-TURNS = 5
+TURNS = 8
 TIMEOUT_S = 900.0
 
 GOOD = {"wait_ms": CALL_MS}
+HEALTHY_JOBS = ((f"calls of {CALL_MS} ms", CALLS, CALL_MS), ("instant calls", 2 * CALLS, 0))  # name, calls, wait_ms
+DIRECT = "direct calls"
 
 Params = dict[str, int]  # `wait_ms`, or the `status` that a bad input gets
 Caller = Callable[[Sequence[Params]], int]  # Makes these calls, and returns how many have failed, without bad inputs.
@@ -100,23 +103,59 @@ def outage(directory: Path, scale: float) -> Iterator[Figure]:
     return _compare(name, partial(_measure, directory, scale, "503", retries=0, is_everywhere=True))
 
 
-def healthy(directory: Path, scale: float) -> Generator[Figure, None, None]:
+def healthy(directory: Path, scale: float) -> Iterator[Figure]:
     """Tasks and direct calls take turns, so that both meet the same load of the machine."""
     return _healthy(directory, scale, "healthy", registered_types=0)
 
 
-def many_types(directory: Path, scale: float) -> Generator[Figure, None, None]:
+def alternatives(directory: Path, scale: float) -> Iterator[Figure]:
+    """The same calls made directly, and through HAProxy, taskd and Gearman."""
+    for job, seconds_by_tool in time_alternatives(directory, scale).items():
+        for tool, tool_s in seconds_by_tool.items():
+            yield Figure(f"{job}: {tool}", tool_s, "s", seconds_by_tool[DIRECT], DIRECT)
+
+
+def time_alternatives(directory: Path, scale: float) -> dict[str, dict[str, float]]:
+    """Return the median seconds by job and by tool. The tools take turns, and each runs twelve calls at once."""
+    with _instances(directory) as (home, instances), ExitStack() as stack:
+        gearman = Gearman(stack, home / "gearman", INSTANCES * SLOTS)
+
+        def through_gearman(calls: Sequence[Params]) -> int:
+            gearman.run(calls, TIMEOUT_S)
+            return 0
+
+        callers: dict[str, Caller] = {
+            DIRECT: partial(_call_urls, [instance.url for instance in instances] * SLOTS),
+            "HAProxy": stack.enter_context(_behind_haproxy(home, instances, 0)),
+            "taskd": stack.enter_context(_behind_taskd(home, instances, 0)),
+            "taskd with a standby": stack.enter_context(_behind_taskd(home / "pair", instances, 0, has_standby=True)),
+            "Gearman": through_gearman,
+        }
+        jobs = {}
+        for name, calls, wait_ms in HEALTHY_JOBS:
+            count = round(calls * scale)
+            for call in callers.values():
+                _call_healthy(call, WARM_CALLS, wait_ms)
+            turns = [
+                {tool: seconds(_call_healthy, call, count, wait_ms) for tool, call in callers.items()}
+                for _ in range(TURNS)
+            ]
+            jobs[f"{count:,} {name}"] = {tool: median(turn[tool] for turn in turns) for tool in callers}
+        return jobs
+
+
+def many_types(directory: Path, scale: float) -> Iterator[Figure]:
     """As `healthy`, while each worker has further services, which are registered and idle."""
     return _healthy(directory, scale, f"{REGISTERED_TYPES} registered types", REGISTERED_TYPES)
 
 
-def _healthy(directory: Path, scale: float, title: str, registered_types: int) -> Generator[Figure, None, None]:
+def _healthy(directory: Path, scale: float, title: str, registered_types: int) -> Iterator[Figure]:
     with (
         _instances(directory) as (home, instances),
         _behind_taskd(home, instances, 0, registered_types=registered_types) as tasks,
     ):
         direct = partial(_call_urls, [instance.url for instance in instances] * SLOTS)
-        for name, calls, wait_ms in ((f"calls of {CALL_MS} ms", CALLS, CALL_MS), ("instant calls", 2 * CALLS, 0)):
+        for name, calls, wait_ms in HEALTHY_JOBS:
             count = round(calls * scale)
             _call_healthy(tasks, count, wait_ms)
             ours_s: list[float] = []
@@ -203,13 +242,19 @@ def _instances(directory: Path) -> Iterator[tuple[Path, list[PhpInstance]]]:
 
 @contextmanager
 def _behind_taskd(
-    home: Path, instances: Sequence[PhpInstance], retries: int, other_tasks: int = 0, registered_types: int = 0
+    home: Path,
+    instances: Sequence[PhpInstance],
+    retries: int,
+    *,
+    other_tasks: int = 0,
+    registered_types: int = 0,
+    has_standby: bool = False,
 ) -> Iterator[Caller]:
     """`other_tasks` is the number of long commands, each of which occupies a whole worker."""
     address = f"127.0.0.1:{free_port()}"
     with closing(Cluster(home)) as cluster:
         cluster.env = {**cluster.env, "TASKD_NETWORK_MDNS": "false"}
-        head = cluster.add("head", "scheduler", "--listen", address).start()
+        head = cluster.add("head", "scheduler", "--listen", address, "--node-id", "100").start()
         for number, instance in enumerate(instances, start=1):
             config = home / f"worker{number}.toml"
             config.write_text(f'[worker]\nslots = {SLOTS}\ntask_user = "self"\nservices.work = "{instance.url}"\n')
@@ -219,6 +264,9 @@ def _behind_taskd(
         for worker, instance in zip(cluster.daemons[1:], instances, strict=True):
             for number in range(registered_types):
                 worker.ok("PUT", f"/v1/node/services/other{number}", {"url": instance.url, "max_concurrent": 2})
+        if has_standby:
+            standby = cluster.add("standby", "scheduler", "--join", address, "--node-id", "101").start()
+            eventually(lambda: replication(standby, 101) == "in_sync")
         for _ in range(other_tasks):
             head.submit({"argv": ["sleep", f"{TIMEOUT_S:.0f}"], "exclusive": True})
 
@@ -261,4 +309,4 @@ if __name__ == "__main__":
     Daemon.is_forked = True  # Each row starts four daemons.
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # PHP-FPM leaves our process group, so we must stop it.
     one_breaks = [answers_500, answers_404, answers_503, closed, slow, flaps, half_broken]
-    figures.main("services", __doc__, [*one_breaks, sequential, bad_inputs, outage, healthy, many_types])
+    figures.main("services", __doc__, [*one_breaks, sequential, bad_inputs, outage, healthy, alternatives, many_types])
