@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import threading
 
 import pytest
 
@@ -32,3 +33,26 @@ def test_sockets_connect_by_address_and_by_name(host: str) -> None:
             assert client.getpeername() == server.getsockname()
 
     event_loop.run(connect())
+
+
+def test_unresponsive_names_do_not_block_other_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("uvloop")
+    is_released = threading.Event()
+
+    def getaddrinfo(host: str, *_: object, **__: object) -> list[str]:
+        if host == "unresponsive":
+            is_released.wait()
+        return [host]
+
+    async def resolve() -> object:
+        loop = asyncio.get_running_loop()
+        stuck = asyncio.gather(*(loop.getaddrinfo("unresponsive", 80) for _ in range(50)))
+        await asyncio.sleep(0)
+        try:
+            return await loop.getaddrinfo("healthy", 80)
+        finally:
+            is_released.set()
+            await stuck
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    assert event_loop.run(resolve()) == ["healthy"]

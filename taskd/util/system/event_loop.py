@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import socket
 from collections.abc import Coroutine
+from functools import lru_cache, partial
 from typing import Any, TypeVar
+
+from taskd.util.system.own_thread import in_own_thread
 
 _Result = TypeVar("_Result")
 
@@ -24,8 +28,20 @@ def _new_event_loop() -> asyncio.AbstractEventLoop:
 
     class Loop(uvloop.Loop):
         async def getaddrinfo(self, host: Any, port: Any, *, type: int = 0, **options: int) -> Any:
-            # uvloop's sock_connect looks its address up without a socket type, and such a lookup goes to the thread
-            # pool even for an IP address. That would cost every HTTP call two context switches.
-            return await super().getaddrinfo(host, port, type=type or socket.SOCK_STREAM, **options)
+            if _is_ip_address(host):
+                # uvloop's sock_connect passes no socket type, and without one even this lookup would use a thread.
+                return await super().getaddrinfo(host, port, type=type or socket.SOCK_STREAM, **options)
+            # libuv runs only two lookups at once, so two unresponsive names would block all others.
+            lookup = partial(socket.getaddrinfo, host, port, type=type, **options)
+            return await asyncio.wrap_future(in_own_thread(lookup))
 
     return Loop()
+
+
+@lru_cache(1024)
+def _is_ip_address(host: str | bytes | None) -> bool:
+    try:
+        ipaddress.ip_address(str(host))
+    except ValueError:
+        return False
+    return True
