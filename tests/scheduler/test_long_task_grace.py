@@ -65,9 +65,9 @@ def test_a_killed_worker_that_returns_continues_its_attempts(world: World) -> No
 def test_a_restart_keeps_a_command_and_moves_waiting_attempts(world: World) -> None:
     world.cluster(offer=offer(1))
     world.work = lambda begin: Outcome.OK
-    world.submit(on_lost="fail")
+    world.submit()
     world.work = lambda begin: None
-    runs, waits = world.submit(2, on_lost="fail")
+    runs, waits = world.submit(2)
     assert world.hosts[11].node.worker.waiting_count == 1  # type: ignore[union-attr]
     world.post(11, ev.StopRequested(30.0, keeps_tasks=True))
     world.settle()

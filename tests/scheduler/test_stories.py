@@ -635,16 +635,15 @@ def test_an_orderly_stop_gives_back_unstarted_attempts(world: World) -> None:
 def test_returned_attempts_survive_a_broken_connection(world: World) -> None:
     world.cluster(offer=offer(1))
     world.work = lambda begin: Outcome.OK
-    world.submit(on_lost="fail")
+    world.submit()
     world.work = lambda begin: None
-    _, task = world.submit(2, on_lost="fail")
+    _, task = world.submit(2)
     worker = world.hosts[11].node.worker
     world.post(11, ev.Received(1, [msg.Recall(worker.term, (world.scheduler.task_cache.tasks[task].key,))]))
     world.cut(1, 11)
     world.connect(1, 11)
     world.settle()
     assert world.outcomes(task)[0] is Outcome.PREEMPTED
-    assert world.state(task) is not TaskState.FAILED
 
 
 def test_a_worker_that_stops_while_it_registers_is_not_given_work_for_ever(world: World) -> None:

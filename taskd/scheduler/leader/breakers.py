@@ -135,6 +135,7 @@ class Breakers:
         """Return whether the task's group is healthy enough on this worker for the task to wait there.
 
         A sweep has a slow start, as in TCP. Otherwise the first worker with a success would get all of a small sweep.
+        The window counts all tasks on the worker, because the sweep's tasks would wait behind them.
         """
         group = self._groups.get(group_of(task.id, task.spec))
         breaker = group.breakers.get(worker.node_id) if group is not None else None

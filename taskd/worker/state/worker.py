@@ -378,6 +378,8 @@ class Worker:
                 running.started_utc = started.started_utc
                 running.started_awake_at = self._awake(now)
                 self._newly_started[started.key] = None
+                if started.key.number > 1:  # It may have crashed a worker, and `crash_limit` counts reported starts.
+                    self._report_batch.make_due(now)
             has_new_copies = started.copies is not None and started.copies != running.copies
             has_new_size = started.memory_bytes not in (0, running.memory_bytes)  # 0: not measured
             if has_new_copies or has_new_size:

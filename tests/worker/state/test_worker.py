@@ -363,6 +363,15 @@ def test_a_busy_worker_journals_starts_at_once_and_reports_only_those_that_still
     assert (told(effects), reported_starts(effects)) == ([short], [long])
 
 
+def test_a_busy_worker_reports_the_start_of_a_later_attempt_at_once(bench: Bench) -> None:
+    """Otherwise a task that crashes its machine within REPORT_S would take ten times `crash_limit` machines down."""
+    first, second, *others = bench.keys(20)
+    repeated = replace(second, number=2)
+    bench.run(first, repeated, *others)
+    bench.progress(started=[first])
+    assert reported_starts(bench.progress(started=[repeated])) == [repeated]
+
+
 def test_a_worker_without_a_backlog_reports_starts_at_once(bench: Bench) -> None:
     first, second, *_ = keys = bench.keys(4)
     bench.run(*keys)
