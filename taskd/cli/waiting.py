@@ -22,7 +22,7 @@ from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.answers import Result, decode_result
 from taskd.client.arrays import entry_id, entry_ids, is_array
-from taskd.client.files.prefetch import prefetch_results
+from taskd.client.files.cut_through import prefetch_results
 from taskd.client.left_files import has_left_files, may_have_results
 from taskd.client.request import ENDLESS, Deadline, Json
 from taskd.client.result_table import failure_lines, memory_advice, retry_state_options

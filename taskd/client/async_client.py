@@ -20,8 +20,8 @@ from taskd.client.client import AnyClient, Client, Handle
 from taskd.client.curves import PAUSE_S, is_being_read
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
+from taskd.client.files.cut_through import prefetch_results
 from taskd.client.files.packer import names_files
-from taskd.client.files.prefetch import prefetch_results
 from taskd.client.files.retry import retry_task
 from taskd.client.ids import whole_id
 from taskd.client.request import ANSWER_S, ENDLESS, Deadline, HttpRequest, Json

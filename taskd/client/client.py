@@ -18,7 +18,7 @@ from taskd.client.arrays import short_id
 from taskd.client.curves import PAUSE_S, is_being_read
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
-from taskd.client.files.prefetch import prefetch_results
+from taskd.client.files.cut_through import prefetch_results
 from taskd.client.files.retry import retry_task
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.ids import whole_id

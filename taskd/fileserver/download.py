@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Callable, Coroutine
+from typing import NamedTuple
 
 from aiohttp import web
 
@@ -21,6 +22,17 @@ FOLLOWS_UPLOAD_HEADER = "X-Taskd-Follows-Upload"
 FOLLOW_S = 0.1  # Interval between two looks at an archive that is arriving.
 # A client waits until a smaller archive has arrived. That costs little time, and a failure can be answered as an error.
 FOLLOWED_BYTES_MIN = 16 << 20
+
+
+class OpenUpload(NamedTuple):
+    """An archive that is arriving.
+
+    `settled` is done when this or any other upload of the archive has ended. So a stalled upload holds up nobody once
+    another has brought the same bytes.
+    """
+
+    upload: Upload
+    settled: asyncio.Future[None]
 
 
 async def send_stored(
@@ -55,7 +67,7 @@ async def send_stored(
 
 
 async def send_while_fetching(
-    request: web.BaseRequest, fetch: Coroutine[None, None, None], arriving: Callable[[], Upload | None]
+    request: web.BaseRequest, fetch: Coroutine[None, None, None], arriving: Callable[[], OpenUpload | None]
 ) -> web.StreamResponse | None:
     """Run `fetch`, which downloads an archive to this node, and pass a large archive on to the client as it arrives.
 
@@ -64,9 +76,9 @@ async def send_while_fetching(
     fetching = asyncio.create_task(fetch)
     try:
         while not fetching.done():
-            upload = arriving()
-            if upload is not None and upload.size_bytes >= FOLLOWED_BYTES_MIN:
-                response = await send_growing_file(request, upload, fetching, headers={})
+            found = arriving()
+            if found is not None and found.upload.size_bytes >= FOLLOWED_BYTES_MIN:
+                response = await send_growing_file(request, found, headers={})
                 if response is not None:
                     return response
             await asyncio.wait([fetching], timeout=FOLLOW_S)
@@ -78,12 +90,9 @@ async def send_while_fetching(
 
 
 async def send_growing_file(
-    request: web.BaseRequest, upload: Upload, receiving: asyncio.Future[None], headers: dict[str, str]
+    request: web.BaseRequest, followed: OpenUpload, headers: dict[str, str]
 ) -> web.StreamResponse | None:
-    """Send the file of `upload` as it grows, and its last byte only when the whole is verified and durable.
-
-    Args:
-        receiving: Done when no more bytes will arrive.
+    """Send the file of an upload as it grows, and its last byte only when the whole is verified and durable.
 
     Returns:
         The response, or None if the upload has just ended and nothing was sent.
@@ -91,6 +100,7 @@ async def send_growing_file(
     Raises:
         ConnectionResetError: The upload has failed, or the receiver has left. The connection is aborted.
     """
+    upload, settled = followed
     try:
         file = upload.temporary.open("rb")
     except FileNotFoundError:
@@ -103,11 +113,11 @@ async def send_growing_file(
     sent_bytes = 0
     with file, contextlib.suppress(FilesDamaged, OSError):
         await response.prepare(request)
-        while not receiving.done():
+        while not settled.done():
             available_bytes = min(os.fstat(descriptor).st_size, upload.size_bytes - 1)
             await _send_range(request, response, descriptor, name, sent_bytes, available_bytes)
             sent_bytes = available_bytes
-            await asyncio.wait([receiving], timeout=FOLLOW_S)
+            await asyncio.wait([settled], timeout=FOLLOW_S)
         if upload.is_kept:
             await _send_range(request, response, descriptor, name, sent_bytes, upload.size_bytes)
             return response

@@ -408,7 +408,7 @@ class FileProcess:
             if WHILE_FETCHING_QUERY not in request.query:
                 await self._replicas.fetch(name)
             else:
-                arriving = partial(self._replicas.arriving, name)
+                arriving = partial(self._replicas.open_upload, name)
                 response = await send_while_fetching(request, self._replicas.fetch(name), arriving)
                 if response is not None:
                     return response
@@ -431,9 +431,9 @@ class FileProcess:
     ) -> web.StreamResponse:
         """Answer another node's prefetch. If the archive is still arriving, it is passed on as it grows."""
         if not self._store.path(name).exists() and (found := self._replicas.open_upload(name)):
-            upload, receiving = found
+            upload = found.upload
             headers = replication.replica_headers(upload.used_utc, upload.sender) if client.is_scheduler else {}
-            if (response := await send_growing_file(request, upload, receiving, headers)) is not None:
+            if (response := await send_growing_file(request, found, headers)) is not None:
                 return response
         return await self._get(request, client, name, used_utc=None)
 

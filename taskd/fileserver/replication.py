@@ -31,7 +31,7 @@ from taskd.errors import (
 )
 from taskd.files.archive import SIZE_CHECK_NAME
 from taskd.fileserver.blob_store import NAME, RELEASED_UTC, ArchiveStore, Sender, Upload, parse_sender
-from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, RECEIVER_VERIFIES_HEADER
+from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, RECEIVER_VERIFIES_HEADER, OpenUpload
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 
@@ -41,6 +41,7 @@ COPY_BYTES_PER_S_MIN = 1 << 20
 # Time for a standby to confirm a release. A slower standby learns of the release from the next comparison.
 RELEASE_S = 5.0
 ROOM_S = 5.0  # Time for a standby to say whether it has room. Its file process may have to start first.
+PREFETCHES_MAX = 8  # Each holds a connection to the leader for as long as somebody's upload takes.
 COMPARE_S = 60.0
 COMPARE_AGAIN_S = 2.0  # Pause between two comparisons while copies are missing.
 USED_HEADER = "X-Taskd-Used"  # Sent to another scheduler: when the archive was last used here.
@@ -72,9 +73,8 @@ class Copies:
         self._other_schedulers = others
         self._evictor = evictor
         self._downloads: dict[str, asyncio.Task[None]] = {}
-        self._download_targets: dict[str, Upload] = {}
         self._prefetches: dict[str, asyncio.Task[None]] = {}
-        # Each future is done when its upload is closed. An archive has its name before its disk has confirmed that.
+        # Each with its `OpenUpload.settled`. An archive has its name before its disk has confirmed that.
         self._open_uploads: dict[Upload, asyncio.Future[None]] = {}
         self._replication_tasks: dict[str, asyncio.Task[int]] = {}
 
@@ -101,7 +101,10 @@ class Copies:
         try:
             await asyncio.to_thread(upload.drop)
         finally:
-            self._open_uploads.pop(upload).set_result(None)
+            for other, settled in self._open_uploads.items():
+                if other.path == upload.path and not settled.done():
+                    settled.set_result(None)
+            del self._open_uploads[upload]
         self._store.end(upload)
 
     # -- One archive ---------------------------------------------------------------------------------------------------
@@ -118,7 +121,8 @@ class Copies:
         A failure is ignored, because `fetch` then downloads the archive as usual.
         """
         is_on_its_way = name in self._downloads or self.open_upload(name) is not None
-        if not (is_on_its_way or self._other_schedulers.is_led_from_here or self._store.path(name).exists()):
+        is_needed = not (is_on_its_way or self._other_schedulers.is_led_from_here or self._store.path(name).exists())
+        if is_needed and len(self._prefetches) < PREFETCHES_MAX:
             _start_once(self._prefetches, name, lambda: self._follow_upload(name))
 
     async def wait_for_prefetch(self, name: str) -> None:
@@ -126,13 +130,12 @@ class Copies:
         while name in self._prefetches:
             await asyncio.wait([self._prefetches[name]])
 
-    def open_upload(self, name: str) -> tuple[Upload, asyncio.Future[None]] | None:
-        """The newest upload through which this archive is arriving, and a future that is done when it is closed."""
-        return next((item for item in reversed(self._open_uploads.items()) if item[0].path.name == name), None)
-
-    def arriving(self, name: str) -> Upload | None:
-        """The file into which `fetch` or `prefetch` is downloading this archive, if any."""
-        return self._download_targets.get(name)
+    def open_upload(self, name: str) -> OpenUpload | None:
+        """The newest upload through which this archive is arriving, if any."""
+        for upload, settled in reversed(self._open_uploads.items()):
+            if upload.path.name == name:
+                return OpenUpload(upload, settled)
+        return None
 
     async def copy(self, name: str) -> int:
         """Try to copy an archive to all connected schedulers. Returns the number of its copies."""
@@ -228,11 +231,7 @@ class Copies:
             size = response.content_length or 0
             await self._evictor.count_worker_files(size)
             upload = self._store.receive_copy(name, size, sender, used_utc)
-            self._download_targets[name] = upload
-            try:
-                await self.fill(upload, response.content)
-            finally:
-                del self._download_targets[name]
+            await self.fill(upload, response.content)
 
     async def _send_to_all(self, name: str) -> int:
         """Send an archive to all connected schedulers, and return how many have it, including this one."""

@@ -168,7 +168,7 @@ def test_a_client_receives_a_large_archive_while_it_arrives_and_its_end_only_if_
 
     monkeypatch.setattr(download, "read_stored", read_the_rest_later)
     monkeypatch.setattr(download, "FOLLOWED_BYTES_MIN", len(CONTENT))
-    head, standby, hand = cluster(make, 2, 1)
+    head, _, hand = cluster(make, 2, 1)
     assert head.ask("PUT", NAME, CONTENT) == (200, b'{"copies": 2}')
     if fault == "the leader's copy is damaged":
         (head.files / NAME).write_bytes(CONTENT[:-9] + b"!" * 9)
@@ -186,7 +186,6 @@ def test_a_client_receives_a_large_archive_while_it_arrives_and_its_end_only_if_
             else:
                 with pytest.raises((IncompleteRead, ConnectionError)):
                     answer.read()
-    standby.stop()
     assert hand.ask("GET", NAME) == (200, CONTENT)
 
 
@@ -262,15 +261,28 @@ def test_a_prefetch_of_a_failed_upload_leaves_nothing_and_does_not_fail_the_fetc
     assert near.ask("GET", NAME) == (200, CONTENT)
 
 
-def test_a_fetch_that_waits_for_a_failing_prefetch_downloads_the_archive_itself(make: Make) -> None:
-    head, hand, near = cluster(make, 1, 2)
-    with ThreadPoolExecutor(1) as pool, half_uploaded(hand, head) as task:
+def test_a_stalled_upload_holds_up_no_fetch_or_replica_once_the_archive_is_stored(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replication, "SILENCE_S", 3600.0)  # A trickle of bytes has the same effect.
+    head, standby, hand, near = cluster(make, 2, 2)
+    with half_uploaded(hand, head):
         prefetch(near)
-        eventually(lambda: has_half(near))
-        assert head.ask("PUT", NAME, CONTENT)[0] == 200  # Another attempt has returned the same bytes.
-        fetch = pool.submit(near.ask, "GET", NAME)
-        task.close()
-        assert fetch.result() == (200, CONTENT)
+        prefetch(standby)
+        eventually(lambda: has_half(near) and has_half(standby))
+        assert head.ask("PUT", NAME, CONTENT) == (200, b'{"copies": 2}')
+        assert near.ask("GET", NAME) == (200, CONTENT)
+
+
+def test_prefetches_cannot_use_up_the_connections_to_the_leader(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedulers, "CALLS_MAX", replication.PREFETCHES_MAX + 1)
+    monkeypatch.setattr(replication, "SILENCE_S", 3600.0)
+    head, hand = cluster(make, 1, 1)
+    with ExitStack() as stack:
+        for number in range(2 * replication.PREFETCHES_MAX):
+            assert b" 100 " in stack.enter_context(begin_upload(head, number, 1000, "bob")).recv(100)
+            assert hand.ask("POST", f"{number:064}?{PREFETCH_QUERY}")[0] == 202
+        assert hand.ask("PUT", NAME, CONTENT, **TASK)[0] == 200
 
 
 def begin_upload(node: Node, number: int, size: int, user: str) -> socket.socket:

@@ -153,7 +153,7 @@ class Run:
         if self._signal:  # It arrived during the submission, when there was nothing to cancel yet.
             self._cancel()
         if self._work.destination is not None:
-            from taskd.client.files.prefetch import prefetch_in_background
+            from taskd.client.files.cut_through import prefetch_in_background
 
             prefetch_in_background(self._session.transport, self._id)
         result = self._relay_until_end()
