@@ -622,7 +622,8 @@ class ArchiveStore:
                     self.path(old).unlink(missing_ok=True)
                     self._uncharge(old)
         if self._charged_bytes[None, None] + size > limit:
-            raise self._store_full_error(size, _WHOLE_STORE, "Wait until old files are deleted, or raise it", {})
+            advice = "Raise it" if size > self.bytes_max else "Wait until old files are deleted, or raise it"
+            raise self._store_full_error(size, _WHOLE_STORE, advice, {})
 
     def recount(self) -> None:
         """Bring the accounting in line with the directory, in which the daemon also deletes and moves archives."""

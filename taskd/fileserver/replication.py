@@ -230,8 +230,21 @@ class Copies:
             sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
             size = response.content_length or 0
             await self._evictor.count_worker_files(size)
-            upload = self._store.receive_copy(name, size, sender, used_utc)
+            try:
+                upload = self._store.receive_copy(name, size, sender, used_utc)
+            except DiskFull:
+                if name in self._prefetches or not self._prefetches:
+                    raise
+                await self._cancel_prefetches()
+                upload = self._store.receive_copy(name, size, sender, used_utc)
             await self.fill(upload, response.content)
+
+    async def _cancel_prefetches(self) -> None:
+        """Free the space that prefetches have reserved. One may be following the upload of a worker that has died."""
+        prefetches = list(self._prefetches.values())
+        for prefetch in prefetches:
+            prefetch.cancel()
+        await asyncio.wait(prefetches)
 
     async def _send_to_all(self, name: str) -> int:
         """Send an archive to all connected schedulers, and return how many have it, including this one."""

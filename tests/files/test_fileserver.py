@@ -274,6 +274,18 @@ def test_a_stalled_upload_holds_up_no_fetch_or_replica_once_the_archive_is_store
         assert near.ask("GET", NAME) == (200, CONTENT)
 
 
+def test_a_stalled_prefetch_gives_its_space_to_a_download(make: Make) -> None:
+    head, hand = cluster(make, 1, 1)
+    near = make(12, "worker", key=KEY.worker_key, files_max=len(CONTENT) * 3 // 2)
+    near.tell(head, head)
+    of_next_attempt = CONTENT[::-1]
+    with half_uploaded(hand, head):
+        prefetch(near)
+        eventually(lambda: has_half(near))
+        assert head.ask("PUT", named(of_next_attempt), of_next_attempt)[0] == 200
+        assert near.ask("GET", named(of_next_attempt)) == (200, of_next_attempt)
+
+
 def test_prefetches_cannot_use_up_the_connections_to_the_leader(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedulers, "CALLS_MAX", replication.PREFETCHES_MAX + 1)
     monkeypatch.setattr(replication, "SILENCE_S", 3600.0)
