@@ -240,7 +240,7 @@ class QueueRequest(RequestBody, frozen=True):
 
 
 class QueueView(Answer, frozen=True):
-    """The settings of a queue, and how many of its unfinished tasks are at workers (`running`) or not."""
+    """The settings of a queue, and how many of its unfinished tasks have a place on a worker (`running`) or not."""
 
     name: str
     max_concurrent: int | None

@@ -161,6 +161,18 @@ def test_explain_gives_the_real_reason(node: Daemon) -> None:
         assert len(node.ok("POST", "/v1/tasks/cancel", {"ids": [never, unknown, later, elsewhere]})["ids"]) == 4
 
 
+def test_prefetched_tasks_count_as_waiting_in_their_queue(node: Daemon) -> None:
+    node.wait(node.submit({"argv": ["true"], "queue": "short"}))
+    ids = node.submit(*[{"argv": ["sleep", "60"], "queue": "short"}] * 20)
+    try:
+        (queue,) = (it for it in node.ok("GET", "/v1/queues")["queues"] if it["name"] == "short")
+        slots = sum(it.get("slots") or 0 for it in node.ok("GET", "/v1/nodes")["nodes"])
+        assert queue["running"] <= slots < queue["waiting"]
+    finally:
+        node.ok("POST", "/v1/tasks/cancel", {"ids": ids})
+        node.wait(ids)
+
+
 def test_thousands_in_one_request(node: Daemon) -> None:
     tasks = [{"type": "add", "params": {"left": number}} for number in range(3000)]
     ids = node.submit(*tasks)

@@ -25,7 +25,7 @@ Examples:
   taskd cancel last
   taskd cancel 5b3f2a1c 77d0e9f4
   taskd cancel grid lr=0.001 seed=1-3
-  taskd cancel --queue bulk --state queued""",
+  taskd cancel --queue bulk --state queued --state assigned""",
 )
 @ids_argument
 @filters

@@ -369,10 +369,11 @@ class ClusterViews:
         unfinished = Counter[str]()
         for (_, queue), count in self._node.scheduler.counts().items():
             unfinished[queue] += count
+        prefetched = Counter(task.spec.queue for worker in self._node.scheduler.registry for task in worker.backlog)
         views = []
         for name in sorted(unfinished.keys() | policy.queues.keys()):
             queue_settings = policy.queues.get(name, NORMAL)
-            running = policy.in_use["queue", name]
+            running = policy.in_use["queue", name] - prefetched[name]
             views.append(
                 QueueView(
                     name,

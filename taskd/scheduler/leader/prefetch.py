@@ -60,9 +60,7 @@ def misplaced(workers: Iterable[KnownWorker], rules: PlacementRules) -> Iterator
     for worker in crowded:
         if not idle_slots:
             return
-        excess = worker.slots_taken - worker.offer.slots
-        beyond_capacity = worker.in_slots[-excess:] + worker.throttled if excess > 0 else worker.throttled
-        waiting = [task for task in beyond_capacity if task.state is ASSIGNED and not task.is_recalled]
+        waiting = [task for task in worker.backlog if task.state is ASSIGNED and not task.is_recalled]
         tasks = [task for task in waiting if _is_sooner_elsewhere(task, idle, rules)]
         tasks = tasks[-idle_slots:]
         idle_slots -= len(tasks)

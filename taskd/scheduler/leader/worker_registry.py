@@ -348,6 +348,12 @@ class KnownWorker:
         return in_slots[: len(in_slots) - waiting]
 
     @property
+    def backlog(self) -> list[Task]:
+        """The prefetched tasks that wait for a slot, or for the capacity of their service."""
+        excess = self.slots_taken - self.offer.slots if self.offer.slots else 0  # A closed worker keeps no backlog.
+        return self.in_slots[-excess:] + self.throttled if excess > 0 else self.throttled
+
+    @property
     def memory_bytes(self) -> int:
         """The memory that the worker offers to tasks."""
         return self.offer.capacity.get("memory", 0) // THOUSANDTHS_PER_UNIT
