@@ -32,7 +32,7 @@ class CallRecorder:
 
     def record(self, now: float, duration_s: float = 1.0, outcome: Outcome = Outcome.OK, type: str = "mail") -> None:
         task = Task(bytes(16), TaskSpec(type), b"", RUNNING, Record([]))
-        self.history.record(task, self.worker, AttemptEnded(KEY, outcome, 1.0, 1.0 + duration_s), now)
+        self.history.record(self.worker, [(task, AttemptEnded(KEY, outcome, 1.0, 1.0 + duration_s))], now)
 
     def count(self, key: str | tuple[int, str], now: float) -> int | None:
         summary = self.history.summary(key, now)

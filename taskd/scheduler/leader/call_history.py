@@ -7,7 +7,7 @@ They are in the leader's memory, and start empty in each term. Latencies are cou
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import ceil, log
 from typing import NamedTuple
 
@@ -67,27 +67,37 @@ class CallHistory:
         self._collected_in = -1  # the step of the last garbage collection
         self._overflowed_in = -STEPS  # the last step in which a call was not tracked
 
-    def record(self, task: Task, worker: KnownWorker, ended: AttemptEnded, now: float) -> None:
-        """Count an attempt, unless it has not started, or was interrupted or cancelled."""
-        if not ended.started_utc or ended.outcome in _INTERRUPTED or task.record.cancel_wanted:
-            return
-        type = task.spec.type
+    def record(self, worker: KnownWorker, calls: Iterable[tuple[Task, AttemptEnded]], now: float) -> None:
+        """Count the attempts of one report, except those that have not started, or were interrupted or cancelled."""
+        number = self._step_number(now)
+        series_by_type: dict[str, list[_Series]] = {}
+        for task, ended in calls:
+            if not ended.started_utc or ended.outcome in _INTERRUPTED or task.record.cancel_wanted:
+                continue
+            type = task.spec.type
+            if type not in series_by_type:
+                series_by_type[type] = self._current_series(type, worker, number)
+            latency_bin = round(log(max(ended.ended_utc - ended.started_utc, LATENCY_S_MIN)) * _BINS_PER_LOG)
+            for series in series_by_type[type]:
+                step = series.steps[-1]
+                step.latencies[latency_bin] = step.latencies.get(latency_bin, 0) + 1
+                if ended.outcome != _OK:
+                    step.failures += 1
+                    series.failed_tasks.append((number, task.id))
+
+    def _current_series(self, type: str, worker: KnownWorker, number: int) -> list[_Series]:
+        """The series of a type and of its instance, as far as they are tracked, each advanced to the step `number`."""
         service = worker.services.get(type)
         if service is None and type not in worker.types:  # Its instance is draining, or has just finished that.
             service = self._registry.declaration_of(type)
-        number = self._step_number(now)
-        latency_bin = round(log(max(ended.ended_utc - ended.started_utc, LATENCY_S_MIN)) * _BINS_PER_LOG)
+        found = []
         for key in (type, (worker.node_id, "" if service is None else service.name)):
             series = self._series.get(key) or self._add_series(key, number)
-            if series is None:
-                continue
-            if series.steps[-1].number != number:
-                series.steps.append(_Step(number))
-            step = series.steps[-1]
-            step.latencies[latency_bin] = step.latencies.get(latency_bin, 0) + 1
-            if ended.outcome != _OK:
-                step.failures += 1
-                series.failed_tasks.append((number, task.id))
+            if series is not None:
+                if series.steps[-1].number != number:
+                    series.steps.append(_Step(number))
+                found.append(series)
+        return found
 
     def _add_series(self, key: SeriesKey, number: int) -> _Series | None:
         if self._collected_in != number:

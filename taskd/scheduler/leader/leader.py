@@ -391,6 +391,7 @@ class Leader:
         worker.reported_utc = now_utc
         acknowledged = self._to_acknowledge[sender]
         late: list[msg.AttemptEnded] = []
+        calls: list[tuple[Task, msg.AttemptEnded]] = []
         for ended in map(bounded_end, message.attempts):
             if worker.commands or worker.pending_results:
                 worker.commands.pop(ended.key, None)
@@ -408,11 +409,12 @@ class Leader:
             self.lifecycle.on_ended(task, judged, now_utc)
             self.rules.on_ended(task, now)
             if task.spec.type not in BUILT_IN_TYPES:
-                self.call_history.record(task, worker, judged, now)
+                calls.append((task, judged))
             if ended.started_utc:
                 worker.advanced_utc = now_utc
                 worker.last_end_utc = max(worker.last_end_utc, ended.ended_utc)
             acknowledged.append(ended.key)
+        self.call_history.record(worker, calls, now)
         if late:
             self._late_results.process(sender, late, now)
 
