@@ -1,6 +1,6 @@
 """`make bench NAME=release`: measures every figure of docs/explanation/performance.md, and writes that page again.
 
-It takes twenty minutes on an idle machine, and needs root and the programs of `.ci/setup --all`. The text of the
+It takes a quarter of an hour on an idle machine, and needs root and the programs of `.ci/setup --all`. The text of the
 page is in release.md.in. The measurements are shorter runs of the other benchmarks.
 """
 
