@@ -102,12 +102,16 @@ def test_the_only_state_is_waited_for_while_its_worker_has_no_gpu_driver(world: 
     assert [attempt.worker for attempt in world.record(task).attempts] == [11]
 
 
+@pytest.mark.parametrize("is_orderly", [False, True])
 @pytest.mark.parametrize("has_new_leader", [False, True])
 @pytest.mark.parametrize(("offline_s", "worker"), [(REBOOT_S_MAX - 30, 11), (REBOOT_S_MAX + 30, 12)])
 def test_the_only_state_is_waited_for_while_its_worker_reboots(
-    world: World, offline_s: float, worker: int, has_new_leader: bool
+    world: World, offline_s: float, worker: int, has_new_leader: bool, is_orderly: bool
 ) -> None:
     world.cluster(workers=2)
+    if is_orderly:
+        world.post(11, ev.StopRequested(5.0))
+        world.settle()
     world.crash(11)
     state = ResumeState(bytes(16), directories=(UsedDirectory("fence", 60, False),), only_on=11)
     (task,) = world.submit(files=FilesSpec(resume=True, inherited=state))

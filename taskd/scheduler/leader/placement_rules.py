@@ -105,11 +105,11 @@ class PlacementRules:
         worker = self._registry.get(node_id) if node_id else None
         if worker is None or (state.fallback is not None and not worker.may_take):
             return None
-        if not worker.is_connected:
-            may_run = worker.info is None or worker.could_run_later(task.scheduling_class)  # None: its offer is unknown
-            return worker if may_run and self._now < worker.lost_at + REBOOT_S_MAX else None
-        if not worker.could_run_later(task.scheduling_class):
+        # A worker that is stopping, or has not registered in this term, offers no types. What it can run is unknown.
+        if worker.offer.types and not worker.could_run_later(task.scheduling_class):
             return None
+        if not worker.is_connected:
+            return worker if self._now < worker.lost_at + REBOOT_S_MAX else None
         return None if node_id in self.memory.too_small_workers(task, {}) else worker
 
     def _not_preferred(self, task: Task) -> dict[int, PlacementRule]:
