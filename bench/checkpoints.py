@@ -145,8 +145,8 @@ def main() -> None:
         ages_s: dict[float | None, float] = {}  # the greatest age of each copy; for None, the time without any
         seconds_without_copy = 0
         while not (detail := task.info()).is_finished:
-            ages_s[detail.copied] = time.time() - (detail.copied or detail.started or 0.0)
-            seconds_without_copy += detail.copied is None
+            ages_s[detail.snapshotted] = time.time() - (detail.snapshotted or detail.started or 0.0)
+            seconds_without_copy += detail.snapshotted is None
             observer.watch_for_a_second()
         task.result()
     print(f"the task had no copy for its first {ages_s.pop(None, 0):.0f} s")

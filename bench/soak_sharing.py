@@ -54,7 +54,7 @@ def share_gpus(leader: Machine, worker: Machine, stop: threading.Event) -> int:
     while not stop.wait(SAMPLE_S):
         for number in numbers:
             training = _show(leader, GIVER, f"trainings.{number}")
-            assert time.time() - (training["copied"] or training["submitted"]) < COPY_AGE_S_MAX, training
+            assert time.time() - (training["snapshotted"] or training["submitted"]) < COPY_AGE_S_MAX, training
         if not visits or _show(leader, TAKER, visits[-1])["state"] == "succeeded":
             line = f"echo $TASKD_TASK_ID > note-{len(visits)}; sleep 5"
             visits.append(_taskd(leader, TAKER, f"submit -q --gpus 1 --send /mnt/train.py --shell '{line}'"))

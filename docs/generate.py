@@ -47,7 +47,7 @@ from taskd.integrations.slurm.options import STEP_VARIABLES
 from taskd.protocol import messages
 from taskd.scheduler.disk import metadata
 from taskd.scheduler.leader import admission
-from taskd.schema.base import Answer
+from taskd.schema.base import ResponseBody
 from taskd.transport import mesh
 from taskd.util.formats import limits, placeholders
 from taskd.util.formats.sizes import format_size
@@ -437,7 +437,7 @@ def answers_by_module() -> dict[str, list[type]]:
     ]
     for hint in hints:
         hints += get_args(hint)
-        if isinstance(hint, type) and issubclass(hint, Answer):
+        if isinstance(hint, type) and issubclass(hint, ResponseBody):
             hints += get_type_hints(hint).values()
             if hint is not answers.Result and hint not in found.setdefault(hint.__module__, []):
                 found[hint.__module__].append(hint)

@@ -81,7 +81,7 @@ def test_the_client_never_searches_its_own_request() -> None:
         "re.findall(NAME_PATTERN, error.message)",
         'BROKEN.search(result["reason"] or "")',
         'problem.text.partition(": ")',
-        'node.get("closed", "").startswith("paused")',
+        'node.get("unavailable_reason", "").startswith("paused")',
         'answer.reason == "it is still ending"',
         'str(error).endswith("is full")',
     ],

@@ -13,7 +13,7 @@ from msgspec import Struct
 from taskd.api.error_messages import NAMED_FIELD, in_words
 from taskd.api.service import ApiResponse
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
-from taskd.schema.tasks import ErrorAnswer, ErrorBody
+from taskd.schema.tasks import ErrorBody, ErrorResponse
 
 LINES = "application/x-ndjson"
 TASKS_MAX = 100_000  # Tasks in one request.
@@ -142,12 +142,12 @@ def _invalid_request(text: str) -> InvalidRequest:
     return InvalidRequest(message, field=path or None)
 
 
-read_error = msgspec.json.Decoder(ErrorAnswer).decode
+read_error = msgspec.json.Decoder(ErrorResponse).decode
 
 
 def error_body(error: TaskdError) -> bytes:
     """The JSON body of an error answer. All errors have this form."""
-    return encode(ErrorAnswer(ErrorBody(error.code, error.problem, error.field, error.advice, error.details)))
+    return encode(ErrorResponse(ErrorBody(error.code, error.problem, error.field, error.advice, error.details)))
 
 
 def error_line(error: TaskdError) -> bytes:

@@ -10,7 +10,7 @@ import msgspec
 
 from taskd.api.bodies import encode
 from taskd.api.route import Route
-from taskd.schema.tasks import ErrorAnswer
+from taskd.schema.tasks import ErrorResponse
 from taskd.version import VERSION
 
 _REFERENCE = "#/components/schemas/{name}"
@@ -58,7 +58,7 @@ _ABOUT = (
 def describe(routes: Iterable[Route]) -> bytes:
     """The description of these routes as JSON."""
     routes = tuple(routes)
-    types = [kind for route in routes for kind in _types(route)] + [ErrorAnswer]
+    types = [kind for route in routes for kind in _types(route)] + [ErrorResponse]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
     _drop_refused_defaults(components)
     schema_of = {id(kind): schema for kind, schema in zip(types, schemas, strict=True)}
@@ -76,7 +76,7 @@ def describe(routes: Iterable[Route]) -> bytes:
             "responses": {
                 f"Error{status}": {
                     "description": _ERROR_TEXTS[status],
-                    "content": {"application/json": {"schema": {"$ref": _REFERENCE.format(name="ErrorAnswer")}}},
+                    "content": {"application/json": {"schema": {"$ref": _REFERENCE.format(name="ErrorResponse")}}},
                 }
                 for status in statuses
             },

@@ -50,13 +50,13 @@ from taskd.protocol.messages import CommitId, TaskRow, id_text
 from taskd.schema.tasks import (
     AttemptView,
     BackoffRequest,
-    CopiedFilesView,
     ErrorView,
     FilesView,
     HttpTarget,
-    LeftFilesView,
+    LeftoverFilesView,
     LocalPackageRequest,
     ProjectRequest,
+    SnapshotFilesView,
     TaskDetail,
     TaskResult,
     TaskView,
@@ -124,7 +124,7 @@ def _common_fields(row: TaskRow, spec: TaskSpec, record: Record, service: Servic
         "job_number": spec.job_number or None,
         "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
         "cancelled_by": record.cancelled_by or None,
-        "copied": newest_copy.copy.taken_utc if newest_copy is not None else None,
+        "snapshotted": newest_copy.copy.taken_utc if newest_copy is not None else None,
         "earlier_seconds": earlier_run_s(spec, record.attempts),
         "attempts_begun": sum(attempt.has_begun for attempt in record.attempts),
     }
@@ -363,7 +363,7 @@ def _attempt_view(task_id: bytes, attempt: Attempt, service: Service) -> Attempt
         cpu_s=report.cpu_s,
         missed_submit_dir=report.missed_submit_dir,
         warnings=report.warnings,
-        left=_left_files_view(report.left),
+        leftover=_left_files_view(report.left),
         origin=attempt.origin.text if attempt.origin is not None else "",
     )
 
@@ -522,7 +522,7 @@ def _result(
         _left_files_view(report.left),
         worker_name=worker_name,
         origins=origins,
-        copy=copy,
+        snapshot=copy,
     )
 
 
@@ -534,7 +534,7 @@ def _previous_snapshot_hint(row: TaskRow, spec: TaskSpec, record: Record) -> tup
     return (f"it failed soon after it resumed. If its state is damaged: taskd retry {task} --previous-snapshot",)
 
 
-def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> CopiedFilesView | None:
+def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> SnapshotFilesView | None:
     """The newest saved copy of the directory of a task with `resume`, from which clients can fetch files.
 
     None if the task has succeeded, or has no copy. Other users learn at most when the copy was taken.
@@ -543,9 +543,9 @@ def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) 
     if row.state == SUCCEEDED or (kept := resume_state(row.id, spec, record).newest) is None:
         return None
     if not caller.is_admin and row.owner != caller.user:
-        return CopiedFilesView(kept.copy.taken_utc) if spec.returns_files else None
+        return SnapshotFilesView(kept.copy.taken_utc) if spec.returns_files else None
     directory = spec.files.project.directory if spec.files.project is not None else ""
-    return CopiedFilesView(kept.copy.taken_utc, kept.copy.index, spec.files.fetch, directory)
+    return SnapshotFilesView(kept.copy.taken_utc, kept.copy.index, spec.files.fetch, directory)
 
 
 def files_view(files: ReturnedFiles | None) -> FilesView | None:
@@ -619,10 +619,10 @@ def cause_of(result: TaskResult) -> str:
     return result.reason
 
 
-def _left_files_view(left: LeftFiles | None) -> LeftFilesView | None:
+def _left_files_view(left: LeftFiles | None) -> LeftoverFilesView | None:
     if left is None:
         return None
-    return LeftFilesView(left.count, left.bytes, left.largest_bytes, left.is_notable, left.is_lost)
+    return LeftoverFilesView(left.count, left.bytes, left.largest_bytes, left.is_notable, left.is_lost)
 
 
 def _error_view(error: ErrorInfo | None) -> ErrorView | None:

@@ -73,10 +73,10 @@ class ProgressLine:
         A report without `fraction` has the counts of an array. Any other is about one task: it is shown in full at a
         terminal if that is the only task, and otherwise only by its phase.
         """
-        if news.get("copy_problem") and task_id not in self._warned_of_copy:
+        if news.get("snapshot_problem") and task_id not in self._warned_of_copy:
             self._warned_of_copy.add(task_id)
             self.clear()
-            warn(f"task {short(task_id)}: {clean(news['copy_problem'])}")
+            warn(f"task {short(task_id)}: {clean(news['snapshot_problem'])}")
         self.on_origins(task_id, [news.get("origin", "")])
         if "fraction" not in news:
             self.on_count(task_id, news)

@@ -25,10 +25,10 @@ from taskd.util.system.paths import ROLE_SOCKET_NAMES
 
 if TYPE_CHECKING:
     from taskd.client.async_transport import AsyncTransport
-    from taskd.schema.base import Answer
+    from taskd.schema.base import ResponseBody
     from taskd.schema.tasks import TaskView
 
-Kind = TypeVar("Kind", bound="Answer")
+Kind = TypeVar("Kind", bound="ResponseBody")
 
 # How long commands that wait retry a request, because a scheduler may restart meanwhile. Other commands fail at once.
 RETRY_TIMEOUT_S = 30.0

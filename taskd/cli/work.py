@@ -213,7 +213,7 @@ _FLAGS = {
     "array.max_failures": "--max-failures",
     "input_file": "--input",
     "send_each": "--send",
-    "entry_archives": "--send",
+    "per_task_archives": "--send",
 }
 
 

@@ -119,8 +119,8 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         new_id = await asyncio.to_thread(retry_task, self._client.files, self.id, same_files=same_files, **options)
         return AsyncHandle(self._client, new_id)
 
-    async def left_files(self) -> dict[str, int]:
-        """See `Handle.left_files`."""
+    async def leftover_files(self) -> dict[str, int]:
+        """See `Handle.leftover_files`."""
         listing = answers.decode_listing(await self._client.transport.request(endpoints.directory(self.id)))
         return {file.name: file.bytes for file in listing.files}
 

@@ -370,7 +370,7 @@ class Handle(TaskReference["Client"]):
             (self.known_result,) = ResultMultiplexer(transport, window, ENDLESS).results()
         return self._client.files.fetch(self.id, directory, patterns, force=force)
 
-    def left_files(self) -> dict[str, int]:
+    def leftover_files(self) -> dict[str, int]:
         """List the new and changed files that a command has on its worker, and has not returned. This does not wait.
 
         Returns:

@@ -39,11 +39,11 @@ _decode_directories = msgspec.json.Decoder(Directories).decode
 
 def may_have_results(result: Result) -> bool:
     """Whether a task has returned files, or has a copy of its directory that may contain them."""
-    return result.files is not None or (result.copy is not None and bool(result.copy.fetch))
+    return result.files is not None or (result.snapshot is not None and bool(result.snapshot.fetch))
 
 
 def has_left_files(result: Result) -> bool:
-    return result.left is not None and result.left.count > 0
+    return result.leftover is not None and result.leftover.count > 0
 
 
 def locate(api: Transport, task_ids: Sequence[str], deadline: Deadline = ENDLESS) -> dict[str, DirectoryView]:
@@ -57,8 +57,8 @@ def left_files_line(api: Transport, results: Sequence[Result]) -> str:
 
     It is empty unless the files of at least one task are notable.
     """
-    left = {result.id: result.left for result in results if result.left is not None and result.left.count}
-    if not any(files.notable for files in left.values()):
+    left = {result.id: result.leftover for result in results if result.leftover is not None and result.leftover.count}
+    if not any(files.significant for files in left.values()):
         return ""
     ids = sorted(left, key=lambda task_id: -left[task_id].largest_bytes)
     locations = _locate_in_time(api, ids)

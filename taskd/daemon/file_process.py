@@ -120,13 +120,13 @@ class FileProcessMonitor:
         check_disk = f"check the disk: findmnt -T {shlex.quote(str(self.directory))}; sudo dmesg | tail"
         if self._start_error:
             text = f"the process that moves files cannot be started: {self._start_error}"
-            found.append(Problem("files_process", text, SEE_LOG))
+            found.append(Problem("file_server", text, SEE_LOG))
         elif self._has_hung or monotonic() < self._hung_again_at + STEADY_S:
-            found.append(Problem("files_process", "the process that moves files does not answer", check_disk))
+            found.append(Problem("file_server", "the process that moves files does not answer", check_disk))
         elif self._crashes.is_flapping(self.node.node_id, monotonic()):
-            found.append(Problem("files_process", "the process that moves files keeps exiting", SEE_LOG))
+            found.append(Problem("file_server", "the process that moves files keeps exiting", SEE_LOG))
         elif monotonic() < self._fault_at + FAULT_S:
-            found.append(Problem("files_process", f"files cannot be stored or moved: {self._fault}", check_disk))
+            found.append(Problem("file_server", f"files cannot be stored or moved: {self._fault}", check_disk))
         return [*found, *self._reported_problems]
 
     def copies_problems(self) -> dict[int | None, str]:

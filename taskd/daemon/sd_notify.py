@@ -135,8 +135,8 @@ def status_text(view: ClusterView, worker: Worker | None) -> str:
         parts.append(f"{_count(view.workers, 'worker')}, {_count(view.running)} running, {waiting} waiting")
     elif worker is not None:
         parts.append(f"{_count(worker.running_count)} running here, {worker.waiting_count} waiting")
-    if view.why:
-        parts.append(view.why)
+    if view.reason:
+        parts.append(view.reason)
     return "; ".join(parts)
 
 

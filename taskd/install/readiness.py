@@ -164,10 +164,12 @@ class Readiness:
             return Missing("the worker is drained", f"{self.taskd} node resume {shlex.quote(worker.name)}")
         if worker.state != "up":
             return Missing("the worker has not joined the leader", f"{self.taskd} status", may_pass=True)
-        if worker.closed:
-            command = "resume" if worker.closed_by == "pause" else "status"
-            may_pass = worker.closed_by in ("fault", "disk", "restart")
-            return Missing(f"the worker takes no tasks ({worker.closed})", f"{self.taskd} {command}", may_pass)
+        if worker.unavailable_reason:
+            command = "resume" if worker.unavailable_code == "pause" else "status"
+            may_pass = worker.unavailable_code in ("fault", "disk", "restart")
+            return Missing(
+                f"the worker takes no tasks ({worker.unavailable_reason})", f"{self.taskd} {command}", may_pass
+            )
         return None
 
     def _stopped_role(self) -> Missing | None:

@@ -9,7 +9,7 @@ class RequestBody(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields
     """What a client sends. An unknown field is an error, because nothing may be accepted and then ignored."""
 
 
-class Answer(Struct, frozen=True, gc=False):
+class ResponseBody(Struct, frozen=True, gc=False):
     """What a daemon sends. Unknown fields are ignored, because the daemon may be newer than its client.
 
     A new field needs a default, because the daemon may also be older. In a field of the type `Any`, the daemon puts

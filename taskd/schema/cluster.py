@@ -9,14 +9,14 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
-from taskd.schema.base import Answer, RequestBody
+from taskd.schema.base import RequestBody, ResponseBody
 from taskd.schema.problems import NO_LEADER, ProblemView
 from taskd.schema.tasks import FINISHED, UNFINISHED
 from taskd.util.formats.limits import LIMIT_MAX, PRIORITY_MAX
 
 Replication = Literal["leading", "in_sync", "catching_up", "away"]
 
-WHY_PROBLEMS_MAX = 5
+REASON_PROBLEMS_MAX = 5
 GAP = "gap"
 EVENT_KINDS = (
     *(f"task.{state}" for state in (*UNFINISHED, *FINISHED)),
@@ -43,7 +43,7 @@ EVENT_KINDS = (
 )
 
 
-class GpuView(Answer, frozen=True):
+class GpuView(ResponseBody, frozen=True):
     """One GPU, as nvidia-smi reports it. Memory is in bytes, `load` from 0 to 1; null if the driver does not know.
     `is_used_outside`: a program that taskd did not start uses this GPU, so no new task gets it. `owners`: the users
     whose tasks have it."""
@@ -57,7 +57,7 @@ class GpuView(Answer, frozen=True):
     owners: tuple[str, ...] = ()
 
 
-class UsageView(Answer, frozen=True):
+class UsageView(ResponseBody, frozen=True):
     """The measured usage of a whole machine, by tasks and by all other programs. `cpu_load` is from 0 to 1, for all
     `cpus` together. Sizes are bytes. `disk_free` refers to the disk where tasks run. Small changes arrive a minute
     late."""
@@ -70,7 +70,7 @@ class UsageView(Answer, frozen=True):
     gpus: list[GpuView]
 
 
-class NodeTask(Answer, frozen=True):
+class NodeTask(ResponseBody, frozen=True):
     """A task that runs on a node. `name` and `command` are empty if users may see only their own tasks."""
 
     id: str
@@ -79,7 +79,7 @@ class NodeTask(Answer, frozen=True):
     command: str
 
 
-class NodeView(Answer, frozen=True):
+class NodeView(ResponseBody, frozen=True):
     """One node of the cluster, as the leader sees it. `reserved`: the part of `capacity` that its tasks have asked for.
     `usage`: the measured usage; null unless the node is a connected worker. `tasks`: the ten tasks that have run
     longest."""
@@ -109,8 +109,8 @@ class NodeView(Answer, frozen=True):
     may_lead: bool = False
     fingerprint: str = ""  # identifies the newest cluster key that the node reports; empty if it is not connected
     files_port: int = 0  # the TCP port on which a scheduler serves the files of tasks
-    closed: str = ""  # why the node takes no new tasks for now, such as "paused by alice until 17:30"
-    closed_by: str = ""  # the same for programs: pause, fault, disk, hours or restart
+    unavailable_reason: str = ""  # why the node takes no new tasks for now, such as "paused by alice until 17:30"
+    unavailable_code: str = ""  # the same for programs: pause, fault, disk, hours or restart
     usage: UsageView | None = None
     tasks: list[NodeTask] = msgspec.field(default_factory=list)
 
@@ -122,16 +122,17 @@ class PauseRequest(RequestBody, frozen=True):
     stop: bool = False
 
 
-class OwnWorker(Answer, frozen=True):
-    """The worker of the node that was asked. `closed`: why it takes no new tasks, such as "paused by alice until
+class OwnWorker(ResponseBody, frozen=True):
+    """The worker of the node that was asked. `unavailable_reason`: why it takes no new tasks, such as "paused by alice
+    until
     17:30"; empty if it takes them. `running`: its tasks."""
 
     name: str
-    closed: str
+    unavailable_reason: str
     running: int
 
 
-class Reloaded(Answer, frozen=True):
+class Reloaded(ResponseBody, frozen=True):
     """The end of a reload. `errors`: what could not be loaded, and why. `needs_restart`: the changed settings that
     only a restart applies, as `section.key`."""
 
@@ -139,15 +140,15 @@ class Reloaded(Answer, frozen=True):
     needs_restart: list[str] = []
 
 
-class Nodes(Answer, frozen=True):
+class Nodes(ResponseBody, frozen=True):
     """All nodes that the cluster remembers."""
 
     nodes: list[NodeView]
 
 
-class SchedulerView(Answer, frozen=True):
+class SchedulerView(ResponseBody, frozen=True):
     """One scheduler, and how far its copy of the tasks is behind the leader: in commits, and in seconds. Null if the
-    node that answers does not know it. `seen`: when a scheduler that is away was last connected. `copied`: how many
+    node that answers does not know it. `seen`: when a scheduler that is away was last connected. `replicated`: how many
     tasks a scheduler that is catching up has got so far."""
 
     node_id: int
@@ -157,22 +158,22 @@ class SchedulerView(Answer, frozen=True):
     lag_s: float | None
     may_lead: bool  # the scheduler would lead if it had the lowest node id
     seen: float | None = None
-    copied: int | None = None
+    replicated: int | None = None
 
 
-class SupervisorView(Answer, frozen=True):
+class SupervisorView(ResponseBody, frozen=True):
     """The process that runs the tasks of a worker, and continues when the worker restarts.
 
-    `no_limits_because`: why tasks can use more than they reserved. `shared_user`: the user that runs the tasks of all
+    `no_limits_reason`: why tasks can use more than they reserved. `shared_user`: the user that runs the tasks of all
     owners, if `[worker] task_user` keeps the service from giving each owner a user.
     """
 
     version: str
-    no_limits_because: str
+    no_limits_reason: str
     shared_user: str = ""
 
 
-class MovedPort(Answer, frozen=True):
+class MovedPort(ResponseBody, frozen=True):
     """A scheduler listens on the TCP port `port`, because another program had the port `usual` at its start."""
 
     node: str
@@ -180,9 +181,9 @@ class MovedPort(Answer, frozen=True):
     port: int
 
 
-class ClusterView(Answer, frozen=True):
+class ClusterView(ResponseBody, frozen=True):
     """The cluster as the leader sees it, or as the node that was asked sees it if no leader can be reached. `term`
-    counts changes of leaders. `health` is ok if there are no `problems`, and down without a leader; `why` has their
+    counts changes of leaders. `health` is ok if there are no `problems`, and down without a leader; `reason` has their
     texts in one line. Only the leader knows the numbers of workers, slots and tasks (`by_leader`), and why it refuses
     new tasks (`refuses`, empty if it accepts them). `drained` workers and slots get no new tasks. `state_dir` and
     `supervisor` are those of the node that was asked. `read`: the setting of the leader, then that of the scheduler
@@ -197,7 +198,7 @@ class ClusterView(Answer, frozen=True):
     leader_name: str | None
     term: int | None
     health: Literal["ok", "degraded", "down"]
-    why: str
+    reason: str
     durability: Literal["local", "replicated"]
     schedulers: int
     workers: int
@@ -222,10 +223,10 @@ class ClusterView(Answer, frozen=True):
         health: Literal["ok", "degraded", "down"] = "degraded" if problems else "ok"
         if any(problem.kind == NO_LEADER and problem.node_id is None for problem in problems):
             health = "down"
-        why = "; ".join(problem.line for problem in problems[:WHY_PROBLEMS_MAX])
-        if len(problems) > WHY_PROBLEMS_MAX:
-            why += f"; and {len(problems) - WHY_PROBLEMS_MAX} more"
-        return replace(self, health=health, why=why, problems=tuple(problems))
+        reason = "; ".join(problem.line for problem in problems[:REASON_PROBLEMS_MAX])
+        if len(problems) > REASON_PROBLEMS_MAX:
+            reason += f"; and {len(problems) - REASON_PROBLEMS_MAX} more"
+        return replace(self, health=health, reason=reason, problems=tuple(problems))
 
 
 class QueueRequest(RequestBody, frozen=True):
@@ -239,7 +240,7 @@ class QueueRequest(RequestBody, frozen=True):
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] | UnsetType = UNSET
 
 
-class QueueView(Answer, frozen=True):
+class QueueView(ResponseBody, frozen=True):
     """The settings of a queue, and how many of its unfinished tasks have a place on a worker (`running`) or not."""
 
     name: str
@@ -251,13 +252,13 @@ class QueueView(Answer, frozen=True):
     rate: float | None = None
 
 
-class Queues(Answer, frozen=True):
+class Queues(ResponseBody, frozen=True):
     """All queues that have settings or unfinished tasks."""
 
     queues: list[QueueView]
 
 
-class LimitView(Answer, frozen=True):
+class LimitView(ResponseBody, frozen=True):
     """A limit that unfinished tasks use, and how many of these tasks run, in total and by owner."""
 
     name: str
@@ -265,33 +266,34 @@ class LimitView(Answer, frozen=True):
     owners: dict[str, int]
 
 
-class Limits(Answer, frozen=True):
+class Limits(ResponseBody, frozen=True):
     """All limits in use."""
 
     limits: list[LimitView]
 
 
-class OwnerFiles(Answer, frozen=True):
+class OwnerFiles(ResponseBody, frozen=True):
     """One owner's usage of the file store, including uploads in progress. The owner can send files up to `bytes_max`,
-    which depends on the usage of other owners. `owner` is empty for files whose sender is unknown. `old_bytes` are
+    which depends on the usage of other owners. `owner` is empty for files whose sender is unknown. `evictable_bytes`
+    are
     results and states beyond `finished_age_max`. They give way to new files, and are not part of `bytes`."""
 
     owner: str
     bytes: int
     bytes_max: int
-    old_bytes: int = 0
+    evictable_bytes: int = 0
 
 
-class FileStore(Answer, frozen=True):
+class FileStore(ResponseBody, frozen=True):
     """The file store of the leader: its size, `[node] files_max`, and the 1,000 owners that have the most."""
 
     bytes: int
     bytes_max: int
     owners: list[OwnerFiles]
-    old_bytes: int = 0
+    evictable_bytes: int = 0
 
 
-class HandlerView(Answer, frozen=True):
+class HandlerView(ResponseBody, frozen=True):
     """A type of handler, the JSON Schema of its params, and the workers that run it. `retries` and `timeout` (0: none)
     apply to tasks that do not set their own. `concurrency` is the most calls that share a process on any worker."""
 
@@ -305,13 +307,13 @@ class HandlerView(Answer, frozen=True):
     concurrency: int = 1
 
 
-class Handlers(Answer, frozen=True):
+class Handlers(ResponseBody, frozen=True):
     """All types of handlers."""
 
     handlers: list[HandlerView]
 
 
-class EventView(Answer, frozen=True):
+class EventView(ResponseBody, frozen=True):
     """One event: something about a task, a node or the leader has changed."""
 
     kind: str  # one of EVENT_KINDS
@@ -337,17 +339,17 @@ class EventFilter(Struct, frozen=True):
         return self.wants_kind(kind) and (not self.tasks or task_id in self.tasks)
 
 
-class Health(Answer, frozen=True):
+class Health(ResponseBody, frozen=True):
     """This daemon answers."""
 
     status: Literal["ok"] = "ok"
 
 
-class NoContent(Answer, frozen=True):
+class NoContent(ResponseBody, frozen=True):
     """The answer to a request that has nothing to report."""
 
 
-class ApiIndex(Answer, frozen=True):
+class ApiIndex(ResponseBody, frozen=True):
     """The answer at the root path: the paths of the main parts of the API."""
 
     name: str
@@ -357,9 +359,9 @@ class ApiIndex(Answer, frozen=True):
     tasks: str
 
 
-class Ready(Answer, frozen=True):
+class Ready(ResponseBody, frozen=True):
     """Whether this node can serve requests now: it is not stopping, and it leads, or its leader answers and accepts
     tasks."""
 
     ready: bool
-    why: str
+    reason: str

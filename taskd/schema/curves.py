@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from taskd.schema.base import Answer
+from taskd.schema.base import ResponseBody
 
 
-class Curve(Answer, frozen=True):
+class Curve(ResponseBody, frozen=True):
     """The values of one metric, in the order in which they were printed. A long curve is thinned, and keeps its ends
     and the lowest and highest value of each interval. All lists have the same length."""
 
@@ -16,7 +16,7 @@ class Curve(Answer, frozen=True):
     other_axes: dict[str, list[float]] = {}  # alternatives to `x`, by their axis
 
 
-class CurveGap(Answer, frozen=True):
+class CurveGap(ResponseBody, frozen=True):
     """An attempt whose output is missing in the curves, wholly or in part. `reason` is `unreachable` if its worker does
     not answer, `deleted` if the worker has not kept the output, or `too_old` if the task has had very many attempts."""
 
@@ -26,7 +26,7 @@ class CurveGap(Answer, frozen=True):
     reason: str
 
 
-class TaskCurves(Answer, frozen=True):
+class TaskCurves(ResponseBody, frozen=True):
     """The curves of one task, by name. With `resume`, they include earlier attempts and retried tasks."""
 
     id: str

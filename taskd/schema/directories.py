@@ -7,7 +7,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from taskd.schema.base import Answer, RequestBody
+from taskd.schema.base import RequestBody, ResponseBody
 from taskd.schema.tasks import Accepted, ArchiveName, Name
 
 LOCATED_MAX = 200  # Tasks in one DirectoriesRequest.
@@ -38,7 +38,7 @@ class ExecRequest(RequestBody, frozen=True):
     input_file: ArchiveName = ""
 
 
-class ListedFile(Answer, frozen=True):
+class ListedFile(ResponseBody, frozen=True):
     """A file in a directory. In its name, `?` stands for each byte that is not UTF-8."""
 
     name: str
@@ -51,7 +51,7 @@ class RecentFile(ListedFile, frozen=True):
     modified: float
 
 
-class DirectoryListing(Answer, frozen=True):
+class DirectoryListing(ResponseBody, frozen=True):
     """The new and changed files that a command has not returned. `files` has the largest 1,000, the largest first."""
 
     worker_name: str
@@ -61,7 +61,7 @@ class DirectoryListing(Answer, frozen=True):
     newest: list[RecentFile] = []  # the 100 that were written last, the newest first
 
 
-class PackedFiles(Answer, frozen=True):
+class PackedFiles(ResponseBody, frozen=True):
     """A tar file with the files that match. A small one is in `data`, as gzip in base64. A large one has a `stream`:
     get it within 10 s, from `/v1/streams/{stream}`. If no file matches, both are null."""
 
@@ -74,7 +74,7 @@ class PackedFiles(Answer, frozen=True):
     sent: list[str] = []  # Deprecated, and always empty.
 
 
-class DirectoryView(Answer, frozen=True):
+class DirectoryView(ResponseBody, frozen=True):
     """The directory of a task's newest attempt. `state` is `kept`, `in_use`, `gone` (also if it was never kept),
     `unreachable` if its worker does not answer, or `forbidden` if the caller may not read it."""
 
@@ -83,7 +83,7 @@ class DirectoryView(Answer, frozen=True):
     state: str
 
 
-class Directories(Answer, frozen=True):
+class Directories(ResponseBody, frozen=True):
     """The directories of tasks. Tasks that are not commands, or have not started, are left out."""
 
     directories: list[DirectoryView]
@@ -99,7 +99,7 @@ class ExecAccepted(Accepted, frozen=True):
     omits_inputs: bool = False
 
 
-class Cleaned(Answer, frozen=True):
+class Cleaned(ResponseBody, frozen=True):
     """What was deleted of finished tasks, and what was not."""
 
     directories: int

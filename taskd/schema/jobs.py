@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from taskd.schema.base import Answer, RequestBody
+from taskd.schema.base import RequestBody, ResponseBody
 from taskd.schema.tasks import Name
 from taskd.util.formats.limits import SIGNAL_MAX
 
@@ -27,7 +27,7 @@ class JobSelection(RequestBody, frozen=True):
     ended_within: Annotated[float, Meta(ge=0, le=1e10)] | None = None
 
 
-class JobView(Answer, frozen=True):
+class JobView(ResponseBody, frozen=True):
     """A job, an entry of an array, or all entries of an array that have not been created yet."""
 
     id: str  # for entries that have not been created: the id of their array

@@ -7,11 +7,11 @@ from typing import Literal
 
 from msgspec import field
 
-from taskd.schema.base import Answer
+from taskd.schema.base import ResponseBody
 from taskd.schema.problems import ProblemView
 
 
-class LiveNode(Answer, frozen=True):
+class LiveNode(ResponseBody, frozen=True):
     """A machine with a worker. `running`: slots in use. `note`: why the worker takes no new tasks, if so. `used`: the
     measured load of its cpus, memory and gpus, from 0 to 1. `owners`: the slots in use, by owner. `gpus_outside`: the
     GPUs that are in use outside taskd."""
@@ -27,7 +27,7 @@ class LiveNode(Answer, frozen=True):
     gpus_outside: list[str] = field(default_factory=list)
 
 
-class LiveOwner(Answer, frozen=True):
+class LiveOwner(ResponseBody, frozen=True):
     """What one user's tasks use now, and how many of them are ready and waiting. `share`: the user's largest share (0
     to 1) of slots, cpus, memory or GPUs. The next free slot goes to the user with the smallest share."""
 
@@ -38,7 +38,7 @@ class LiveOwner(Answer, frozen=True):
     waiting: int
 
 
-class LiveWait(Answer, frozen=True):
+class LiveWait(ResponseBody, frozen=True):
     """Tasks that wait for one reason. `reason` is one of the words of `explain`, and `text` explains it. `never`: no
     machine could run them, even when idle. `left_s`: always null, because taskd cannot know it. `first`: the id of
     one of them, if known."""
@@ -53,7 +53,7 @@ class LiveWait(Answer, frozen=True):
     first: str = ""
 
 
-class LiveCurves(Answer, frozen=True):
+class LiveCurves(ResponseBody, frozen=True):
     """The history of the last minutes, oldest first, with one number every `step_s` seconds. `ended` and `failed` are
     tasks per second."""
 
@@ -64,7 +64,7 @@ class LiveCurves(Answer, frozen=True):
     failed: list[float]
 
 
-class Live(Answer, frozen=True):
+class Live(ResponseBody, frozen=True):
     """The current state of the cluster, as the leader counts it. All users get the same digest, except for the details
     of `problems`. The digest has no names or messages of tasks.
 
@@ -92,7 +92,7 @@ class Live(Answer, frozen=True):
     curves: LiveCurves | None = None
 
 
-class Failure(Answer, frozen=True):
+class Failure(ResponseBody, frozen=True):
     """Failed tasks with one cause. `name` and `command` are those of the newest; `nodes` are where they ran."""
 
     count: int
@@ -107,14 +107,14 @@ class Failure(Answer, frozen=True):
     ids: list[str]
 
 
-class Failures(Answer, frozen=True):
+class Failures(ResponseBody, frozen=True):
     """The newest failures of the last day that were not retried, by cause. `more`: there are older ones."""
 
     failures: list[Failure]
     more: bool
 
 
-class Me(Answer, frozen=True):
+class Me(ResponseBody, frozen=True):
     """The caller's user name and rights. `may_change` is false if the caller may only read. `restricted_to` has the
     caller's type patterns if [api.restricted_users] of this node lists the caller, and is null otherwise."""
 

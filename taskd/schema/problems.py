@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from taskd.schema.base import Answer
+from taskd.schema.base import ResponseBody
 
 NO_LEADER = "no_leader"  # A problem of this kind means that the cluster is down.
 
 
-class ProblemView(Answer, frozen=True):
+class ProblemView(ResponseBody, frozen=True):
     """Something that is wrong now. `kind` is a fixed word, `text` explains it to people, and `advice` says what to do.
     `node` and `node_id` name the machine; they are empty for a problem of the whole cluster. `detail` is private, such
     as the error of a module: only administrators and the user `owner` get it."""

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from taskd.schema.base import Answer, RequestBody
+from taskd.schema.base import RequestBody, ResponseBody
 from taskd.schema.tasks import Duration
 
 _TASK = {"$ref": "#/components/schemas/Submission"}
@@ -30,13 +30,13 @@ class ScheduleRequest(RequestBody, frozen=True):
     paused: bool | msgspec.UnsetType = msgspec.UNSET  # If this field is missing, a paused schedule stays paused.
 
 
-class ScheduleView(Answer, frozen=True):
+class ScheduleView(ResponseBody, frozen=True):
     """A schedule, with the fields of its request. `every` is in seconds. `next` and `last` are the times of its runs,
     or null. `last_id` is the first task of the last run, and `last_state` the state of all its tasks together; both are
-    empty if these were purged. `skipped` is the time of a later run that was not started, and `skipped_because` says
+    empty if these were purged. `skipped` is the time of a later run that was not started, and `skipped_reason` says
     why.
 
-    `origin` is "worker" once a machine with only the worker key has changed the schedule. `paused_because` is empty
+    `origin` is "worker" once a machine with only the worker key has changed the schedule. `paused_reason` is empty
     unless taskd has paused the schedule, because the access that made it has ended."""
 
     name: str
@@ -53,12 +53,12 @@ class ScheduleView(Answer, frozen=True):
     last_id: str
     last_state: str
     skipped: float | None
-    skipped_because: str
+    skipped_reason: str
     origin: str = "scheduler"
-    paused_because: str = ""
+    paused_reason: str = ""
 
 
-class ScheduleList(Answer, frozen=True):
+class ScheduleList(ResponseBody, frozen=True):
     """Schedules by name."""
 
     schedules: list[ScheduleView]

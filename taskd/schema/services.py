@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
-from taskd.schema.base import Answer, RequestBody
+from taskd.schema.base import RequestBody, ResponseBody
 from taskd.schema.tasks import Duration, Name
 from taskd.util.formats.limits import RETRIES_MAX, SERVICE_CONCURRENCY_MAX, SERVICE_TYPES_MAX
 
@@ -30,7 +30,7 @@ class ServiceRequest(RequestBody, frozen=True):
     retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | UnsetType = UNSET
 
 
-class RegisteredService(Answer, frozen=True):
+class RegisteredService(ResponseBody, frozen=True):
     """A registration, which is durable. `health` is the result of the first connection check: a service that is `down`
     receives calls as soon as it accepts connections. `timeout` is in seconds. `url` is shown without its secrets."""
 
@@ -45,7 +45,7 @@ class RegisteredService(Answer, frozen=True):
     warnings: list[str] = []
 
 
-class DeregisteredService(Answer, frozen=True):
+class DeregisteredService(ResponseBody, frozen=True):
     """The instance has no open calls, and receives no new ones. `removed` is false if an earlier request has
     already removed or replaced it."""
 
@@ -54,7 +54,7 @@ class DeregisteredService(Answer, frozen=True):
     removed: bool
 
 
-class CallStatistics(Answer, frozen=True):
+class CallStatistics(ResponseBody, frozen=True):
     """The calls that finished in the window of `ServiceList`. Each attempt is a call, unless it was cancelled.
 
     `throughput` is calls per second, and `error_rate` is from 0 to 1. The latencies `median` and `p95` are in seconds,
@@ -75,7 +75,7 @@ class CallStatistics(Answer, frozen=True):
     failed_tasks: list[str]
 
 
-class InstanceView(Answer, frozen=True):
+class InstanceView(ResponseBody, frozen=True):
     """A service on one worker, or all Python handlers of one worker (`kind` is `handlers`, and `name` is empty).
 
     `health` is `failing` if the latest calls of one of its types failed, and `down` if it accepts no connections. It is
@@ -100,7 +100,7 @@ class InstanceView(Answer, frozen=True):
     oldest_call: float | None = None
 
 
-class TypeView(Answer, frozen=True):
+class TypeView(ResponseBody, frozen=True):
     """A task type that has an instance, a backlog or recent calls.
 
     `healthy_instances` accept calls, and their latest calls of this type did not fail. `health` is `up` if that is true
@@ -118,7 +118,7 @@ class TypeView(Answer, frozen=True):
     statistics: CallStatistics | None
 
 
-class ServiceList(Answer, frozen=True):
+class ServiceList(ResponseBody, frozen=True):
     """All services and Python handlers. The statistics cover the time from `since` to `at`: the last 15 minutes, or
     less if the leader has changed since then. One step of a series is `step` seconds long."""
 

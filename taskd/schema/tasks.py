@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from taskd.schema.base import Answer, RequestBody, shaped_like
+from taskd.schema.base import RequestBody, ResponseBody, shaped_like
 from taskd.schema.problems import ProblemView
 from taskd.util.formats import placeholders
 from taskd.util.formats.limits import (
@@ -187,7 +187,7 @@ class Submission(RequestBody, frozen=True):
     # For an array of commands: paths with placeholders. Each entry gets the files that they name for it.
     send_each: Annotated[tuple[Path, ...], Meta(max_length=SEND_EACH_MAX)] = ()
     # The files that hold these paths: one tar archive for each path, at the given offset of an uploaded file.
-    entry_archives: dict[ArchiveName, ArchiveOffsets] = {}
+    per_task_archives: dict[ArchiveName, ArchiveOffsets] = {}
     after_files: bool = False  # The files that the tasks in `after` have returned are in inputs/NAME or inputs/NUMBER.
     # Standard input of a command: up to 1 MiB as base64 (`input`), or the name of a file that was uploaded like an
     # archive (`input_file`).
@@ -240,7 +240,7 @@ class FileReplacement(RequestBody, frozen=True):
     send: Annotated[tuple[ArchiveName, ...], Meta(max_length=FILES_MAX)] = ()
     data: Annotated[dict[Path, ArchiveName | DataParts], Meta(max_length=16)] = {}
     project: ProjectRequest | None = None
-    entry_archives: dict[ArchiveName, ArchiveOffsets] = {}  # Paths that are not in here keep their old archives.
+    per_task_archives: dict[ArchiveName, ArchiveOffsets] = {}  # Paths that are not in here keep their old archives.
 
 
 class RetryRequest(Selection, frozen=True):
@@ -276,7 +276,7 @@ class DrainRequest(RequestBody, frozen=True):
 # -- Answers -----------------------------------------------------------------------------------------------------------
 
 
-class Accepted(Answer, frozen=True):
+class Accepted(ResponseBody, frozen=True):
     """The accepted tasks, in the order of the request. `durability`: they are on one disk (`local`) or more
     (`replicated`)."""
 
@@ -285,7 +285,7 @@ class Accepted(Answer, frozen=True):
     existing: int = 0  # how many of the tasks existed already, found by the client's ids or Idempotency-Key
 
 
-class ErrorView(Answer, frozen=True):
+class ErrorView(ResponseBody, frozen=True):
     """Why an attempt failed."""
 
     type: str
@@ -293,18 +293,18 @@ class ErrorView(Answer, frozen=True):
     traceback: str = ""
 
 
-class LeftFilesView(Answer, frozen=True):
+class LeftoverFilesView(ResponseBody, frozen=True):
     """The new and changed files that were in a command's directory at its end, and were not returned. Its worker keeps
     them for a while."""
 
     count: int
     bytes: int
     largest_bytes: int
-    notable: bool  # There was no `fetch`, a pattern has matched nothing, or more bytes have stayed than came back.
+    significant: bool  # There was no `fetch`, a pattern has matched nothing, or more bytes have stayed than came back.
     lost: bool  # The worker had no room to keep them.
 
 
-class AttemptView(Answer, frozen=True):
+class AttemptView(ResponseBody, frozen=True):
     """One attempt of a task. `outcome` is null while it is open."""
 
     number: int
@@ -327,11 +327,11 @@ class AttemptView(Answer, frozen=True):
     cpu_s: float = 0.0
     missed_submit_dir: bool = False  # The attempt started in its private directory, not in `submit_dir`.
     warnings: tuple[str, ...] = ()  # for example, that leftover processes of the attempt were killed
-    left: LeftFilesView | None = None  # null if there was nothing to keep, or if only the worker knows
+    leftover: LeftoverFilesView | None = None  # null if there was nothing to keep, or if only the worker knows
     origin: str = ""  # with `resume`: what the attempt has started from, in words
 
 
-class FilesView(Answer, frozen=True):
+class FilesView(ResponseBody, frozen=True):
     """The archive of the files that a command has returned. A small archive is in `data`, as gzip in base64, and not in
     the file store. Other users see neither its name nor its data."""
 
@@ -341,7 +341,7 @@ class FilesView(Answer, frozen=True):
     data: builtins.bytes | None = None
 
 
-class CopiedFilesView(Answer, frozen=True):
+class SnapshotFilesView(ResponseBody, frozen=True):
     """The newest copy of the directory of a task with `resume` that has not succeeded. If the task has returned no
     files, clients take those that match `fetch` from this copy. The patterns start at `directory`. `index` names a file
     in the file store, whose format is taskd's own. Other users see only when the copy was `taken`."""
@@ -352,7 +352,7 @@ class CopiedFilesView(Answer, frozen=True):
     directory: str = ""
 
 
-class TaskResult(Answer, frozen=True):
+class TaskResult(ResponseBody, frozen=True):
     """How a task ended: the answer of `result`, `wait` and submissions with `wait`. `result` can be any JSON."""
 
     id: str
@@ -379,21 +379,21 @@ class TaskResult(Answer, frozen=True):
     # of an array ran on workers where none succeeded. `administrator`: it was cancelled, but not by its owner.
     # Otherwise empty.
     reason_code: str = ""
-    left: LeftFilesView | None = None  # of the last attempt
+    leftover: LeftoverFilesView | None = None  # of the last attempt
     # Only in `results`, and only without a `result`: the newest numbers in the output of a command.
     metrics: dict[str, float | str] = {}
     worker_name: str | None = None  # the worker of the last attempt. In `results`, only while the task runs.
     # Only in `results`: why the command of a running task may not be at work, such as "installs 41 packages".
     note: str = ""
     origins: tuple[str, ...] = ()  # with `resume`: a line for each attempt, which says what it has started from
-    copy: CopiedFilesView | None = None
+    snapshot: SnapshotFilesView | None = None
 
 
-class ProgressView(Answer, frozen=True):
+class ProgressView(ResponseBody, frozen=True):
     """How far an attempt has come: the fraction that is done, from 0 to 1, and a text. The task reports them while its
     code runs. Before and afterwards they are the worker's, and `phase` is `getting_files`, `unpacking`, `installing`,
     `starting`, `blocked` or `sending_results`. `idle_s` is for how many seconds that phase has made no progress.
-    `copy_problem` says why the directory of a task with `resume` has not been copied for a long time, or that its
+    `snapshot_problem` says why the directory of a task with `resume` has not been copied for a long time, or that its
     results wait for room in the file store. `origin` is the newest line of `origins` in a result. `archive` names the
     results while they are being uploaded. It is set only in a streamed wait for one task, and only for the task's owner
     and administrators."""
@@ -402,12 +402,12 @@ class ProgressView(Answer, frozen=True):
     text: str
     phase: str | None = None
     idle_s: int = 0
-    copy_problem: str = ""
+    snapshot_problem: str = ""
     origin: str = ""
     archive: str = ""
 
 
-class TaskView(Answer, frozen=True):
+class TaskView(ResponseBody, frozen=True):
     """A task in a list. An array has the `state`, `finished`, `reason` and `count` of its whole sweep."""
 
     id: str
@@ -441,7 +441,7 @@ class TaskView(Answer, frozen=True):
     array_job_number: int | None = None  # for an entry of an array: the array's `job_number`
     cancelled_by: str | None = None  # who has cancelled the task, if that was not its owner
     sweep: str | None = None  # for an array or an entry: the id of the first array, of which the others are retries
-    copied: float | None = None  # with `resume`: when the newest copy of its directory was taken
+    snapshotted: float | None = None  # with `resume`: when the newest copy of its directory was taken
     earlier_seconds: float = 0.0  # with `resume`: the total run time of the earlier attempts
     attempts_begun: int = 0  # how many attempts have begun. Unlike `attempt`, without those that were taken back.
 
@@ -451,7 +451,7 @@ class TaskView(Answer, frozen=True):
         return self.state not in UNFINISHED
 
 
-class StoredFiles(Answer, frozen=True):
+class StoredFiles(ResponseBody, frozen=True):
     """What has become of one `kind` of a task's files: `sent`, `returned`, or the last `state` of a task with `resume`.
 
     `status` is `stored`, `cleaned` by `taskd clean`, `evicted` for their room, `purged` because no listed task kept
@@ -515,27 +515,27 @@ class TaskDetail(TaskView, frozen=True):
     exec_of: str | None = None  # the ended task for which `taskd exec` has started this one
     # The newest numbers in the output of a command. As in a result, "NaN", "Infinity" and "-Infinity" are text.
     metrics: dict[str, float | str] = {}
-    notable: bool = False  # After its end, the task stays listed for a year instead of `finished_age_max`.
+    retained: bool = False  # After its end, the task stays listed for a year instead of `finished_age_max`.
     # For a finished task: the task and its stored files stay at least until then. Null if they stay for ever.
     safe_until: float | None = None
     stored: list[StoredFiles] = []  # only with `with_stored`. A sweep of over 20,000 tasks shows only its sent files.
 
 
-class TaskPage(Answer, frozen=True):
+class TaskPage(ResponseBody, frozen=True):
     """One page of tasks, newest first. `cursor` is for the next page; null at the end."""
 
     tasks: list[TaskView]
     cursor: str | None
 
 
-class PlannedExample(Answer, frozen=True):
+class PlannedExample(ResponseBody, frozen=True):
     """How many tasks one item of a submission stands for, and what the first of them runs."""
 
     count: int
     command: str
 
 
-class Plan(Answer, frozen=True):
+class Plan(ResponseBody, frozen=True):
     """What a submission would become, with each value as taskd understood it. Nothing was submitted, so there are no
     ids."""
 
@@ -546,13 +546,13 @@ class Plan(Answer, frozen=True):
     examples: list[PlannedExample] = []  # one for each of `tasks`
 
 
-class Attempts(Answer, frozen=True):
+class Attempts(ResponseBody, frozen=True):
     """All attempts of a task, oldest first."""
 
     attempts: list[AttemptView]
 
 
-class Waited(Answer, frozen=True):
+class Waited(ResponseBody, frozen=True):
     """The results of the tasks that have ended, in the order of the request, and how many have not ended."""
 
     results: list[TaskResult]
@@ -567,7 +567,7 @@ class AcceptedResults(Accepted, frozen=True):
     pending: int = 0
 
 
-class OutputPart(Answer, frozen=True):
+class OutputPart(ResponseBody, frozen=True):
     """A part of the output: bytes that an attempt wrote, as base64."""
 
     stream: Literal["stdout", "stderr"]
@@ -576,7 +576,7 @@ class OutputPart(Answer, frozen=True):
     missing: int = 0  # bytes just before `data` that the worker has dropped or lost
 
 
-class NewStream(Answer, frozen=True):
+class NewStream(ResponseBody, frozen=True):
     """A stream into an attempt on the machine `worker`. The client connects to it within 10 s, at the socket for files,
     with `GET /v1/streams/{stream}/client`."""
 
@@ -587,7 +587,7 @@ class NewStream(Answer, frozen=True):
 SkipReason = Literal["stale", "blocked", "other_owner", "provisional", "cancelled"]
 
 
-class AffectedTasks(Answer, frozen=True):
+class AffectedTasks(ResponseBody, frozen=True):
     """The tasks that a call changed or made. If more are selected than one call handles, `cursor`
     is for the next call; else it is null."""
 
@@ -595,7 +595,7 @@ class AffectedTasks(Answer, frozen=True):
     cursor: str | None = None
 
 
-class SkippedDependent(Answer, frozen=True):
+class SkippedDependent(ResponseBody, frozen=True):
     """A task or sweep that depends on a retried task, directly or transitively, and was not retried with it.
 
     `reason` is `stale` if it uses an earlier run of its prerequisite. For a cancelled task, it is `blocked` if another
@@ -626,13 +626,13 @@ class RetriedTasks(AffectedTasks, frozen=True):
     ongoing: list[str] = []
 
 
-class RetryPlan(Answer, frozen=True):
+class RetryPlan(ResponseBody, frozen=True):
     """The tasks and arrays whose files the caller can replace in a retry, each with its `sweep` or its `retry_of`."""
 
     with_files: dict[str, str | None]
 
 
-class CopyView(Answer, frozen=True):
+class SnapshotView(ResponseBody, frozen=True):
     """A copy of the directory of a task with `resume`. `index` and `packs` name files in the file store, whose format
     is taskd's own. `final`: the command had ended."""
 
@@ -643,30 +643,30 @@ class CopyView(Answer, frozen=True):
     final: bool
 
 
-class UsedDirectoryView(Answer, frozen=True):
+class UsedDirectoryView(ResponseBody, frozen=True):
     """The directory of the attempt with this fencing token, which its worker may still have. The newest copy has as
-    much work as the attempt had done at the time `copied`. `lost`: the attempt was lost. `repaired`: it may have
+    much work as the attempt had done at the time `snapshotted`. `lost`: the attempt was lost. `repaired`: it may have
     changes by `taskd exec` that no copy has."""
 
     fence: str
-    copied: float
+    snapshotted: float
     lost: bool
     repaired: bool = False
 
 
-class Checkpoint(Answer, frozen=True):
+class Checkpoint(ResponseBody, frozen=True):
     """What the next attempt of a task with `resume` can start from. It takes the first that is available: `fallback`,
-    one of the `directories`, or one of the `copies`, which are newest first. `chain` is the same for a task and its
-    retries. `uncopied`: the last directory has later work than the copies, or was entered by `exec`."""
+    one of the `directories`, or one of the `snapshots`, which are newest first. `chain` is the same for a task and its
+    retries. `snapshot_pending`: the last directory has later work than the copies, or was entered by `exec`."""
 
     chain: str
-    copies: list[CopyView]
+    snapshots: list[SnapshotView]
     directories: list[UsedDirectoryView]
-    fallback: CopyView | None = None
-    uncopied: bool = False
+    fallback: SnapshotView | None = None
+    snapshot_pending: bool = False
 
 
-class NodeFit(Answer, frozen=True):
+class NodeFit(ResponseBody, frozen=True):
     """Why a node does not run a task now. `ever`: whether it could if it were idle and connected; null if it is away
     and its offer is unknown."""
 
@@ -674,12 +674,12 @@ class NodeFit(Answer, frozen=True):
     name: str
     fits: bool
     ever: bool | None
-    why: str
+    reason: str
     connected: bool = True
     runs_as_owner: bool | None = None  # whether a command runs there as its submitter; null if the offer is unknown
 
 
-class Explanation(Answer, frozen=True):
+class Explanation(ResponseBody, frozen=True):
     """Why a task is waiting. `reason` is one of a fixed list of words; `text` explains it to people."""
 
     id: str
@@ -692,7 +692,7 @@ class Explanation(Answer, frozen=True):
     problems: tuple[ProblemView, ...] = ()  # problems of the whole cluster; listed only while the task waits
 
 
-class ErrorBody(Answer, frozen=True, omit_defaults=True):
+class ErrorBody(ResponseBody, frozen=True, omit_defaults=True):
     """What is wrong, where, and what to do next. Programs decide by `code`, `field` and `details`. People read
     `message` and `advice`, whose words can change. With `files_missing`, `details` has the `archives` to upload."""
 
@@ -703,7 +703,7 @@ class ErrorBody(Answer, frozen=True, omit_defaults=True):
     details: dict[str, Any] = {}
 
 
-class ErrorAnswer(Answer, frozen=True):
+class ErrorResponse(ResponseBody, frozen=True):
     """The body of every error answer."""
 
     error: ErrorBody

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Literal
 
-from taskd.schema.base import Answer
+from taskd.schema.base import ResponseBody
 
 
-class UsageRow(Answer, frozen=True):
+class UsageRow(ResponseBody, frozen=True):
     """What the attempts of one user, queue or machine have reserved and used. A task that ran on several machines is in
     the `tasks` of the last machine only.
 
@@ -27,7 +27,7 @@ class UsageRow(Answer, frozen=True):
     memory_unknown_attempts: int
 
 
-class UsageReport(Answer, frozen=True):
+class UsageReport(ResponseBody, frozen=True):
     """The usage between two times, with the most reserved CPU hours first.
 
     Tasks that ended before `complete_since` may have been deleted. If no task is missing, it equals `since`. `owner` is

@@ -68,9 +68,9 @@ REMEDIES = {
     },
     "array.send": {
         "archives for no path": Remedy(
-            f"shell='a', array.numbers='1', entry_archives.{ARCHIVE}.f1=0",
+            f"shell='a', array.numbers='1', per_task_archives.{ARCHIVE}.f1=0",
             r"say in `(\w+)`",
-            f"shell='a', array.numbers='1', entry_archives.{ARCHIVE}.f1=0, ADVICE=['f{{}}']",
+            f"shell='a', array.numbers='1', per_task_archives.{ARCHIVE}.f1=0, ADVICE=['f{{}}']",
             [("f{}",)],
         ),
     },

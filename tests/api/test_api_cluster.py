@@ -68,7 +68,7 @@ async def test_a_pause_is_for_administrators_and_the_pause_group(service: FakeSe
     assert (await service.ask("POST", "/v1/node/pause", None, ALICE))[0] == 403, "any task could ask for this"
     at_the_desk = replace(ALICE, may_pause=True)
     status, answer = await service.ask("POST", "/v1/node/pause", {"duration": 60}, at_the_desk)
-    assert (status, answer["closed"], service.pause) == (200, "paused by alice", PauseRequest(60))
+    assert (status, answer["unavailable_reason"], service.pause) == (200, "paused by alice", PauseRequest(60))
     assert (await service.ask("POST", "/v1/node/resume", None, ALICE))[0] == 403
     assert service.pause is not None
     assert (await service.ask("POST", "/v1/node/resume", None, replace(ROOT, is_remote=True)))[0] == 200
@@ -139,7 +139,7 @@ async def test_only_administrators_and_owners_see_the_details_of_problems(
     for path in ("/v1/cluster", f"/v1/tasks/{accepted['ids'][0]}/explain"):
         _, answer = await service.ask("GET", path, caller=caller)
         assert [problem["detail"] for problem in answer["problems"]] == details
-    assert (view.health, view.why) == ("degraded", "worker-a: module shop; a schedule")
+    assert (view.health, view.reason) == ("degraded", "worker-a: module shop; a schedule")
 
 
 async def test_the_cluster_and_its_handlers(service: FakeService) -> None:
@@ -163,9 +163,9 @@ async def test_the_cluster_and_its_handlers(service: FakeService) -> None:
 
 async def test_health_readiness_and_metrics_of_a_node(service: FakeService) -> None:
     assert await service.ask("GET", "/healthz") == (200, {"status": "ok"})
-    assert await service.ask("GET", "/readyz") == (200, {"ready": True, "why": ""})
+    assert await service.ask("GET", "/readyz") == (200, {"ready": True, "reason": ""})
     service.is_ready = False
-    assert await service.ask("GET", "/readyz") == (503, {"ready": False, "why": "no leader is known"})
+    assert await service.ask("GET", "/readyz") == (503, {"ready": False, "reason": "no leader is known"})
     assert await service.ask("GET", "/metrics") == (200, "taskd_is_leader 1\n")
     status, answer = await service.ask("GET", "/")
     assert (status, answer["version"], answer["openapi"]) == (200, VERSION, "/openapi.json")

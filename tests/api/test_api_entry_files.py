@@ -16,7 +16,7 @@ ARRAY = {
     "argv": ["cat", "{video}"],
     "array": {"names": ["video"], "items": [["x.avi"], ["y.avi"]]},
     "send_each": ["{video}", "{video.stem}.srt"],
-    "entry_archives": {JOINED: {"x.avi": 0, "x.srt": 3072, "y.srt": 6144}, LARGE: {"y.avi": 0}},
+    "per_task_archives": {JOINED: {"x.avi": 0, "x.srt": 3072, "y.srt": 6144}, LARGE: {"y.avi": 0}},
 }
 RETURNS = {"argv": ["true"], "fetch": ["out"]}
 
@@ -38,7 +38,7 @@ async def test_an_entry_has_only_its_own_archives_and_the_array_names_all(servic
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"entry_archives": {LARGE: {"x.avi": 0, "x.srt": 1}}}, "entry 2 needs 'y.avi'"),
+        ({"per_task_archives": {LARGE: {"x.avi": 0, "x.srt": 1}}}, "entry 2 needs 'y.avi'"),
         ({"array": None}, "only a sweep"),
         ({"send_each": []}, "which paths"),
         ({"send": [f"{number:064}" for number in range(55)]}, "at most 56 archives"),
@@ -81,7 +81,7 @@ async def test_a_user_does_not_get_the_files_of_another_users_task(service: Fake
     [
         ({**ARRAY, "send_each": ["x.avi" + "{#}" * 200]}, "can have 128 placeholders"),
         ({"argv": ["{}" * 200], "array": {"items": [""]}}, "can have 128 placeholders"),
-        ({**ARRAY, "entry_archives": {JOINED: dict.fromkeys(map(str, range(100_001)), 0)}}, "can have 100000 paths"),
+        ({**ARRAY, "per_task_archives": {JOINED: dict.fromkeys(map(str, range(100_001)), 0)}}, "can have 100000 paths"),
         ({"shell": "echo $x", "env": {"x": "5"}, "array": {"names": ["x"], "items": [["1"]]}}, "cannot set it"),
     ],
     ids=["send_each", "argv", "paths", "variable"],

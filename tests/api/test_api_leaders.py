@@ -232,8 +232,8 @@ async def test_a_node_reports_its_own_view_if_the_leader_does_not_answer(
     silent = (False, "down", "the leader, head, does not answer")
     _, answer = await standby.ask("GET", "/v1/cluster")
     assert answer["name"] == "second"
-    assert (answer["by_leader"], answer["health"], answer["why"]) == silent
-    assert await standby.ask("GET", "/readyz") == (503, {"ready": False, "why": silent[2]})
+    assert (answer["by_leader"], answer["health"], answer["reason"]) == silent
+    assert await standby.ask("GET", "/readyz") == (503, {"ready": False, "reason": silent[2]})
 
     async def never(request: ApiRequest) -> ApiResponse:
         await asyncio.Event().wait()
@@ -242,7 +242,7 @@ async def test_a_node_reports_its_own_view_if_the_leader_does_not_answer(
     monkeypatch.setattr(cluster, "LEADER_TIMEOUT_S", 0.001)
     standby.relay = never  # type: ignore[method-assign]
     _, answer = await standby.ask("GET", "/v1/cluster", caller=Caller("x", False))
-    assert (answer["by_leader"], answer["health"], answer["why"]) == silent
+    assert (answer["by_leader"], answer["health"], answer["reason"]) == silent
     assert (await standby.ask("GET", "/readyz"))[0] == 503
 
 
@@ -277,9 +277,9 @@ async def test_a_node_that_became_leader_meanwhile_answers_itself(standby: FakeS
 
 
 async def test_a_node_is_ready_where_its_leader_takes_tasks(service: FakeService, standby: FakeService) -> None:
-    assert await standby.ask("GET", "/readyz") == (200, {"ready": True, "why": ""})
+    assert await standby.ask("GET", "/readyz") == (200, {"ready": True, "reason": ""})
     service.refuses = "the disk is full"
     for node in (service, standby):
-        assert await node.ask("GET", "/readyz") == (503, {"ready": False, "why": "the disk is full"})
+        assert await node.ask("GET", "/readyz") == (503, {"ready": False, "reason": "the disk is full"})
     standby.is_ready = False
-    assert (await standby.ask("GET", "/readyz"))[1]["why"] == "no leader is known"
+    assert (await standby.ask("GET", "/readyz"))[1]["reason"] == "no leader is known"

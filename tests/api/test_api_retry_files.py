@@ -95,7 +95,7 @@ async def test_a_checkpoint_is_an_archive_that_only_its_owner_sees(
     task = await failed(service, TASK, CheckpointCopy(1, name, (), OLD, 10240, 1.0, 1.0, is_final=True))
     (again,) = (await service.ask("POST", f"/v1/tasks/{task}/retry"))[1]["ids"]
     _, answer = await service.ask("GET", f"/v1/tasks/{again}/checkpoint")
-    assert bool(answer["copies"]) == is_used
+    assert bool(answer["snapshots"]) == is_used
     assert (await service.ask("GET", f"/v1/tasks/{again}/checkpoint", caller=BOB))[0] == 403
 
 
@@ -122,4 +122,4 @@ async def test_a_checkpoint_survives_a_retry_that_was_cancelled_before_the_entry
     service.change(await retry(), TaskState.CANCELLED, cancel_wanted=True)
     (entry,) = service.write(await retry(), 1)
     _, checkpoint = await service.ask("GET", f"/v1/tasks/{entry}/checkpoint")
-    assert [it["index"] for it in checkpoint["copies"]] == [NEW]
+    assert [it["index"] for it in checkpoint["snapshots"]] == [NEW]

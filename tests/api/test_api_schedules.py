@@ -120,7 +120,7 @@ async def test_a_run_that_was_left_out_is_shown_until_the_next_one(service: Fake
     for last_utc, shown in ((NOW_UTC - 1, [NOW_UTC, "too late"]), (NOW_UTC + 1, [None, ""])):
         service.marks["alice", watermark_name("ran", run)] = last_utc
         view = (await service.ask("GET", PATH))[1]
-        assert [view["skipped"], view["skipped_because"]] == shown
+        assert [view["skipped"], view["skipped_reason"]] == shown
 
 
 async def test_only_a_run_that_is_not_valid_any_more_is_given_up(service: FakeService) -> None:
@@ -180,12 +180,12 @@ async def test_a_schedule_is_paused_when_its_owner_has_left(service: FakeService
     service.without_access.add("alice")
     await start_run(due(service, NOW_UTC + 10), service)
     view = (await service.ask("GET", PATH))[1]
-    assert (view["paused"], view["paused_because"]) == (True, "the user alice may not use taskd on head any more")
+    assert (view["paused"], view["paused_reason"]) == (True, "the user alice may not use taskd on head any more")
     assert not service.stored
     await pause_and_resume_as_root(service)
     await start_run(due(service, NOW_UTC + 20), service)
     assert len(service.stored) == 1, "the administrator has taken the schedule on"
-    assert (await service.ask("GET", PATH))[1]["paused_because"] == ""
+    assert (await service.ask("GET", PATH))[1]["paused_reason"] == ""
 
 
 @pytest.mark.parametrize("keys", [(b"old",), (b"new", b"old")], ids=["before the rotation", "during the grace period"])
@@ -197,7 +197,7 @@ async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeServic
     await pause_and_resume_as_root(service)
     await start_run(due(service, NOW_UTC + 10), service)
     assert not service.stored
-    assert "that key was replaced" in (await service.ask("GET", PATH))[1]["paused_because"]
+    assert "that key was replaced" in (await service.ask("GET", PATH))[1]["paused_reason"]
 
 
 async def test_a_run_by_hand_needs_the_access_behind_the_schedule(service: FakeService) -> None:

@@ -50,7 +50,7 @@ async def test_a_list_is_newest_first_and_shows_what_matters(service: FakeServic
         "worker_name": "worker-a", "started": NOW_UTC, "exit_code": 3, "reason": "it broke", "labels": {"team": "x"},
         "command": "echo 'a b'", "provisional": False, "retried_as": None, "count": None, "array": None, "index": None,
         "retry_of": None, "cancelled_by": None,
-        "copied": None, "earlier_seconds": 0.0, "attempts_begun": 1, "sweep": None,
+        "snapshotted": None, "earlier_seconds": 0.0, "attempts_begun": 1, "sweep": None,
         "progress": None, "job_number": None, "array_job_number": None,
     }  # fmt: skip
     waiting = answer["tasks"][0]
@@ -193,7 +193,7 @@ async def test_a_task_in_full(service: FakeService) -> None:
         "error": {"type": "ExitStatus", "message": "2", "traceback": ""},
         "reason": "", "stdout_tail": "café \ufffd", "stderr_tail": "",
         "stdout_bytes": 7, "stderr_bytes": 0, "memory_peak_bytes": 1 << 20, "cpu_s": 0.5,
-        "missed_submit_dir": False, "warnings": [], "left": None, "origin": "",
+        "missed_submit_dir": False, "warnings": [], "leftover": None, "origin": "",
     }  # fmt: skip
     assert await service.ask("GET", f"/v1/tasks/{task}/attempts") == (200, {"attempts": [attempt]})
 

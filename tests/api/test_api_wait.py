@@ -26,8 +26,8 @@ def ended(task: str, **fields: Any) -> dict[str, Any]:
         "id": task, "state": "succeeded", "result": None, "exit_code": None, "signal": None, "error": None,
         "reason": "", "attempts": 1, "provisional": False, "name": "", "index": None, "array": None,
         "files": None, "retried_as": None, "warnings": [], "parameters": {}, "seconds": ANY, "memory_peak": None,
-        "reason_code": "", "left": None, "metrics": {}, "worker_name": "worker-a", "note": "", "origins": [],
-        "copy": None, **fields,
+        "reason_code": "", "leftover": None, "metrics": {}, "worker_name": "worker-a", "note": "", "origins": [],
+        "snapshot": None, **fields,
     }  # fmt: skip
 
 
@@ -146,7 +146,7 @@ async def test_a_wait_for_one_task_receives_its_progress(service: FakeService) -
     response = await service.response("POST", "/v1/tasks/wait", {"ids": [one], "stream": True})
     assert response.stream is not None
     line = msgspec.json.decode(await anext(response.stream) or await anext(response.stream))
-    unset = {"phase": None, "idle_s": 0, "copy_problem": "", "origin": "", "archive": ""}
+    unset = {"phase": None, "idle_s": 0, "snapshot_problem": "", "origin": "", "archive": ""}
     assert line == {"id": one, "progress": {"fraction": 0.4, "text": "epoch 3", **unset}}
     assert (await service.ask("GET", f"/v1/tasks/{one}"))[1]["progress"] == line["progress"]
     service.end(one)

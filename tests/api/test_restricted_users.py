@@ -47,7 +47,7 @@ VALUES: dict[str, Any] = {
     "cpus": 1, "memory": "1GiB", "gpus": 1, "resources": {"licence": 1}, "exclusive": True,
     "terminal": True, "port": True, "env": {"BASH_ENV": "/tmp/x"}, "secrets": {"KEY": "key"}, "cwd": "/tmp",
     "send": [ARCHIVE], "fetch": ["*"], "data": {"data": ARCHIVE}, "project": {}, "resume": True, "send_each": ["{x}"],
-    "entry_archives": {ARCHIVE: {"x": 0}}, "after_files": True, "input": "aWQ=", "input_file": ARCHIVE,
+    "per_task_archives": {ARCHIVE: {"x": 0}}, "after_files": True, "input": "aWQ=", "input_file": ARCHIVE,
     "software": "sh", "parent": "0198c6a0-6f3c-7d2e-8a55-0f6f4f0e2b11",
     "files": [{"ids": ["x"]}], "previous_snapshot": True,
 }  # fmt: skip

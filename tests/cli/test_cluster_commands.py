@@ -229,7 +229,7 @@ def test_cluster_status_shows_the_lag_of_each_scheduler(taskd: Taskd, daemon: Fa
             replica(1, "a", "in_sync", lag_commits=0, lag_s=0.0),
             replica(2, "b", "in_sync", lag_commits=0, lag_s=0.0, may_lead=False),
             replica(4, "d", "in_sync", lag_commits=2, lag_s=1.5),
-            replica(5, "e", "catching_up", copied=12_500),
+            replica(5, "e", "catching_up", replicated=12_500),
             replica(6, "f", "catching_up", lag_commits=1, lag_s=3.0),
             replica(7, "g", "away", seen=time.time() - 190.2),
             replica(8, "h", "away"),
@@ -408,7 +408,7 @@ def findings(taskd: Taskd, *options: str) -> tuple[int, dict[str, tuple[str, str
 
 def test_the_doctor_finds_no_problem(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     # So it gets no test task, which only a real daemon could run.
-    daemon.service.change_node(ARM, closed="outside its hours")
+    daemon.service.change_node(ARM, unavailable_reason="outside its hours")
     code, found = findings(taskd)
     levels = {what: level for what, (level, _) in found.items()}
     assert {
@@ -488,7 +488,7 @@ def test_resuming_a_schedule_shows_why_taskd_has_paused_it(taskd: Taskd, daemon:
 
 
 def test_the_doctor_reports_that_all_owners_share_a_user(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    supervisor = SupervisorView(VERSION, no_limits_because="")
+    supervisor = SupervisorView(VERSION, no_limits_reason="")
     daemon.service.change_cluster(supervisor=supervisor)
     assert "task user" not in findings(taskd)[1]
     daemon.service.change_cluster(supervisor=replace(supervisor, shared_user="taskd-task"))
@@ -498,7 +498,7 @@ def test_the_doctor_reports_that_all_owners_share_a_user(taskd: Taskd, daemon: F
 
 
 def test_a_closed_worker_is_shown_with_the_reason(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    daemon.service.change_node(ARM, slots=0, running=1, closed="paused by alice until 17:30")
+    daemon.service.change_node(ARM, slots=0, running=1, unavailable_reason="paused by alice until 17:30")
     for command in ("status", "nodes"):
         (line,) = (line for line in taskd(command).out.splitlines() if line.startswith("arm "))
         assert "1" in line.split()

@@ -428,7 +428,7 @@ def test_explain_gives_a_reason_for_every_node(taskd: Taskd, daemon: FakeDaemon)
     assert "is queued: every worker that could run it is busy, and 3 tasks come first (Resources)" in ran.out
     assert "arm      when free     all 4 slots are busy" in ran.out
     assert json.loads(taskd("explain", "last", "--json").out)["reason"] == "Resources"
-    never = {"node_id": 2, "name": "arm", "fits": False, "ever": False, "why": "has no GPU (the task needs 64)"}
+    never = {"node_id": 2, "name": "arm", "fits": False, "ever": False, "reason": "has no GPU (the task needs 64)"}
     daemon.service.explanations = [
         {"reason": "NoMatchingNode", "text": "x", "position": 0, "until": 2e9, "nodes": [never]}
     ]
@@ -436,7 +436,7 @@ def test_explain_gives_a_reason_for_every_node(taskd: Taskd, daemon: FakeDaemon)
     assert "No machine could ever run it" in ran.out
     assert max(map(len, ran.out.splitlines())) <= 80
     assert "until 2033-05-18" in ran.out
-    away = [{**never, "ever": ever, "connected": False, "why": "is not connected"} for ever in (True, None)]
+    away = [{**never, "ever": ever, "connected": False, "reason": "is not connected"} for ever in (True, None)]
     daemon.service.explanations[0].update(nodes=[*away, never])
     ran = taskd("explain", "last")
     assert "No node" not in ran.out

@@ -466,17 +466,17 @@ def test_the_cluster_and_its_nodes(client: Client, daemon: FakeDaemon) -> None:
     assert client.cluster().health == "ok"
     daemon.service.change_cluster(by_leader=False, refuses="the disk is nearly full")
     (leader,) = daemon.service.status().replicas
-    daemon.service.change_cluster(replicas=[replace(leader, replication="away", seen=5.5, copied=7)])
+    daemon.service.change_cluster(replicas=[replace(leader, replication="away", seen=5.5, replicated=7)])
     found = client.cluster()
     assert (found.by_leader, found.refuses) == (False, "the disk is nearly full")
-    assert [(one.replication, one.seen, one.copied) for one in found.replicas] == [("away", 5.5, 7)]
+    assert [(one.replication, one.seen, one.replicated) for one in found.replicas] == [("away", 5.5, 7)]
     older = msgspec.to_builtins(found)
     del older["by_leader"], older["refuses"]
     daemon.answer("/v1/cluster", answer(older), times=2)
     assert (client.cluster().by_leader, client.cluster().refuses) == (True, ""), "an older daemon"
     assert [(node.name, node.is_leader) for node in client.nodes()] == [("head", True), ("arm", False)]
     assert client.handlers()[0].type == "resize"
-    assert client.submit("hold").explain().nodes[0].why == "all 4 slots are busy"
+    assert client.submit("hold").explain().nodes[0].reason == "all 4 slots are busy"
 
 
 def test_errors_carry_code_and_field(client: Client) -> None:

@@ -68,7 +68,7 @@ async def test_a_clock_that_is_ahead_makes_no_result_old(lab: SimulatedLab) -> N
     for node_id in lab.world.hosts:
         lab.world.post(node_id, ev.ClockRead(lab.world.utc_offset_s))
     await lab.pass_days(3)
-    assert (len(stored(lab)), (await lab.leader.files.access.usage()).old_bytes) == (2, 0)
+    assert (len(stored(lab)), (await lab.leader.files.access.usage()).evictable_bytes) == (2, 0)
 
 
 async def test_results_are_safe_while_their_sweep_runs_or_a_task_waits_for_them(lab: SimulatedLab) -> None:

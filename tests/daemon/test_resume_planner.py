@@ -16,7 +16,7 @@ from taskd.core.tasks.spec import TaskSpec
 from taskd.daemon.worker.checkpoint import ResumePlanner
 from taskd.errors import DiskFull, NotFound, TaskdError, Unavailable
 from taskd.files.directory_query import LastUse, UseQuery
-from taskd.schema.tasks import Checkpoint, CopyView, UsedDirectoryView
+from taskd.schema.tasks import Checkpoint, SnapshotView, UsedDirectoryView
 
 COPIED_UTC = 1000.0
 
@@ -29,7 +29,7 @@ class RestartedWorker:
     """Its machine lost power a second after the last copy of a task. The task's directory is still there."""
 
     def __init__(self) -> None:
-        copy = CopyView("index", ("pack",), 1, COPIED_UTC, final=False)
+        copy = SnapshotView("index", ("pack",), 1, COPIED_UTC, final=False)
         self.state = Checkpoint("chain", [copy], [UsedDirectoryView(fence(2), COPIED_UTC, lost=True)])
         self.origins = {fence(1): "known", fence(2): "known"}  # of the attempts that the leader lists
         self.use = LastUse(COPIED_UTC + 1, is_before_boot=True, fence=fence(2), is_unsaved=True, free_bytes=100)
@@ -112,7 +112,7 @@ async def test_a_busy_leader_does_not_mean_that_the_copies_are_gone(status: int)
 
 async def test_only_the_user_can_abandon_a_state_that_has_no_directory() -> None:
     worker = RestartedWorker()
-    worker.state = replace(worker.state, fallback=worker.state.copies[0])
+    worker.state = replace(worker.state, fallback=worker.state.snapshots[0])
     assert "its previous snapshot. The displaced directory is kept" in await worker.resume()
     worker.last_uses.side_effect = lambda query: [None] * len(query.directories)
     assert "previous snapshot is not used" in await worker.resume()

@@ -230,7 +230,7 @@ async def test_the_leader_knows_the_lag_of_all_schedulers(stage: Stage) -> None:
     stage.scheduler.election.willing = {OTHER}
     view = stage.service.status()
     assert [
-        (one.node_id, one.name, one.replication, one.lag_commits, one.lag_s, one.may_lead, one.seen, one.copied)
+        (one.node_id, one.name, one.replication, one.lag_commits, one.lag_s, one.may_lead, one.seen, one.replicated)
         for one in view.replicas
     ] == [
         (OWN, "node-5", "leading", 0, 0.0, True, None, None),
@@ -257,11 +257,11 @@ async def test_drained_workers_are_counted_apart_and_reported_if_no_others_exist
     first.drain_reason = "new disk"
     view = stage.service.status()
     assert (view.workers, view.workers_drained, view.slots, view.slots_drained) == (2, 1, 8, 4)
-    assert (view.health, view.why) == ("ok", "")
+    assert (view.health, view.reason) == ("ok", "")
     second.drain_reason = ""
     view = stage.service.status()
     assert (view.health, view.slots_drained) == ("degraded", 8)
-    assert view.why == "every connected worker is drained (w, w): no task can start"
+    assert view.reason == "every connected worker is drained (w, w): no task can start"
 
 
 async def test_a_standby_knows_of_itself_and_its_leader(stage: Stage) -> None:
@@ -284,7 +284,7 @@ async def test_a_worker_knows_who_leads() -> None:
     stage = Stage(is_scheduler=False)
     stage.connect(OTHER)
     stage.connect(THIRD)
-    assert stage.service.status().why == "no scheduler leads yet, of those that are connected: node-1, node-8"
+    assert stage.service.status().reason == "no scheduler leads yet, of those that are connected: node-1, node-8"
     stage.follow(OTHER)
     view = stage.service.status()
     assert [(one.node_id, one.replication) for one in view.replicas] == [(OTHER, "leading"), (THIRD, None)]
@@ -294,7 +294,7 @@ async def test_a_worker_knows_who_leads() -> None:
     stage.follow(None)
     stage.peers, stage.now_utc = [], 1060.0
     view = stage.service.status()
-    assert view.why == "no scheduler is connected: none is running, or the network blocks the connection"
+    assert view.reason == "no scheduler is connected: none is running, or the network blocks the connection"
     assert [(one.name, one.replication, one.seen) for one in view.replicas] == [
         ("node-1", "away", 1000.0), ("node-8", "away", 1000.0)
     ]  # fmt: skip
@@ -316,7 +316,7 @@ async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> 
     assert [one.node_id for one in stage.service.status().replicas] == [OWN, OTHER], "there is still only one copy"
     stage.scheduler.nodes.forget([OTHER], stage.now_utc)
     assert [one.node_id for one in stage.service.status().replicas] == [OWN]
-    assert stage.service.status().why == "no worker is connected"
+    assert stage.service.status().reason == "no worker is connected"
 
 
 # -- How it is ---------------------------------------------------------------------------------------------------------
@@ -324,15 +324,15 @@ async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> 
 
 async def test_a_cluster_is_well_or_says_why_not(stage: Stage) -> None:
     stage.lead()
-    assert stage.service.status().why == "no worker is connected"
+    assert stage.service.status().reason == "no worker is connected"
     stage.hire()
-    assert (stage.service.status().health, stage.service.status().why) == ("ok", "")
+    assert (stage.service.status().health, stage.service.status().reason) == ("ok", "")
     stage.remember(OTHER)
     why = "no standby is in sync, so accepted tasks are on one disk only (node-1 is away)"
-    assert (stage.service.status().health, stage.service.status().why) == ("degraded", why)
+    assert (stage.service.status().health, stage.service.status().reason) == ("degraded", why)
     stage.connect(OTHER, clock_offset_s=-90.0)
     clock = "node-1: the clock is 1m30s behind that of node-5"
-    assert stage.service.status().why == f"{why.replace('away', 'catching up')}; {clock}"
+    assert stage.service.status().reason == f"{why.replace('away', 'catching up')}; {clock}"
     stage.scheduler.durability = "replicated"
     stage.peers[-1].clock_offset_s = 1.0
     assert stage.service.status().health == "ok"
@@ -341,9 +341,9 @@ async def test_a_cluster_is_well_or_says_why_not(stage: Stage) -> None:
 
 async def test_readiness_gives_the_reason_for_not_being_ready(stage: Stage) -> None:
     ready = stage.service.ready()
-    assert (ready.ready, ready.why) == (False, "they look for each other")
+    assert (ready.ready, ready.reason) == (False, "they look for each other")
     stage.scheduler.is_loading = True
-    assert "becoming the leader" in stage.service.ready().why
+    assert "becoming the leader" in stage.service.ready().reason
     assert stage.service.status().health == "down"
     stage.lead()
     assert stage.service.ready().ready
@@ -351,11 +351,11 @@ async def test_readiness_gives_the_reason_for_not_being_ready(stage: Stage) -> N
     assert stage.service.status().refuses == views_module.NO_STANDBY
     stage.hire()
     stage.remember(OTHER)
-    assert stage.service.status().why == f"{views_module.NO_STANDBY}; no standby is in sync (node-1 is away)"
+    assert stage.service.status().reason == f"{views_module.NO_STANDBY}; no standby is in sync (node-1 is away)"
     stage.scheduler.lacks_copies = False
     assert stage.service.status().refuses == ""
     stage.shell.is_stopping = True
-    assert stage.service.ready().why == "this daemon is stopping"
+    assert stage.service.ready().reason == "this daemon is stopping"
 
 
 # -- Reading without leading -------------------------------------------------------------------------------------------
@@ -519,7 +519,7 @@ async def test_a_full_disk_refuses_new_tasks_and_recognises_known_ones(stage: St
     full = "the disk of /state on node-5 is nearly full: 0B free, 1MiB needed"
     with pytest.raises(DiskFull, match=full):
         await stage.service.api.tasks.submit(new(2))
-    assert full in stage.service.status().why
+    assert full in stage.service.status().reason
     assert stage.service.status().refuses == f"new tasks are refused: {full}"
     stage.store.free = 1 << 40
     stage.service.check_free_space()

@@ -24,7 +24,7 @@ WATCHDOG_US = 20_000
 def view(roles: str = "scheduler", leader: int | None = 1, why: str = "", **more: object) -> ClusterView:
     fields: dict[str, object] = {
         "cluster": "default", "node_id": 1, "name": "a", "roles": roles.split(","), "leader": leader,
-        "leader_name": "a" if leader is not None else None, "term": 1, "health": "ok", "why": why,
+        "leader_name": "a" if leader is not None else None, "term": 1, "health": "ok", "reason": why,
         "durability": "local", "schedulers": 1, "workers": 2, "slots": 4, "running": 3,
         "tasks": {"running": 3, "queued": 100, "scheduled": 20}, "version": "1", "replicas": [], "by_leader": True,
         "refuses": "",

@@ -45,7 +45,7 @@ OUTPUT = "".join(
 )
 
 ONE_COPY = {
-    "kind": "one_copy",
+    "kind": "single_replica",
     "node": "",
     "text": "new tasks are on one disk only: the scheduler bob is away",
     "detail": "",
@@ -102,7 +102,7 @@ class MadeUp:
                       for place in range(min(running, 10))],
             "labels": {"rack": "AB"[number % 2], "arch": "x86_64"}, "types": ["resize"], "clock_offset_s": 0.001,
             "round_trip_s": 0.0004, "drain_reason": "new disk" if state == "drained" else "", "seen": self.now - 3,
-            "note": "new disk" if state == "drained" else "", "closed": "",
+            "note": "new disk" if state == "drained" else "", "unavailable_reason": "",
         }  # fmt: skip
 
     def _task(self, number: int) -> dict[str, Any]:
@@ -243,7 +243,7 @@ class MadeUp:
         answers = {
             "tasks": self._page(request), "failures": self.failures(), "nodes": {"nodes": self.nodes},
             "me": {"user": self.guest or "ana", "is_admin": not self.guest, "may_change": not self.guest},
-            "cluster": {"cluster": "lab", "why": "no scheduler leads"},
+            "cluster": {"cluster": "lab", "reason": "no scheduler leads"},
         }  # fmt: skip
         return web.json_response(answers[noun])
 
@@ -290,7 +290,7 @@ class MadeUp:
             return await self._stream_results(request, self._sweep(task_id) or SWEEPS["300"])
         if what == "explain":
             nodes = [{"node_id": node["node_id"], "name": node["name"], "fits": False, "ever": n % 3 > 0,
-                      "why": "0 of 4 gpus are free" if n % 3 else "has no gpus", "connected": True}
+                      "reason": "0 of 4 gpus are free" if n % 3 else "has no gpus", "connected": True}
                      for n, node in enumerate(self.nodes)]  # fmt: skip
             text = "needs 1 gpu, and all that fit are in use"
             return web.json_response({"id": task_id, "state": "queued", "reason": "resources", "text": text,

@@ -196,7 +196,7 @@ def _files(earlier: str) -> dict[str, Row]:
         "send_each": Row(
             cli=each, types=("command",), shown={"send_each": ["{file}"]}, printed="{file}", effect=has("small.txt")
         ),
-        "entry_archives": Row(cli=each, types=("command",), effect=has("small.txt")),
+        "per_task_archives": Row(cli=each, types=("command",), effect=has("small.txt")),
         "fetch": Row(
             cli=["--send", "small.txt", "--fetch", "*.txt"],
             python={"send": ["small.txt"], "fetch": ["*.txt"]},

@@ -41,7 +41,7 @@ def workers_of(daemon: Daemon, ids: list[str]) -> set[str]:
 def refusals(daemon: Daemon, task: str) -> dict[str, str]:
     """What each worker says that could never run the task."""
     fits: list[dict[str, Any]] = daemon.ok("GET", f"/v1/tasks/{task}/explain")["nodes"]
-    return {fit["name"]: fit["why"] for fit in fits if fit["ever"] is False}
+    return {fit["name"]: fit["reason"] for fit in fits if fit["ever"] is False}
 
 
 def test_a_worker_key_does_not_lead_to_the_scheduler_key(machines: tuple[Daemon, Daemon]) -> None:

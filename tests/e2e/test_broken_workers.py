@@ -58,7 +58,11 @@ def broken_worker(lab: Cluster) -> Daemon:
 
 def closed(lab: Cluster) -> dict[str, str]:
     """The workers that are closed, each with its reason."""
-    return {node["name"]: node["closed"] for node in lab.head.ok("GET", "/v1/nodes")["nodes"] if node["closed"]}
+    return {
+        node["name"]: node["unavailable_reason"]
+        for node in lab.head.ok("GET", "/v1/nodes")["nodes"]
+        if node["unavailable_reason"]
+    }
 
 
 def wait_until_out_of_order(lab: Cluster, words: str) -> None:

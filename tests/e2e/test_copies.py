@@ -52,7 +52,7 @@ def wait_for_copy(task: Any, line: bytes) -> None:
     """Wait for a copy from after this line of output."""
     eventually(lambda: task.info().started and line in task.output())
     printed_s = time.time()
-    eventually(lambda: (task.info().copied or 0) > printed_s, 60)
+    eventually(lambda: (task.info().snapshotted or 0) > printed_s, 60)
 
 
 def end_of(task: Any) -> Any:
@@ -246,7 +246,7 @@ def test_a_repair_is_copied_at_once_and_no_option_leaves_it_behind(fresh: Cluste
         with pytest.raises(ApiError, match=f"only on {worker.home.name}"):
             task.retry(constraints=[f"node!={worker.home.name}"])
         again = task.retry()
-        eventually(lambda: again.info().copied > task.info().copied, 60)
+        eventually(lambda: again.info().snapshotted > task.info().snapshotted, 60)
         crash(worker)
         eventually(lambda: again.info().worker_name not in (None, worker.home.name), 60)
         assert output_of_retry(again) == ["state"]

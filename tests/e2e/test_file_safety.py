@@ -346,7 +346,7 @@ class FileSafety(RuleBasedStateMachine):
     def wait_for_snapshot(self, job: JobModel, task: TaskModel) -> None:
         """Wait until the task has any snapshot, so that taskd has an older state to prefer to the next save."""
         if job.resumes:
-            eventually(lambda: self.cluster.task(self.programs[task.name])["copied"])
+            eventually(lambda: self.cluster.task(self.programs[task.name])["snapshotted"])
 
     def wait_for_next_attempt(self, job: JobModel, task: TaskModel, *, may_fall_back: bool = False) -> None:
         previous = self.programs[task.name]

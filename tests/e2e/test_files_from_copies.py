@@ -33,8 +33,8 @@ def test_the_files_of_lost_tasks_come_from_their_copies(
         try:
             sweep = ["--name", "all", "--array", "1-2", "--fetch", "out{}"]
             assert taskd(["submit", *sweep, *options, "echo {} > out{}; sleep 600"]) == 0
-            eventually(lambda: any(task.copied for task in client.tasks(name="one")))
-            eventually(lambda: all(entry.copy for entry in client.find("all").results()))
+            eventually(lambda: any(task.snapshotted for task in client.tasks(name="one")))
+            eventually(lambda: all(entry.snapshot for entry in client.find("all").results()))
             supervisor = supervisor_pid(worker.home)
             worker.kill()
             for pid in (supervisor, *descendants(supervisor)):

@@ -66,7 +66,7 @@ def test_a_full_disk_accepts_results_and_new_tasks_wait_for_space(disk: Path, da
             fill(disk)  # Now somebody takes the reserve too.
             cancelling = threads.submit(daemon.ok, "POST", f"/v1/tasks/{waiting.pop()}/cancel")
             eventually(lambda: cancelling.done() or says(daemon, "the disk is full"))  # noqa: B023  # done before the next
-        assert "the scheduler's disk is full" in daemon.ok("GET", "/v1/cluster")["why"]
+        assert "the scheduler's disk is full" in daemon.ok("GET", "/v1/cluster")["reason"]
         assert not cancelling.done()
         (disk / "big").unlink()
         cancelling.result(10)

@@ -64,14 +64,14 @@ def test_a_file_process_that_ends_again_and_again_is_a_problem(made: Cluster, tm
         os.kill(child_of(worker, FILES), signal.SIGKILL)
         eventually(lambda count=count: worker.log.read_text().count("moves files has ended") == count)
         run_with_a_new_file(made.head, tmp_path)
-    assert_shown(made.head, "files_process", "keeps exiting")
+    assert_shown(made.head, "file_server", "keeps exiting")
 
 
 def test_a_file_process_without_descriptors_is_a_problem(made: Cluster) -> None:
     process = child_of(made.head, FILES)
     _, hard = resource.prlimit(process, resource.RLIMIT_NOFILE)
     resource.prlimit(process, resource.RLIMIT_NOFILE, (len(os.listdir(f"/proc/{process}/fd")), hard))
-    assert_shown(made.head, "files_process", "Too many open files")
+    assert_shown(made.head, "file_server", "Too many open files")
 
 
 def test_removed_sockets_come_back(made: Cluster, tmp_path: Path) -> None:
@@ -128,7 +128,7 @@ def test_a_file_process_that_hangs_again_stays_listed(made: Cluster, tmp_path: P
         os.kill(child_of(worker, FILES), signal.SIGSTOP)
         eventually(lambda count=count: worker.log.read_text().count("is being replaced") == count, HEALS_S)
         run_with_a_new_file(made.head, tmp_path)
-    assert_shown(made.head, "files_process", "does not answer")
+    assert_shown(made.head, "file_server", "does not answer")
 
 
 def test_a_standby_takes_over_from_a_leader_whose_store_process_hangs(tmp_path: Path) -> None:

@@ -127,14 +127,14 @@ def test_errors_of_a_fetch_name_their_cause(lab: Replicas) -> None:
 )
 def test_when_left_files_are_worth_a_line(client: Client, fetch: list[str], count: int, is_notable: bool) -> None:
     task = client.submit_command(MODEL, fetch=fetch)
-    left = task.outcome().left
-    assert (left.count, left.notable, len(task.left_files())) == (count, is_notable, count)
+    left = task.outcome().leftover
+    assert (left.count, left.significant, len(task.leftover_files())) == (count, is_notable, count)
 
 
 def test_nothing_is_kept_of_a_task_that_has_left_nothing(client: Client) -> None:
     line = "pwd; mkdir __pycache__ out; touch __pycache__/a.pyc $TMPDIR/b out/9; ln -s out/9 best; ln -s out latest"
     task = client.submit_command(line, fetch=["best", "latest"])
-    assert task.outcome().left is None
+    assert task.outcome().leftover is None
     eventually(lambda: not Path(task.output().decode().strip()).parent.exists())
 
 
@@ -150,7 +150,7 @@ def test_wildcards_bring_no_old_copies_of_sent_files(client: Client) -> None:
     task = client.submit_command("echo 1 >new; mkdir ../results; echo 2 >../results/r")
     Path("sent").write_text("edited since")
     assert task.fetch(".", ["*"]) == ["./new"]
-    assert task.left_files() == {"new": 2, "../results/r": 2}
+    assert task.leftover_files() == {"new": 2, "../results/r": 2}
     assert "add ../results" in taskd(f"fetch {task.id} .").stderr
     task.fetch("other", ["sent", "../results"])
     assert [Path(name).read_text() for name in ("other/sent", "other/results/r")] == ["as sent\n", "2\n"]
@@ -188,7 +188,7 @@ def test_a_look_at_a_running_task_does_not_keep_its_result_out(client: Client, t
             task = client.handle(json.loads(taskd("show last --json").stdout)["id"])
             for step in ("1\n", "22\n"):
                 steps.write(step)
-                eventually(lambda step=step: task.left_files() == {"model": len(step)})
+                eventually(lambda step=step: task.leftover_files() == {"model": len(step)})
                 taskd("fetch last model")
                 assert Path("model").read_text() == step
             steps.write("final\n")
@@ -267,7 +267,7 @@ def test_a_power_cut_leaves_the_files_of_the_lost_attempt(lab: Replicas, client:
     line = "echo $TASKD_ATTEMPT >checkpoint; touch $TMPDIR/t; echo $TMPDIR; [ $TASKD_ATTEMPT = 2 ] || exec sleep 600"
     task = client.submit_command(line)
     temporary = Path(eventually(lambda: task.info().state == "running" and task.output()).decode().strip())
-    eventually(lambda: task.left_files() == {"checkpoint": 2})
+    eventually(lambda: task.leftover_files() == {"checkpoint": 2})
     cut_power(lab.workers[0])
     assert re.search("on worker1.* is off", taskd(f"fetch {task.id} checkpoint", code=1).stderr)
     lab.workers[0].start()
@@ -313,7 +313,7 @@ def test_exec_is_a_new_task_with_all_that_the_old_one_had(client: Client) -> Non
     assert (entered.stdout, "still on" in entered.stderr) == ("changed-8\ndata\ntyped\n8 2 hunter2 0\n", False)
     old, new = (json.loads(taskd(f"show {name} --json").stdout) for name in ("grid.2", "last"))
     assert (old["state"], old["retried_as"], new["exec_of"], new["retry_of"]) == ("failed", None, old["id"], None)
-    assert client.handle(old["id"]).left_files() == {"sent": 10, "made": 2}
+    assert client.handle(old["id"]).leftover_files() == {"sent": 10, "made": 2}
     assert f"taskd retry {old['id']}" in taskd("retry last", code=1).stderr
     assert taskd("exec last", stdin="cat made").stdout == "1\n"
     taskd("clean grid")
@@ -357,7 +357,7 @@ def test_clean_frees_the_store_but_not_what_a_waiting_task_needs(lab: Replicas, 
     merge = client.submit_command("true", after=[task], after_files=True, delay="1h")
     assert (task.clean(), archive.exists()) == (False, True)
     with pytest.raises(ApiError, match="no longer on worker1"):
-        task.left_files()
+        task.leftover_files()
     merge.cancel()
     assert (task.clean(), archive.exists()) == (True, False)
 
@@ -405,7 +405,7 @@ def test_an_owner_who_leaves_more_than_the_disk_holds_harms_nobody(small: Cluste
         own.result()
         said = taskd("submit --array 1-40 --max-concurrent 2 --fetch none --wait --shell", line).stderr
         assert re.search("are no longer on hand; .* are still on hand", said), said
-        assert own.left_files().keys() == {"model.pt", "debug.log"}
+        assert own.leftover_files().keys() == {"model.pt", "debug.log"}
     assert not small.head.ok("GET", "/v1/cluster")["problems"]
 
 

@@ -117,7 +117,7 @@ def test_commands_and_handlers_report_progress(node: Daemon) -> None:
             "text": "files",
             "phase": None,
             "idle_s": 0,
-            "copy_problem": "",
+            "snapshot_problem": "",
             "origin": "",
             "archive": "",
         }
@@ -156,7 +156,7 @@ def test_explain_gives_the_real_reason(node: Daemon) -> None:
         assert not any(fit["ever"] for fit in why["nodes"])
         assert node.ok("GET", f"/v1/tasks/{unknown}/explain")["reason"] == "NoHandler"
         assert node.ok("GET", f"/v1/tasks/{later}/explain")["reason"] == "BeginTime"
-        assert "planet=mars" in node.ok("GET", f"/v1/tasks/{elsewhere}/explain")["nodes"][0]["why"]
+        assert "planet=mars" in node.ok("GET", f"/v1/tasks/{elsewhere}/explain")["nodes"][0]["reason"]
     finally:
         assert len(node.ok("POST", "/v1/tasks/cancel", {"ids": [never, unknown, later, elsewhere]})["ids"]) == 4
 

@@ -165,7 +165,7 @@ def test_files_with_one_copy_are_not_called_replicated(made: Replicas) -> None:
     files.rename(files.with_name("away"))
     files.touch()  # So it cannot store any.
     assert leader.ok("POST", "/v1/tasks", task)["durability"] == "local"
-    assert_shown(leader, "file_copies", "scheduler2 lacks")
+    assert_shown(leader, "file_replication", "scheduler2 lacks")
     files.unlink()
     wait_until_healthy(made)
     assert (files / name).exists()

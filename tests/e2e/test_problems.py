@@ -70,11 +70,11 @@ def test_the_next_leader_knows_the_problems_of_workers(tmp_path: Path) -> None:
         assert_shown(leader, "software", "/no/such/venv")
         (before,) = problems_of(leader, "software")
         leader.kill()
-        assert_shown(standby, "one_copy", "on one disk only")
+        assert_shown(standby, "single_replica", "on one disk only")
         assert problems_of(standby, "software") == [before]
         assert_shown(standby, "node_lost", "not connected")
         leader.start()
-        assert_leaves(standby, "one_copy")
+        assert_leaves(standby, "single_replica")
         assert_leaves(standby, "node_lost")
 
 

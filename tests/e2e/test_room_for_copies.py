@@ -51,7 +51,7 @@ def stored(scheduler: Daemon) -> set[str]:
 
 
 def newest_copy(cluster: Replicas, task_id: str) -> frozenset[str]:
-    copies = cluster.schedulers[1].ok("GET", f"/v1/tasks/{task_id}/checkpoint")["copies"]
+    copies = cluster.schedulers[1].ok("GET", f"/v1/tasks/{task_id}/checkpoint")["snapshots"]
     return frozenset([copies[0]["index"], *copies[0]["packs"]] if copies else [])
 
 

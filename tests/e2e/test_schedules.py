@@ -59,4 +59,4 @@ def test_a_schedule_is_paused_when_its_token_is_revoked_on_another_node(tmp_path
         eventually(lambda: made.head.ok("GET", path)["last"])
         tokens.revoke("laptop")
         eventually(lambda: made.head.ok("GET", path)["paused"])
-        assert made.head.ok("GET", path)["paused_because"] == "the token of ana on worker1 was revoked or has expired"
+        assert made.head.ok("GET", path)["paused_reason"] == "the token of ana on worker1 was revoked or has expired"

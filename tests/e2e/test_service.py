@@ -183,7 +183,7 @@ def test_a_worker_that_cannot_join_names_the_cause(fresh: Cluster) -> None:
 
     def why() -> str:
         try:
-            return str(worker.ok("GET", "/v1/cluster")["why"])
+            return str(worker.ok("GET", "/v1/cluster")["reason"])
         except (FileNotFoundError, ConnectionRefusedError):  # The socket exists a moment before it listens.
             return ""
 

@@ -138,17 +138,17 @@ def test_caches_go_first_and_then_the_results_of_the_owner_who_has_most(tmp_path
 
         lab.leave_free(threshold - 15 * MIB)
         eventually(lambda: shutil.disk_usage(lab.disk).free >= threshold)
-        assert (lab.caches(), list(large.left_files())) == ([], ["large"])
+        assert (lab.caches(), list(large.leftover_files())) == ([], ["large"])
 
         lab.leave_free(threshold - 15 * MIB)
         eventually(lambda: shutil.disk_usage(lab.disk).free >= threshold)
         with pytest.raises(ApiError, match="when its disk needs the room"):
-            large.left_files()
+            large.leftover_files()
 
         lab.leave_free(threshold - 5 * MIB)  # Deleting the rest would not help.
         lab.bob.submit_command("true", send=["sent"]).result()
         eventually(lambda: not lab.caches(), 30)
-        assert (list(night.left_files()), night.output()) == (["model"], NIGHT_OUTPUT)
+        assert (list(night.leftover_files()), night.output()) == (["model"], NIGHT_OUTPUT)
 
 
 def test_output_and_directories_count_together_for_their_owner(tmp_path: Path) -> None:
@@ -161,7 +161,7 @@ def test_output_and_directories_count_together_for_their_owner(tmp_path: Path) -
         newer.result()
         lab.leave_free(35 * MIB)
         eventually(lambda: not list(lab.disk.glob("worker/output/*")))
-        assert night.left_files().keys() == newer.left_files().keys() == {"model"}
+        assert night.leftover_files().keys() == newer.leftover_files().keys() == {"model"}
 
 
 def test_no_task_fails_for_the_inodes_of_kept_directories(tmp_path: Path) -> None:
@@ -173,7 +173,7 @@ def test_no_task_fails_for_the_inodes_of_kept_directories(tmp_path: Path) -> Non
         for number in range(1500):
             Path(f"many/{number}").touch()
         lab.bob.submit_command("true", send=["many"]).result(90)
-        assert list(night.left_files()) == ["model"]
+        assert list(night.leftover_files()) == ["model"]
 
 
 def test_kept_directories_give_way_to_a_download(tmp_path: Path) -> None:
@@ -190,9 +190,9 @@ def test_a_result_that_was_not_delivered_stays(tmp_path: Path) -> None:
         lab.bob.submit_command("fallocate -l 20M other").result()
         lab.leave_free(30 * MIB)
         eventually(lambda: shutil.disk_usage(lab.disk).free >= 40 * MIB)
-        assert list(undelivered.left_files()) == ["out"]
+        assert list(undelivered.leftover_files()) == ["out"]
         assert state_at_end(lab.cluster.head, lab.bob.submit_command("yes >f", retries=0).id) == "failed"
-        assert list(undelivered.left_files()) == ["out"]
+        assert list(undelivered.leftover_files()) == ["out"]
 
 
 def test_a_download_waits_rather_than_delete_unsaved_work(tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ def test_a_download_waits_rather_than_delete_unsaved_work(tmp_path: Path) -> Non
             lab.leave_free(25 * MIB)  # With less, the worker would take no task.
             downloading = lab.bob.submit_command("true", send=["sent"], retries=0)
             eventually(lambda: "is nearly full" in lab.view(downloading.id), 30)
-            assert list(training.left_files()) == ["state"]
+            assert list(training.leftover_files()) == ["state"]
             (lab.disk / "other").unlink()
         retry.result(60)
         downloading.result(60)
@@ -224,7 +224,7 @@ def test_unsaved_work_stays_on_a_disk_that_another_program_has_filled(tmp_path: 
             for number in itertools.count():
                 (lab.disk / f"other-{number}").touch()
         eventually(lambda: os.statvfs(lab.disk).f_favail >= 150, 60)
-        assert list(undelivered.left_files()) == ["out"]
+        assert list(undelivered.leftover_files()) == ["out"]
 
         waiting = lab.bob.submit_command("true", retries=0)
         eventually(lambda: "is full" in str(head.ok("GET", "/v1/cluster")["problems"]), 30)
@@ -255,7 +255,7 @@ def test_a_known_need_waits_for_a_delivery_only_while_the_room_is_lacking(tmp_pa
             eventually(lambda: "waits for room" in lab.view(task.id), 30)
             (lab.disk / "other").unlink()
             task.result(20)
-        assert list(kept.left_files()) == ["model"]
+        assert list(kept.leftover_files()) == ["model"]
 
 
 @pytest.mark.filterwarnings("ignore:taskd.* only pip reads that")
@@ -272,7 +272,7 @@ def test_an_error_about_another_disk_deletes_nothing(tmp_path: Path, monkeypatch
         )
         task = lab.bob.submit_command("true", project=True)
         eventually(lambda: "cannot be installed: No space" in lab.view(task.id), 30)
-        assert list(kept.left_files()) == ["model"]
+        assert list(kept.leftover_files()) == ["model"]
 
 
 def test_a_task_that_fills_the_disk_keeps_its_only_state(tmp_path: Path) -> None:
@@ -280,7 +280,7 @@ def test_a_task_that_fills_the_disk_keeps_its_only_state(tmp_path: Path) -> None
         line = "head -c 50M /dev/urandom >state; cat /dev/zero >$TMPDIR/f 2>&-"  # The store is too small for a copy.
         task = lab.ana.submit_command(line, resume=True, retries=0, fetch=[])
         assert state_at_end(lab.cluster.head, task.id) == "failed"
-        assert list(task.left_files()) == ["state"]
+        assert list(task.leftover_files()) == ["state"]
 
 
 def test_kept_directories_give_way_to_the_store_of_the_same_node(tmp_path: Path) -> None:
@@ -301,7 +301,7 @@ def test_an_upload_that_is_only_announced_deletes_nothing(tmp_path: Path, monkey
         # The client asks whether this size fits, before it learns that the store already has the file.
         client.submit_command("true", send=["sent"], delay=3600)
         client.submit_command("true").result()
-        assert list(kept.left_files()) == ["model"]
+        assert list(kept.leftover_files()) == ["model"]
 
 
 def test_an_upload_is_refused_only_if_kept_directories_cannot_make_its_room(tmp_path: Path) -> None:
@@ -312,12 +312,12 @@ def test_an_upload_is_refused_only_if_kept_directories_cannot_make_its_room(tmp_
         Path("sent").write_bytes(os.urandom(60 * MIB))
         with pytest.raises(ApiError, match="is nearly full"):
             client.submit_command("true", send=["sent"])
-        assert list(kept.left_files()) == ["model"]
+        assert list(kept.leftover_files()) == ["model"]
 
         os.truncate("sent", 48 * MIB)
         client.submit_command("true", send=["sent"], delay=3600)
         with pytest.raises(ApiError, match="when its disk needs the room"):
-            kept.left_files()
+            kept.leftover_files()
 
 
 def test_unsaved_work_does_not_give_way_to_the_minimum_of_a_scheduler(tmp_path: Path) -> None:
@@ -326,7 +326,7 @@ def test_unsaved_work_does_not_give_way_to_the_minimum_of_a_scheduler(tmp_path: 
         assert state_at_end(node, undelivered.id) == "failed"
         size_bytes = shutil.disk_usage(node.home).free - 15 * MIB
         client.submit_command(f"fallocate -l {size_bytes} $TMPDIR/f; sleep 2").result(60)
-        assert list(undelivered.left_files()) == ["out"]
+        assert list(undelivered.leftover_files()) == ["out"]
 
 
 @pytest.mark.parametrize("has_cancelled_retry", [False, True])
@@ -350,7 +350,7 @@ def test_a_waiting_retry_protects_a_directory_whose_copy_is_gone(
         retry = training.retry()
         run("fallocate", "-l", str(shutil.disk_usage(node.home).free - 35 * MIB), node.home / "other")
         eventually(lambda: shutil.disk_usage(node.home).free >= 40 * MIB, 30)
-        assert list(training.left_files()) == ["state"]
+        assert list(training.leftover_files()) == ["state"]
         taskd("queue resume long")
         retry.result(60)
 

@@ -94,7 +94,7 @@ def test_a_dead_standby_is_reported_and_waited_for(build: Build) -> None:
         eventually(lambda: first.ok("GET", "/v1/cluster")["durability"] == "local")
         view = first.ok("GET", "/v1/cluster")
         assert view["health"] == "degraded"
-        assert view["why"]
+        assert view["reason"]
         load.wait_for(20)
         second.start()
         made.wait_in_sync(2)

@@ -83,5 +83,5 @@ def test_a_file_in_its_place_stays_and_is_a_problem(daemons) -> None:
     usual.write_text("mine")
     worker.socket = worker.home / "taskd-worker.sock"
     worker.start()
-    eventually(lambda: f"{usual} is lost" in worker.ok("GET", "/v1/cluster")["why"])
+    eventually(lambda: f"{usual} is lost" in worker.ok("GET", "/v1/cluster")["reason"])
     assert usual.read_text() == "mine"

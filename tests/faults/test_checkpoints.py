@@ -50,7 +50,7 @@ def test_after_a_power_cut_each_attempt_finds_one_instant(tmp_path: Path, monkey
             of_workers.strike(lab)  # There is no copy yet, and even the sent file may be empty now.
             wait_until_writing(cut_s, earlier=0)
 
-            eventually(lambda: all(task.info().copied for task in tasks), COPY_S_MAX)
+            eventually(lambda: all(task.info().snapshotted for task in tasks), COPY_S_MAX)
             of_leader.strike(lab)
             cut_s = time.time()
             of_workers.strike(lab)

@@ -129,7 +129,7 @@ class LongTask:
         """Wait for a copy that holds all steps so far."""
         self._copied_step = self._log.starts()[-1][-1]
         since_utc = time.time()
-        while (self.show().get("copied") or 0) <= since_utc:
+        while (self.show().get("snapshotted") or 0) <= since_utc:
             if time.time() > since_utc + within_s:
                 self.faults.append(f"no copy was made within {within_s} s")
                 return

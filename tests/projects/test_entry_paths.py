@@ -31,7 +31,7 @@ def test_small_files_share_a_stored_file_and_a_changed_size_is_noticed(tmp_path:
     for name in "abc":
         (tmp_path / name).write_text(name)
     archives = Archives()
-    [(name, offsets)] = gathered(tmp_path, list("abc"), archives).fields["entry_archives"].items()
+    [(name, offsets)] = gathered(tmp_path, list("abc"), archives).fields["per_task_archives"].items()
     archives.known[name].pack(stored := io.BytesIO())
     stored.seek(offsets["b"])
     assert [(member.name, b"".join(content)) for member, content in read_members(stored)] == [("b", b"b")]

@@ -51,7 +51,7 @@ _ARM = replace(
     capacity={"cpus": 4.0, "memory": float(8 << 30)}, reserved={"cpus": 1.0}, labels={"os": "debian", "files": "yes"},
 )  # fmt: skip
 _CLUSTER = ClusterView(
-    "default", HEAD, "head", ["scheduler"], leader=HEAD, leader_name="head", term=3, health="ok", why="",
+    "default", HEAD, "head", ["scheduler"], leader=HEAD, leader_name="head", term=3, health="ok", reason="",
     durability="local", schedulers=1, workers=1, slots=4, running=1, tasks={"queued": 2, "running": 1},
     version=VERSION, replicas=[SchedulerView(HEAD, "head", "leading", 0, 0.0, True)],
 )  # fmt: skip
@@ -252,7 +252,9 @@ class ScriptedService(FakeService):
         """A digest, and the next one when the worker has changed."""
         while True:
             arm = self.nodes_by_id[ARM]
-            node = LiveNode(ARM, arm.name, arm.state, arm.slots, arm.running, arm.drain_reason or arm.closed)
+            node = LiveNode(
+                ARM, arm.name, arm.state, arm.slots, arm.running, arm.drain_reason or arm.unavailable_reason
+            )
             digest = Live(self.now_utc(), "default", "ok", (), "head", disks=1, tasks=self._status.tasks, nodes=[node])
             yield msgspec.json.encode(replace(digest, slots=(1, 4), reserved={"cpus": (1.0, 4.0)}))
             await self.wait_for(lambda shown=arm: self.nodes_by_id[ARM] != shown)

@@ -15,7 +15,7 @@ from taskd.core.tasks.archives import inherited_states
 from taskd.core.tasks.checkpoints import resume_state, task_of_fence
 from taskd.core.tasks.spec import KeptCopy, Outcome, ResumeState, TaskSpec, decode_record, decode_report, decode_spec
 from taskd.files.directory_query import DirectoryId
-from taskd.schema.tasks import Checkpoint, CopyView, UsedDirectoryView
+from taskd.schema.tasks import Checkpoint, SnapshotView, UsedDirectoryView
 from taskd.store.base import Query
 
 
@@ -27,19 +27,19 @@ async def checkpoint(request: ApiRequest, service: Service) -> ApiResponse:
     return answer(
         Checkpoint(
             chain=state.chain.hex(),
-            copies=list(map(_copy_view, state.copies)),
+            snapshots=list(map(_copy_view, state.copies)),
             directories=[
                 UsedDirectoryView(it.fence, it.copied_utc, it.is_lost, it.is_repaired) for it in state.directories
             ],
             fallback=_copy_view(state.fallback) if state.fallback is not None else None,
-            uncopied=bool(state.only_on),
+            snapshot_pending=bool(state.only_on),
         )
     )
 
 
-def _copy_view(kept: KeptCopy) -> CopyView:
+def _copy_view(kept: KeptCopy) -> SnapshotView:
     copy = kept.copy
-    return CopyView(copy.index, copy.packs, copy.size_bytes, copy.taken_utc, copy.is_final)
+    return SnapshotView(copy.index, copy.packs, copy.size_bytes, copy.taken_utc, copy.is_final)
 
 
 async def find_repairs(owners: Iterable[str], since_utc: float, service: Service) -> dict[str, int]:

@@ -216,7 +216,7 @@ async def ready(request: ApiRequest, service: Service) -> ApiResponse:
     own = service.node.ready()
     if own.ready:
         view = await _cluster_view(request, service)
-        why = view.why if view.health == "down" else view.refuses
+        why = view.reason if view.health == "down" else view.refuses
         own = Ready(not why, why)
     return answer(own, 200 if own.ready else 503)
 

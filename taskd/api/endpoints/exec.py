@@ -48,7 +48,7 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
     check_allows_exec(worker)
     original = place.spec.exec_of.task if place.spec.exec_of is not None else row.id
     # Data and packages are the first to be evicted, and a full disk has no space to restore them.
-    omits_inputs = worker.closed_by == "disk" and _needs_stored_inputs(place.spec, fence)
+    omits_inputs = worker.unavailable_code == "disk" and _needs_stored_inputs(place.spec, fence)
     if omits_inputs:
         place = place._replace(spec=replace(place.spec, files=None))
     spec = _exec_spec(place, plain.spec, ExecTarget(original, fence), worker.labels.get("node", worker.name))

@@ -293,9 +293,9 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
         last_id=id_text(min(states)) if states else "",
         last_state="" if state is None else TaskState(state).word,
         skipped=skipped,
-        skipped_because=reason,
+        skipped_reason=reason,
         origin=schedule.origin,
-        paused_because=schedule.paused_because,
+        paused_reason=schedule.paused_because,
     )
 
 

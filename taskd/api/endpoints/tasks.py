@@ -301,7 +301,7 @@ def _with_retention(detail: TaskDetail, rows: list[TaskRow], service: Service) -
     age_max_s = service.cluster.finished_age_max_s()
     ends = [row.finished_s for row in rows]
     safe_until = max(ends) + age_max_s if age_max_s and all(ends) else None
-    return replace(detail, notable=any(row.notability for row in rows), safe_until=safe_until)
+    return replace(detail, retained=any(row.notability for row in rows), safe_until=safe_until)
 
 
 async def _with_sweep(detail: TaskDetail, row: TaskRow, sweeps: Sweeps, service: Service) -> TaskDetail:
@@ -312,7 +312,7 @@ async def _with_sweep(detail: TaskDetail, row: TaskRow, sweeps: Sweeps, service:
     sweep = await sweeps.of_row(row)
     detail = _with_retention(replace(detail, sweep=id_text(sweep.id)), [part.row for part in sweep.parts], service)
     if sum(1 + count_of(part.array) for part in sweep.parts if not part.was_cancelled) > HISTORY_ROWS_MAX:
-        detail = replace(detail, notable=False)  # The sweep is too large to be kept longer.
+        detail = replace(detail, retained=False)  # The sweep is too large to be kept longer.
     if is_array(row.id):
         unfinished = [id_text(part.id) for part in reversed(sweep.unfinished)]
         time_left = await time_left_s(sweep, sweeps, service)

@@ -74,7 +74,7 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
     array = await (_read_numbers(asked.numbers, service) if asked.numbers else _read_items(asked, spec, copies))
     array = replace(array, max_concurrent=asked.max_concurrent, max_failures=asked.max_failures, names=asked.names)
     if submission.send_each:
-        array = entry_files.with_archives(replace(array, send=submission.send_each), submission.entry_archives)
+        array = entry_files.with_archives(replace(array, send=submission.send_each), submission.per_task_archives)
     spec = replace(spec, array=array)
     # A repeated submission keeps the id that it got before, even if the cluster key has changed since.
     ids = array_ids(task.id, service)

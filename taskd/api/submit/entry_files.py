@@ -1,4 +1,4 @@
-"""Checks the files that only some entries of an array get: the fields `send_each` and `entry_archives`."""
+"""Checks the files that only some entries of an array get: the fields `send_each` and `per_task_archives`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ BYTES_MAX = 4 << 20  # The paths and the names of their archives. With the items
 
 def check_use(task: Submission) -> None:
     """Raises InvalidRequest if this task cannot have files for its entries."""
-    if task.entry_archives and not task.send_each:
-        raise InvalidRequest("say in `send_each` which paths an entry gets", field="entry_archives")
+    if task.per_task_archives and not task.send_each:
+        raise InvalidRequest("say in `send_each` which paths an entry gets", field="per_task_archives")
     if task.send_each and (task.type != "command" or task.array is None):
         raise InvalidRequest("only a sweep of commands can send separate files to each task", field="send_each")
 
@@ -27,10 +27,10 @@ def with_archives(array: ArraySpec, archives: EntryArchives) -> ArraySpec:
     """The array with these archives. Raises TooLarge."""
     if len(archives) > ENTRY_ARCHIVES_MAX or len(encode(archives)) > BYTES_MAX:
         text = f"the files of a sweep's tasks can have {ENTRY_ARCHIVES_MAX} archives, and {BYTES_MAX} bytes of paths"
-        raise TooLarge(f"{text}: make several sweeps", field="entry_archives")
+        raise TooLarge(f"{text}: make several sweeps", field="per_task_archives")
     if sum(map(len, archives.values())) > ENTRY_PATHS_MAX:
         raise TooLarge(
-            f"the tasks of a sweep can have {ENTRY_PATHS_MAX} paths: make several sweeps", field="entry_archives"
+            f"the tasks of a sweep can have {ENTRY_PATHS_MAX} paths: make several sweeps", field="per_task_archives"
         )
     return replace(array, archives=archives)
 
@@ -57,4 +57,4 @@ async def check_complete(array: ArraySpec, entries: Entries, time_slicer: TimeSl
         try:
             await time_slicer.each(entries.own_archives, some)
         except ValueError as error:
-            raise InvalidRequest(str(error), field="entry_archives") from None
+            raise InvalidRequest(str(error), field="per_task_archives") from None

@@ -23,9 +23,9 @@ from taskd.files.archive import decompress
 from taskd.files.patterns import expand_braces, split_parents
 from taskd.schema.tasks import (
     FILES_MAX,
-    CopiedFilesView,
     FilesView,
     ProjectRequest,
+    SnapshotFilesView,
     Submission,
     SubmitDirectory,
     TaskResult,
@@ -37,7 +37,7 @@ class _FilesOfResult(msgspec.Struct):
     """The part of a TaskResult that names its files."""
 
     files: FilesView | None = None
-    copy: CopiedFilesView | None = None
+    snapshot: SnapshotFilesView | None = None
 
 
 _result = msgspec.json.Decoder(_FilesOfResult)
@@ -71,7 +71,7 @@ async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
             return response
         result = _result.decode(response.body)
     files = result.files
-    if files is None and result.copy is not None:
+    if files is None and result.snapshot is not None:
         raise NotFound("this task has returned no files: `taskd fetch` reads the copy of its directory", field="id")
     if files is None:
         raise NotFound("this task has not returned any files", field="id")

@@ -28,8 +28,8 @@ def by_task(replacements: Sequence[FileReplacement]) -> dict[bytes, FileReplacem
     """The replacements by the ids of the old tasks. Raises InvalidRequest."""
     found: dict[bytes, FileReplacement] = {}
     for place, replacement in enumerate(replacements):
-        if not (replacement.send or replacement.data or replacement.project or replacement.entry_archives):
-            raise InvalidRequest("give `send`, `data`, `project` or `entry_archives`", field=f"files[{place}]")
+        if not (replacement.send or replacement.data or replacement.project or replacement.per_task_archives):
+            raise InvalidRequest("give `send`, `data`, `project` or `per_task_archives`", field=f"files[{place}]")
         for text in replacement.ids:
             task_id = parse_id(text.lower())
             if task_id is None or task_id in found:
@@ -60,10 +60,10 @@ def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str)
     if spec.array is not None:
         check_archive_count(files, len(spec.array.send), "files")
     array = spec.array
-    if replacement.entry_archives:
+    if replacement.per_task_archives:
         if array is None:
             raise InvalidRequest("only an array has files for its entries", field="files")
-        array = with_newer_archives(array, replacement.entry_archives)
+        array = with_newer_archives(array, replacement.per_task_archives)
     constraints = list(spec.constraints)
     for implied in constraints_of(spec.files):
         if implied in constraints:

@@ -258,7 +258,7 @@ def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, de
     not_before_utc = _not_before_utc(task, now_utc) if task.delay or task.at else NO_TIME
 
     gets_files = task.send or task.input_file or task.data or task.project or task.after_files
-    entries_get_files = task.send_each or task.entry_archives
+    entries_get_files = task.send_each or task.per_task_archives
     returns_files = task.fetch or task.resume
     files = None
     if gets_files or entries_get_files or returns_files:

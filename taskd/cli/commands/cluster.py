@@ -69,14 +69,14 @@ def files(session: Session, as_json: bool) -> None:
         print_json(found)
         return
     old = (
-        f", and {size_text(found.old_bytes)} of old files that are deleted when space is needed"
-        if found.old_bytes
+        f", and {size_text(found.evictable_bytes)} of old files that are deleted when space is needed"
+        if found.evictable_bytes
         else ""
     )
     click.echo(f"the file store has {size_text(found.bytes)} of {size_text(found.bytes_max)}{old}")
     if found.owners:
         rows = [
-            [clean(usage.owner) or "(unknown)", *map(size_text, (usage.bytes, usage.bytes_max, usage.old_bytes))]
+            [clean(usage.owner) or "(unknown)", *map(size_text, (usage.bytes, usage.bytes_max, usage.evictable_bytes))]
             for usage in found.owners
         ]
         print_table(["OWNER", "SIZE", "LIMIT", "OLD"], rows, flexible=["OWNER"])
@@ -176,8 +176,8 @@ def _note(replica: SchedulerView, view: ClusterView, now_utc: float) -> str:
     stage = replica.replication
     if stage == "away":
         return f"last seen {duration_text(now_utc - replica.seen)} ago" if replica.seen is not None else ""
-    if replica.copied is not None:
-        return f"{plural(replica.copied, 'task')} copied so far"
+    if replica.replicated is not None:
+        return f"{plural(replica.replicated, 'task')} copied so far"
     can_take_over = stage == "in_sync" and replica.may_lead
     if can_take_over and view.leader is not None and replica.node_id < view.leader:
         return "will lead soon, because its id is lower"

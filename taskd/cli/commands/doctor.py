@@ -158,8 +158,8 @@ def _check_supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterat
             "sudo systemctl restart taskd@worker"
         )
         yield Finding(WARN, "task user", text, advice)
-    if supervisor.no_limits_because:
-        text = f"a task can exceed its CPUs, and briefly its memory before it is killed: {supervisor.no_limits_because}"
+    if supervisor.no_limits_reason:
+        text = f"a task can exceed its CPUs, and briefly its memory before it is killed: {supervisor.no_limits_reason}"
         advice = "exact limits need both a kernel with cgroup v2, and the system service"
         yield Finding(NOTE, "limits", text, advice)
     else:
@@ -173,13 +173,13 @@ def _check_workers(nodes: list[NodeView]) -> Iterator[Finding]:
     """
     workers = [node for node in nodes if "worker" in node.roles]
     up = [node for node in workers if node.state == "up"]
-    unavailable = [f"{node.name} is {clean(node.closed)}" for node in up if node.closed]
+    unavailable = [f"{node.name} is {clean(node.unavailable_reason)}" for node in up if node.unavailable_reason]
     is_any_open = len(unavailable) < len(up)
     unavailable += [f"{node.name} is {node.state}" for node in workers if node.state != "up"]
     if is_any_open:
         yield Finding(NOTE if unavailable else OK, "workers", "; ".join([f"{len(up)} up", *unavailable]))
     elif up:
-        is_paused = any(node.closed_by == "pause" for node in up)
+        is_paused = any(node.unavailable_code == "pause" for node in up)
         advice = "to end a pause, type there: taskd resume" if is_paused else ""
         yield Finding(WARN, "workers", "; ".join(unavailable), advice)
 

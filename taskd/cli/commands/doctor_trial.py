@@ -59,7 +59,7 @@ class TrialCheck(Protocol):
 def open_workers(nodes: list[NodeView]) -> list[NodeView]:
     """The workers that take tasks."""
     workers = [node for node in nodes if "worker" in node.roles]
-    return [worker for worker in workers if worker.state == "up" and not worker.closed]
+    return [worker for worker in workers if worker.state == "up" and not worker.unavailable_reason]
 
 
 def run_trial(session: Session, workers: list[NodeView], check: TrialCheck) -> list[Finding]:
@@ -205,14 +205,14 @@ def _task(task_id: str, worker: NodeView, work: Json) -> Json:
 def _verdict_of_waiting(explanation: Explanation, node: NodeView) -> TaskVerdict | None:
     """The verdict on a worker whose task has not ended. None if waiting can still help."""
     reason = explanation.reason
-    if closed := node.closed:
-        return TaskVerdict(FAIL if node.closed_by in ("fault", "disk") else NOTE, f"the worker is {closed}")
+    if closed := node.unavailable_reason:
+        return TaskVerdict(FAIL if node.unavailable_code in ("fault", "disk") else NOTE, f"the worker is {closed}")
     if reason == "Resources" and not node.running:  # Its GPUs are withheld.
         return TaskVerdict(NOTE, explanation.text)
     if reason in ("Resources", "Share", "Priority") or (reason == "Assigned" and node.running >= node.slots):
         return TaskVerdict(NOTE, "busy with other tasks")
     if reason in ("NoMatchingNode", "NoHandler"):
-        own = [fit.why for fit in explanation.nodes if fit.node_id == node.node_id]
+        own = [fit.reason for fit in explanation.nodes if fit.node_id == node.node_id]
         return TaskVerdict(NOTE, f"the worker {own[0]}" if own else explanation.text)
     if reason in ("QueuePaused", "QueueFull", "QueueRate"):
         return TaskVerdict(NOTE, explanation.text)

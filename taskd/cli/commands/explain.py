@@ -55,7 +55,7 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
 
 def _print_machines(why: Explanation) -> None:
     """Print whether each machine could run the task, with advice if none can."""
-    rows = [[fit.name, _fit_text(fit, why.reason), fit.why] for fit in why.nodes]
+    rows = [[fit.name, _fit_text(fit, why.reason), fit.reason] for fit in why.nodes]
     rows.sort(key=lambda row: natural_key(row[0]))
     print_table(["MACHINE", "COULD RUN IT", "NOW"], rows, flexible=["MACHINE"])
     if why.reason == "NoHandler":

@@ -197,9 +197,9 @@ def _note(task: TaskView, now_utc: float) -> str:
 
 def _checkpoint_note(task: TaskView, now_utc: float) -> str:
     """For a task with --resume: the age of the newest copy of its files, or a note that copying fails."""
-    if task.copied is not None and not task.is_finished:
-        return f"checkpoint {duration_text(max(0, round(now_utc - task.copied)))} old"
-    return "checkpoint not copied" if task.progress is not None and task.progress.copy_problem else ""
+    if task.snapshotted is not None and not task.is_finished:
+        return f"checkpoint {duration_text(max(0, round(now_utc - task.snapshotted)))} old"
+    return "checkpoint not copied" if task.progress is not None and task.progress.snapshot_problem else ""
 
 
 def _progress_note(task: TaskView) -> str:

@@ -130,7 +130,7 @@ def _note_text(found: NodeView, now_utc: float) -> str:
     """Why a node is not up, or takes no new tasks."""
     is_away = found.state in ("lost", "stopped") and found.seen
     parts = [f"last seen {duration_text(now_utc - found.seen)} ago" if is_away else "", clean(found.drain_reason)]
-    parts.append(clean(found.closed))
+    parts.append(clean(found.unavailable_reason))
     if outside := [gpu.name for gpu in _gpus(found) if gpu.is_used_outside]:
         parts.append(outside_text(outside))
     return ", ".join(part for part in parts if part)
@@ -235,7 +235,7 @@ def _print_node(found: NodeView) -> None:
             ("version", found.version),
             ("address", found.address),
             ("drained", found.drain_reason),
-            ("new tasks", found.closed),
+            ("new tasks", found.unavailable_reason),
             ("slots", f"{found.slots}, {found.running} busy" if found.slots else ""),
             ("waiting there", str(found.waiting or "")),
             *_resource_fields(found),

@@ -53,5 +53,9 @@ def _ask_worker(session: Session, call: HttpRequest) -> OwnWorker:
 
 def _state_sentence(found: OwnWorker) -> str:
     """A sentence that says whether this machine's worker takes new tasks, and if not, why."""
-    closed = f"is {clean(found.closed)}: no new task starts here." if found.closed else "takes new tasks."
+    closed = (
+        f"is {clean(found.unavailable_reason)}: no new task starts here."
+        if found.unavailable_reason
+        else "takes new tasks."
+    )
     return f"{clean(found.name)} {closed}"

@@ -160,7 +160,7 @@ class Run:
 
         lacks_files = not self._fetch(result)
         print_warnings(Counter(result.get("warnings", ())))
-        if result.get("left") and result["left"]["notable"]:
+        if result.get("leftover") and result["leftover"]["significant"]:
             from taskd.client.answers import Result
 
             report_left(self._session, [as_answer(result, Result)])
@@ -205,7 +205,7 @@ class Run:
         """
         returned = self._work.start_fetching(is_single=True)
         is_returned = result.get("files") or result["state"] == "succeeded"
-        if returned is None or not (is_returned or result.get("copy")):
+        if returned is None or not (is_returned or result.get("snapshot")):
             return True
         from taskd.client.answers import Result
 

@@ -238,7 +238,7 @@ def show(session: Session, *, name: str, owner: str, as_json: bool) -> None:
         if schedule.last
         else "-"
     )
-    skipped = f"{instant_text(schedule.skipped)}: {clean(schedule.skipped_because)}" if schedule.skipped else ""
+    skipped = f"{instant_text(schedule.skipped)}: {clean(schedule.skipped_reason)}" if schedule.skipped else ""
     tasks = schedule.tasks if isinstance(schedule.tasks, list) else [schedule.tasks]
     tasks = [{**task, "notify": "(hidden)"} if task.get("notify") else task for task in tasks]
     print_fields(
@@ -279,7 +279,7 @@ def _set_paused(session: Session, name: str, owner: str, *, is_paused: bool) -> 
     body = json.dumps({**_request_of(schedule), "paused": is_paused}).encode()
     changed = session.read(endpoints.schedule("PUT", name, schedule.owner, body), ScheduleView)
     _warn_of_origin(schedule, changed)
-    if not is_paused and (reason := schedule.paused_because):
+    if not is_paused and (reason := schedule.paused_reason):
         show = f"taskd schedule show {name} --owner {schedule.owner}"
         warn(clean(f"{name} was paused, because {reason}. It now runs with your access, so check its tasks: {show}"))
     return changed
@@ -354,7 +354,7 @@ def _next_run_text(schedule: ScheduleView) -> str:
 
 def _warn_if_stalled(schedule: ScheduleView) -> None:
     """Warn about a schedule that does not run although no user has paused it."""
-    if reason := schedule.paused_because:
+    if reason := schedule.paused_reason:
         show = f"taskd schedule show {schedule.name} --owner {schedule.owner}"
         warn(clean(f"{schedule.name} was paused, because {reason}. Check it before you resume it: {show}"))
     if schedule.last and schedule.last > time.time() + 3600:

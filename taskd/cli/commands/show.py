@@ -36,7 +36,7 @@ from taskd.client.arrays import is_array
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
 from taskd.schema.directories import DirectoryListing
-from taskd.schema.tasks import AttemptView, Explanation, LeftFilesView, StoredFiles, TaskDetail
+from taskd.schema.tasks import AttemptView, Explanation, LeftoverFilesView, StoredFiles, TaskDetail
 from taskd.util.formats.deletions import deletion_text
 
 TAIL_LINES = 10
@@ -194,7 +194,7 @@ def _timing_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
         ("finished", instant_text(task.finished, now_utc)),
         ("took", duration_text(took_s(task, now_utc))),
         ("checkpoint", _checkpoint_text(task, now_utc)),
-        ("warning", task.progress.copy_problem if task.progress is not None else ""),
+        ("warning", task.progress.snapshot_problem if task.progress is not None else ""),
         ("timeout", duration_text(task.timeout) if task.timeout else ""),
         ("retries", again),
         ("when lost", "fails" if task.on_lost == "fail" else ""),
@@ -207,7 +207,7 @@ def _timing_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
 def _retention_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
     """How long a finished task stays listed, and what has become of its files."""
     listed = ""
-    if task.safe_until is not None and task.notable:
+    if task.safe_until is not None and task.retained:
         listed = "for up to a year"
     elif task.safe_until is not None and task.safe_until > now_utc:
         listed = f"until {instant_text(task.safe_until, now_utc)}"
@@ -222,7 +222,7 @@ def _stored_text(files: StoredFiles, task: TaskDetail, now_utc: float) -> str:
     has produced then stay until their space is needed.
     """
     is_past_retention = task.safe_until is not None and task.safe_until < now_utc
-    is_kept_longer = task.notable and files.kind != "sent"
+    is_kept_longer = task.retained and files.kind != "sent"
     is_expired = is_past_retention and not is_kept_longer
     if files.deleted is not None:
         text = deletion_text(files.status, files.deleted)
@@ -240,8 +240,8 @@ def _stored_text(files: StoredFiles, task: TaskDetail, now_utc: float) -> str:
 
 def _checkpoint_text(task: TaskDetail, now_utc: float) -> str:
     """For a task with --resume: when its files were last copied from its worker."""
-    if task.copied is not None:
-        return f"copied {instant_text(task.copied, now_utc)}"
+    if task.snapshotted is not None:
+        return f"copied {instant_text(task.snapshotted, now_utc)}"
     if task.resume and task.attempts and not task.is_finished:
         return "not copied yet"
     return ""
@@ -286,7 +286,7 @@ def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) ->
         ("peak memory", size_text(attempt.memory_peak_bytes) if attempt.memory_peak_bytes else ""),
         ("reason", attempt.reason),
         ("directory", ELSEWHERE if attempt.missed_submit_dir else ""),
-        ("left", _left_text(attempt.left)),
+        ("leftover", _left_text(attempt.leftover)),
         *(("warning", text) for text in attempt.warnings),
     ]
     if error:
@@ -295,7 +295,7 @@ def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) ->
     print_fields(((name, clean(value, "\n\t")) for name, value in fields), indent="  ")
 
 
-def _left_text(left: LeftFilesView | None) -> str:
+def _left_text(left: LeftoverFilesView | None) -> str:
     """The number and size of the files that an attempt has left on its worker."""
     if left is None or not left.count:
         return ""
@@ -305,12 +305,12 @@ def _left_text(left: LeftFilesView | None) -> str:
 def _show_files(session: Session, task: TaskDetail) -> None:
     """List the largest files that the command has on its worker, or say why that is not possible."""
     last = task.attempts[-1]
-    if task.type != "command" or (last.left is None and last.outcome == "ok"):
+    if task.type != "command" or (last.leftover is None and last.outcome == "ok"):
         return
     try:
         listing = session.read(endpoints.directory(task.id), DirectoryListing, Deadline(WORKER_S))
     except (TaskdError, TimeoutError) as error:
-        if last.left is not None and last.left.count:
+        if last.leftover is not None and last.leftover.count:
             _show_block("files", error.message if isinstance(error, TaskdError) else "they were not listed in time")
         return
     lines = [f"{size_text(file.bytes):>8}  {clean(file.name)}" for file in listing.files[:FILES_SHOWN_MAX]]

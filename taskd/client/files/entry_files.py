@@ -162,7 +162,7 @@ class EntryFiles:
                 del found.members[member.name]
 
     def name_archives(self, archives: Archives) -> dict[str, dict[str, int]]:
-        """Add the entries' files to `archives`, and return the API's field `entry_archives`.
+        """Add the entries' files to `archives`, and return the API's field `per_task_archives`.
 
         For the name of each stored file, that field maps the paths in the file to the offsets of their archives.
         """

@@ -213,7 +213,7 @@ class FetchedFiles:
         If only one task is fetched, the error is raised instead.
         """
         name = short_id(result.id) if result.index is None else f"{short_id(result.array or '')}.{result.index}"
-        if result.left is not None:
+        if result.leftover is not None:
             advice = f"its worker may still have them: taskd fetch {name} PATTERN"
             error = ApiError(error.status, error.code, error.problem, advice=advice)
         if self._is_single:
@@ -234,9 +234,9 @@ class FetchedFiles:
 
         The default for `patterns` is the task's `fetch`. Files that it has returned are left out: those may be newer.
         """
-        if result.copy is not None and not result.copy.index:
+        if result.snapshot is not None and not result.snapshot.index:
             raise Forbidden(NOT_OWN)
-        if result.copy is None or not (patterns or result.copy.fetch):
+        if result.snapshot is None or not (patterns or result.snapshot.fetch):
             return False
         directory = directory_for(self.destination.to, result)
         try:
@@ -255,7 +255,7 @@ class FetchedFiles:
         """
         from taskd.files.copies.copied_results import CopiedResults  # noqa: PLC0415  # Few commands need it.
 
-        copy = result.copy
+        copy = result.snapshot
         assert copy is not None
         with self._download(copy.index, size_bytes=0, directory=None) as index:
             found = CopiedResults(index, copy.directory, patterns or copy.fetch, copy.fetch if result.files else ())

@@ -73,11 +73,11 @@ class KeptFiles:
                 elif result.is_success and result.files is None:
                     self._note_no_match(result)
                 elif not self._take_from_copy(result):  # A retry that has not started may have inherited a copy.
-                    self._fetched.take(replace(result, copy=None))
+                    self._fetched.take(replace(result, snapshot=None))
 
     def _needs_directory(self, result: Result) -> bool:
         """Whether to ask the worker for a task's directory, instead of using only the file store."""
-        if result.is_success and result.left is None and self._attempt is None:
+        if result.is_success and result.leftover is None and self._attempt is None:
             # No directory is kept. A single task without files asks anyway, because the error says where its files are.
             return result.files is None and not self._is_sweep
         return result.attempts > 0
@@ -100,7 +100,7 @@ class KeptFiles:
                 call = endpoints.pack_directory(result.id, patterns, self._attempt)
                 packed = _decode_packed(self._api.request(call))
             except ApiError as error:
-                is_stored = result.files is not None or result.copy is not None
+                is_stored = result.files is not None or result.snapshot is not None
                 if error.code not in _WITHOUT_DIRECTORY or (error.code == Forbidden.code and not is_stored):
                     raise
                 self._fall_back_to_store(result, error.message)
@@ -120,7 +120,7 @@ class KeptFiles:
         If wanted files may still be missing, `why` is reported to the user.
         """
         has_returned = result.files is not None and self._attempt is None
-        has_left_nothing = result.left is not None and not result.left.count
+        has_left_nothing = result.leftover is not None and not result.leftover.count
         is_returned_enough = has_returned and (self._wants_only_results or has_left_nothing)
         if not is_returned_enough and not self._take_from_copy(result):
             self._fetched.unavailable[why] += 1
@@ -131,7 +131,7 @@ class KeptFiles:
 
     def _take_from_copy(self, result: Result) -> bool:
         """Write the matching files from the stored copy of a task's directory, and return whether there were any."""
-        if result.copy is None or self._attempt is not None:
+        if result.snapshot is None or self._attempt is not None:
             return False
         return self._fetched.take_from_copy(result, [_filled(pattern, result) for pattern in self._patterns])
 

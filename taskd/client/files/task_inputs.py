@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from taskd.client.project.environment import ProjectEnvironment
 
 OPTIONS = ("send", "data", "project")
-FIELDS = (*OPTIONS, "entry_archives")  # The fields of the API that name their archives.
+FIELDS = (*OPTIONS, "per_task_archives")  # The fields of the API that name their archives.
 NAMED_MAX = 3
 
 
@@ -168,7 +168,7 @@ def gather(
     if entry_paths.templates:
         fields["send_each"] = entry_paths.templates
     if entries.wanted.paths:
-        fields["entry_archives"] = entries.name_archives(archives)
+        fields["per_task_archives"] = entries.name_archives(archives)
     sent_parts, data_parts = divide(sent.sources, [files.sources[0] for files in data_sets.values()])
     if sent_parts:
         what = " ".join(source.path for source in sources)

@@ -125,9 +125,9 @@ class ClusterProblems:
             stages = ", ".join(f"{it.name} is {STAGES.get(it.replication or '', 'away')}" for it in others)
             # While tasks are refused, it would be wrong to say that they are on one disk.
             what = ONE_DISK if self._views.refusal() is None else "no standby is in sync"
-            yield None, Problem("one_copy", f"{what} ({stages})", "taskd cluster status")
+            yield None, Problem("single_replica", f"{what} ({stages})", "taskd cluster status")
         for node_id, text in self._files_problems().items():
-            yield node_id, Problem("file_copies", text, "run `taskd doctor` on each scheduler")
+            yield node_id, Problem("file_replication", text, "run `taskd doctor` on each scheduler")
 
     def _lost_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
         """Report the workers and schedulers that should be connected, and have been away for RECONNECT_S.
@@ -285,7 +285,7 @@ def _overdue_copies(leader: Leader) -> Iterator[Found]:
             f"--data. See also: taskd show {id_text(task.id)}"
         )
         detail = leader.lifecycle.copy_problem(task)
-        yield node_id, Problem("no_copy", text, advice, subject=owner, detail=detail, owner=owner)
+        yield node_id, Problem("no_snapshot", text, advice, subject=owner, detail=detail, owner=owner)
 
 
 def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
@@ -299,7 +299,7 @@ def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
                 f"a task of {owner} waits for this drained worker, the only one with the newest state of its directory"
             )
             advice = f"taskd node resume {worker.name}. If the worker stays offline, the task starts from its last copy"
-            yield worker.node_id, Problem("no_copy", text, advice, subject=f"{owner}, waiting", owner=owner)
+            yield worker.node_id, Problem("no_snapshot", text, advice, subject=f"{owner}, waiting", owner=owner)
 
 
 def _failing_workers(leader: Leader) -> Iterator[Found]:

@@ -330,8 +330,8 @@ class ClusterViews:
             lag_s=replica.lag_s if replica is not None else None,
             may_lead=replica is not None and replica.may_lead,
             fingerprint=link.fingerprint,
-            closed=offer.closed if offer is not None and is_connected else "",
-            closed_by=offer.closed_by if offer is not None and is_connected else "",
+            unavailable_reason=offer.closed if offer is not None and is_connected else "",
+            unavailable_code=offer.closed_by if offer is not None and is_connected else "",
             files_port=link.files_port,
         )
 
@@ -455,7 +455,7 @@ class ClusterViews:
             leader_name=self.node_name(leader) if leader is not None else None,
             term=term.epoch if term is not None else None,
             health="ok",
-            why="",
+            reason="",
             durability="replicated" if self._is_replicated() else "local",
             schedulers=sum(1 for view in replicas if view.replication != "away"),
             workers=len(connected),

@@ -20,7 +20,7 @@ from taskd.files.after_files import append, directory_of
 from taskd.files.archive import decompress
 from taskd.files.copies.copied_results import CopiedResults
 from taskd.files.manifest import read_manifest
-from taskd.schema.tasks import FILES_MAX, CopiedFilesView
+from taskd.schema.tasks import FILES_MAX, SnapshotFilesView
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 LINES_BYTES = 256 << 10  # Results that are read in one step.
@@ -34,7 +34,7 @@ class _EarlierResult(msgspec.Struct):
     name: str = ""
     index: int | None = None
     files: ReturnedFiles | None = None
-    copy: CopiedFilesView | None = None
+    copy: SnapshotFilesView | None = None
 
 
 _decode = msgspec.json.Decoder(_EarlierResult).decode
@@ -87,7 +87,7 @@ async def _open(name: str, archives: ArchiveAccess, on_bytes: OnBytes) -> Binary
     return os.fdopen(await archives.open(name, on_bytes, verifies=True), "rb")
 
 
-async def _search_copy(copy: CopiedFilesView, archives: ArchiveAccess, on_bytes: OnBytes) -> CopiedResults:
+async def _search_copy(copy: SnapshotFilesView, archives: ArchiveAccess, on_bytes: OnBytes) -> CopiedResults:
     """Read the index of a copy of a task's directory, and find the files that match the task's `fetch` patterns."""
     with await _open(copy.index, archives, on_bytes) as index:
         if os.fstat(index.fileno()).st_size > COPY_INDEX_BYTES_MAX:
@@ -112,12 +112,12 @@ def _check_total_size(joined: BinaryIO, more_bytes: int, bytes_max: int) -> None
         raise TooLarge(f"together they exceed [node] files_max, which is {bytes_max >> 20} MiB on this worker")
 
 
-def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ReturnedFiles | CopiedFilesView]]:
+def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ReturnedFiles | SnapshotFilesView]]:
     """Add the inline archives of the entries of sweeps, which need no download and may be many.
 
     For each other task, returns its directory, and its archive or else the copy that may have its files.
     """
-    stored: list[tuple[str, ReturnedFiles | CopiedFilesView]] = []
+    stored: list[tuple[str, ReturnedFiles | SnapshotFilesView]] = []
     try:
         results = [_decode(line) for line in lines]
     except msgspec.DecodeError as error:

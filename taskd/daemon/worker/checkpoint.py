@@ -23,7 +23,7 @@ from taskd.daemon.worker.directories import STATES_S_MAX
 from taskd.errors import DiskFull, NotFound, Unavailable
 from taskd.files.directory_query import DirectoryId, LastUse, UseQuery
 from taskd.protocol.messages import id_text
-from taskd.schema.tasks import Checkpoint, CopyView, UsedDirectoryView
+from taskd.schema.tasks import Checkpoint, SnapshotView, UsedDirectoryView
 from taskd.util.formats.limits import MOMENT_MAX
 from taskd.util.formats.values import format_instant
 from taskd.worker.runner.supervisor_client import SupervisorClient
@@ -61,7 +61,7 @@ class ResumePlanner:
         directory, use = await self._find_directory(state, spec)
         if use is not None and await _is_ahead_of_leader(use, state, spec.owner, ask):
             # `repaired` asks for a snapshot at once, because the leader has none of this state.
-            copied_utc = state.copies[0].taken if state.copies else use.until_utc
+            copied_utc = state.snapshots[0].taken if state.snapshots else use.until_utc
             return await self._in_directory(state, UsedDirectoryView(use.fence, copied_utc, True, repaired=True), use)
         why_no_fallback = ""
         if state.fallback is not None:
@@ -77,7 +77,7 @@ class ResumePlanner:
             plan = replace(plan, text=f"{plan.text}. {_displaced_text(use.fence)}")
         return plan, descriptors
 
-    async def _from_fallback(self, state: Checkpoint, fallback: CopyView, *, is_here: bool) -> Planned:
+    async def _from_fallback(self, state: Checkpoint, fallback: SnapshotView, *, is_here: bool) -> Planned:
         plan, descriptors = await self._from_copy(state, fallback, ", its previous snapshot")
         remarks = (_displaced_text(directory.fence, is_here=is_here) for directory in state.directories[-1:])
         return replace(plan, text=". ".join([plan.text, *remarks]), is_fallback=True), descriptors
@@ -88,13 +88,13 @@ class ResumePlanner:
         if directory is not None and use is not None:
             if may_be_damaged(directory, use):
                 why = ", because this machine has restarted without a clean stop"
-                if not state.copies:
+                if not state.snapshots:
                     return _from_beginning(state, why)
-                if _has_space_for(state.copies[0], use):
+                if _has_space_for(state.snapshots[0], use):
                     with contextlib.suppress(NotFound, DiskFull):
-                        return await self._from_copy(state, state.copies[0], why)
+                        return await self._from_copy(state, state.snapshots[0], why)
             return await self._in_directory(state, directory, use)
-        if not state.copies:
+        if not state.snapshots:
             return _from_beginning(state, ", because there is no copy of its directory" if state.directories else "")
         return await self._from_newest_available_copy(state)
 
@@ -102,7 +102,7 @@ class ResumePlanner:
         """Resume from the newest copy that a scheduler still has. Raises NotFound if all copies are gone."""
         why = _missing_from_copy(state)
         errors = []
-        for copy in state.copies:
+        for copy in state.snapshots:
             try:
                 return await self._from_copy(state, copy, why)
             except NotFound as error:
@@ -132,7 +132,7 @@ class ResumePlanner:
         """Plan to continue in a directory that is still on this worker."""
         text = f"{ORIGIN_START} continues in the directory that the task has left on this worker"
         # For how long a lost attempt kept working after its newest copy.
-        uncopied_s = min(max(0.0, use.until_utc - directory.copied), MOMENT_MAX) if directory.lost else 0.0
+        uncopied_s = min(max(0.0, use.until_utc - directory.snapshotted), MOMENT_MAX) if directory.lost else 0.0
         plan = ResumePlan(
             state.chain,
             "directory",
@@ -141,13 +141,13 @@ class ResumePlanner:
             uncopied_s=uncopied_s,
             is_repaired=directory.repaired,
         )
-        if state.copies:  # With this index, the next copy need not send the same files again.
+        if state.snapshots:  # With this index, the next copy need not send the same files again.
             with contextlib.suppress(NotFound, DiskFull):
-                index = state.copies[0].index
+                index = state.snapshots[0].index
                 return replace(plan, index=index), await self._open([index])
         return plan, []
 
-    async def _from_copy(self, state: Checkpoint, copy: CopyView, why: str) -> Planned:
+    async def _from_copy(self, state: Checkpoint, copy: SnapshotView, why: str) -> Planned:
         """Plan to restore a copy, and open its archives. `why` is appended to the sentence that the user sees."""
         text = f"{ORIGIN_START} continues from the copy of {format_instant(copy.taken)}{why}"
         plan = ResumePlan(state.chain, "copy", text, index=copy.index, packs=copy.packs)
@@ -166,10 +166,10 @@ class ResumePlanner:
 def may_be_damaged(directory: UsedDirectoryView, use: LastUse) -> bool:
     """Whether to prefer the newest copy: a power cut may have damaged the directory, and the copy lacks little work."""
     is_after_power_cut = use.is_before_boot and directory.lost and not use.is_clean
-    return is_after_power_cut and not directory.repaired and use.until_utc - directory.copied <= RECENT_S
+    return is_after_power_cut and not directory.repaired and use.until_utc - directory.snapshotted <= RECENT_S
 
 
-def _has_space_for(copy: CopyView, use: LastUse | None) -> bool:
+def _has_space_for(copy: SnapshotView, use: LastUse | None) -> bool:
     """Whether a copy's packs and its restored files fit next to the directory that it would displace."""
     return use is None or 2 * copy.bytes < use.free_bytes
 
@@ -218,9 +218,9 @@ def _missing_from_copy(state: Checkpoint) -> str:
     """What the newest copy lacks, as the end of a sentence. Empty if it lacks nothing."""
     if any(directory.repaired for directory in state.directories):
         return ", without the changes of `taskd exec`, whose directory is not available"
-    copy = state.copies[0]
-    is_newest_state = not state.directories or (copy.final and copy.taken == state.directories[-1].copied)
-    return "" if is_newest_state and not state.uncopied else ", without the later changes in its last directory"
+    copy = state.snapshots[0]
+    is_newest_state = not state.directories or (copy.final and copy.taken == state.directories[-1].snapshotted)
+    return "" if is_newest_state and not state.snapshot_pending else ", without the later changes in its last directory"
 
 
 async def _get(path: str, owner: str, ask: Answer) -> bytes:

@@ -171,5 +171,5 @@ async function lose(error) {
   if (live.state === "signed out") return digests.close();
   Object.assign(live, { state: "reconnecting", why: error.message ?? "The cluster does not answer" });
   const own = await ask("GET", "/v1/cluster?own=1").catch(() => null);
-  if (own?.why && live.state === "reconnecting") changed((live.why = own.why));
+  if (own?.reason && live.state === "reconnecting") changed((live.why = own.reason));
 }

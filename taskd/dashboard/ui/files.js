@@ -119,7 +119,7 @@ export class LeftFiles {
 
   constructor(task) {
     const { id, state, finished, attempts } = task;
-    Object.assign(this, { id, state, finished, left: attempts.at(-1).left, shortName: nameOf(task) });
+    Object.assign(this, { id, state, finished, left: attempts.at(-1).leftover, shortName: nameOf(task) });
     if (this.left || state !== "succeeded") this.reading = new Stream(() => this.list(), () => {});
   }
 

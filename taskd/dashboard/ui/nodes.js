@@ -52,7 +52,7 @@ function card(node) {
   const keys = Object.keys(capacity).filter((key) => capacity[key] && key !== "pids");
   const offer = keys.slice(0, 3).map((key) => offerText(key, capacity[key]));
   const { scheduler = node } = node;
-  const state = [node.state === "up" ? "" : node.state, node.drain_reason || node.closed].filter(Boolean).join(": ");
+  const state = [node.state === "up" ? "" : node.state, node.drain_reason || node.unavailable_reason].filter(Boolean).join(": ");
   const more = { address: node.address, version: node.version, handlers: types.join(", "), ...labels };
   const gpus = usage?.gpus ?? [];
   const asked = Object.fromEntries(keys.map((key) => [key, [reserved[key] ?? 0, capacity[key]]]));

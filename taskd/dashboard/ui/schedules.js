@@ -24,8 +24,8 @@ function scheduleTable(all) {
     return html`<p class="empty">${live.me?.is_admin ? "There are" : "You have"} no schedules. Example:
       <code>taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh</code></p>`;
   }
-  const stopped = all.filter((schedule) => schedule.paused_because);
-  return html`${stopped.map(({ name, paused_because: reason }) => warning(`${name} was paused, because ${reason}.`))}
+  const stopped = all.filter((schedule) => schedule.paused_reason);
+  return html`${stopped.map(({ name, paused_reason: reason }) => warning(`${name} was paused, because ${reason}.`))}
     <div class="tools"><b>${many(all.length, "schedule")}</b></div>
     ${figureTable(["schedule", "owner", "submits", "when", "next run", "last run"], all.map(row), "words")}`;
 }
@@ -55,7 +55,7 @@ function nextRun({ next, paused }) {
   return next === null ? "never" : when(next);
 }
 
-function lastRun({ last, last_id: id, last_state: state, skipped, skipped_because: reason }) {
+function lastRun({ last, last_id: id, last_state: state, skipped, skipped_reason: reason }) {
   const link = id ? html`<a href="#/task/${id}">${stateOf(state)}</a>` : "";
   return html`${last ? html`${link} ${when(last)}` : "not yet"}
     ${skipped ? html`<p><small class="warn">skipped ${when(skipped)}: ${reason}</small></p>` : ""}`;

@@ -10,7 +10,7 @@ import {
 
 const TIMES = ["submitted", "changed", "started", "finished", "not_before", "deadline"];
 const ELSEWHERE = ["state", "name", "owner", "command", "changed", "attempt", "attempts", "worker", "worker_name", "count",
-  "progress", "reason", "parameters", "index", "array", "send", "sweep", "unfinished_arrays", "newest_retry", "time_left", "copied", "metrics"];
+  "progress", "reason", "parameters", "index", "array", "send", "sweep", "unfinished_arrays", "newest_retry", "time_left", "snapshotted", "metrics"];
 const DEFAULTS = { type: "command", queue: "default", on_lost: "retry", grace: 5 };
 
 let id = "";
@@ -154,7 +154,7 @@ function view() {
       <q ?hidden=${!task.reason || (task.count && task.state !== "cancelled")}>${short(task.reason, 160)}</q>
       <span class="right">${mayChange(task.owner) ? buttons(task, isFinal) : ""}</span></div>
     <p class="facts">${summary(task).filter(Boolean).map((fact) => html`<span>${fact}</span>`)}</p>
-    ${task.progress?.copy_problem && warning(task.progress.copy_problem)}
+    ${task.progress?.snapshot_problem && warning(task.progress.snapshot_problem)}
     ${parameters(task)} ${trouble(questions.task)} ${charts?.view(task)} ${files?.view()} ${leftFiles?.view()}
     ${task.type && html`<nav class="tabs" aria-label="Parts">${tabs.map((name) => html`
         <a href="#/task/${id}?tab=${name}" aria-current=${String(name === tab())}>${name}</a>`)}</nav>
@@ -193,7 +193,7 @@ function summary(task) {
     started && !count && `waited ${span(started - submitted - task.earlier_seconds)}`,
     ranFor(task) && `ran ${ranFor(task)}`,
     task.project && "runs in a project", data.length && html`reads <code>${short(data.join(", "), 60)}</code>`,
-    task.resume && (task.copied ? html`checkpoint copied ${when(task.copied)}` : task.count ? "resumes from checkpoints" : "no checkpoint copied"),
+    task.resume && (task.snapshotted ? html`checkpoint copied ${when(task.snapshotted)}` : task.count ? "resumes from checkpoints" : "no checkpoint copied"),
     peak && `used ${size(peak)} of memory`, progress && html`${progress.fraction === null ? "" : bar(progress.fraction, 1, "done")} ${progress.text}`,
     retry && !count && html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`,
     provisional && "its result may change, because a scheduler was offline",
@@ -244,7 +244,7 @@ function why() {
   const isNever = (node) => node.ever === false;
   const fit = (node) => (node.fits ? ["succeeded", "fits"] : isNever(node) ? ["never"] : ["queued", "not now"]);
   const rows = nodes.toSorted((one, other) => naturally(one.name, other.name))
-    .map((node) => [short(node.name), stateOf(...fit(node)), node.why]);
+    .map((node) => [short(node.name), stateOf(...fit(node)), node.reason]);
   return html`<p>${nodes.length && nodes.every(isNever) ? stateOf("never", "stuck:") : ""} <b>${text}</b></p>
     <p class="facts">${position ? html`<span>${many(position, "task")} before it</span>` : ""}
       ${until ? html`<span>until ${when(until)}</span>` : ""}</p>

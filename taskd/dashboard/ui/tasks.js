@@ -125,7 +125,7 @@ function note(task) {
   const { id, state, count, progress, retried_as: retry, exit_code: exit, reason } = task;
   if (count) return html`${stateBar(count)} ${countText(task)}`;
   if (retry) return html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`;
-  const copy = task.copied && state === "running" ? html`checkpoint ${when(task.copied)}` : "";
+  const copy = task.snapshotted && state === "running" ? html`checkpoint ${when(task.snapshotted)}` : "";
   if (progress?.text || progress?.fraction != null)
     return html`${bar(progress.fraction ?? 0, 1, "done")} ${short(progress.text, 60)} ${copy}`;
   if (copy) return copy;

@@ -90,7 +90,7 @@ def _machine(node: Json) -> Machine:
 
 def _state(node: Json) -> NodeState:
     """Slurm's state for a connected worker, by whether it takes new jobs and how full it is."""
-    if node["state"] != "up" or node["closed"]:
+    if node["state"] != "up" or node["unavailable_reason"]:
         return DRAINING if node["running"] else DRAINED
     if not node["running"]:
         return IDLE
@@ -100,7 +100,7 @@ def _state(node: Json) -> NodeState:
 
 def _reason(node: Json) -> str:
     """Why a connected worker takes no jobs; empty if it does. For a drain without a message, this is its state."""
-    message: str = node["drain_reason"] or node["closed"]
+    message: str = node["drain_reason"] or node["unavailable_reason"]
     if message or node["state"] == "up":
         return message
     return str(node["state"])

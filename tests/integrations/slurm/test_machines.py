@@ -20,4 +20,4 @@ NODE = {"name": "lab1", "capacity": {"cpus": 4}, "reserved": {}, "usage": None, 
     ],
 )
 def test_each_machine_that_takes_no_jobs_has_a_reason(state: str, message: str, closed: str, reason: str):
-    assert _machine(NODE | {"state": state, "drain_reason": message, "closed": closed}).reason == reason
+    assert _machine(NODE | {"state": state, "drain_reason": message, "unavailable_reason": closed}).reason == reason
