@@ -49,7 +49,8 @@ class Result(TaskResult, frozen=True):
             "NaN", "Infinity" and "-Infinity" are text.
         worker_name: The machine of the last attempt. From `Handle.results`, only while the task is running.
         origins: With `resume`: a line for each attempt, which says what it has started from.
-        snapshot: With `resume`, unless the task has succeeded: the newest copy of its directory, and when it was `taken`.
+        snapshot: With `resume`, unless the task has succeeded: the newest copy of its directory, and when it was
+            `taken`.
     """
 
     @property

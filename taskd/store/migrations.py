@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from importlib.resources import files
 
 from taskd.errors import StoreError
@@ -24,15 +25,18 @@ class Migrations:
     """The files in the folder `sql` of a package. NNNN.sql leads to version NNNN: the first file from an empty
     database, each other file from the version before it.
 
-    `first` is the number of the first file. `obsolete_advice` is the next step for a user whose database is older.
+    Args:
+        first: The number of the first file.
+        expressions: The values of the `{NAME}` placeholders in the files.
+        obsolete_advice: What to do with a database that is older than `first`.
     """
 
-    def __init__(self, package: str, first: int, obsolete_advice: str) -> None:
+    def __init__(self, package: str, first: int, expressions: Mapping[str, object], obsolete_advice: str) -> None:
         self._obsolete_advice = obsolete_advice
         found = (file for file in files(package).joinpath("sql").iterdir() if file.name.endswith(".sql"))
         steps = sorted((int(file.name[:4]), file.read_text(encoding="utf-8")) for file in found)
         # An installation from a checkout also gets deleted files, which setuptools keeps in build/lib.
-        self.steps = {number: step for number, step in steps if number >= first}
+        self.steps = {number: step.format_map(expressions) for number, step in steps if number >= first}
         assert first in self.steps, package
 
     @property

@@ -7,7 +7,7 @@ from uuid import UUID
 
 from taskd.client import arrays as client
 from taskd.core.tasks import arrays as core
-from taskd.store.postgres import queries
+from taskd.store.postgres import expressions
 
 
 def holds_in_sql(condition: str, task_id: bytes) -> bool:
@@ -24,8 +24,8 @@ def test_all_agree_on_which_ids_are_arrays_and_entries() -> None:
             task_id = bytes(position) + bytes([value]) + bytes(15 - position)
             text = str(UUID(bytes=task_id))
             is_entry_for_client = client.short_id(text) == text  # An entry has no short id without its array.
-            assert core.is_array(task_id) == client.is_array(text) == holds_in_sql(queries.IS_ARRAY, task_id), text
-            assert core.is_entry(task_id) == is_entry_for_client == holds_in_sql(queries.IS_ENTRY, task_id), text
+            assert core.is_array(task_id) == client.is_array(text) == holds_in_sql(expressions.IS_ARRAY, task_id), text
+            assert core.is_entry(task_id) == is_entry_for_client == holds_in_sql(expressions.IS_ENTRY, task_id), text
 
 
 def test_all_compute_the_same_ids_of_entries() -> None:

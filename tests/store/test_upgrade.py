@@ -53,7 +53,7 @@ def test_steps_that_an_earlier_build_has_left_in_the_package_are_ignored(tmp_pat
     for number in (11, 12, 13):
         (folder / f"{number:04}.sql").write_text(f"step {number}")
     monkeypatch.syspath_prepend(tmp_path)
-    migrations = Migrations("rebuilt_store", first=12, obsolete_advice="")
+    migrations = Migrations("rebuilt_store", first=12, expressions={}, obsolete_advice="")
     assert migrations.after(0, "a database") == ["step 12", "step 13"]
     assert migrations.is_obsolete(11)
 

@@ -31,9 +31,12 @@ BLOCK_ITEMS = 1000
 BLOCK_BYTES_MAX = 1 << 20  # The size of one block of items, after unpacking.
 
 ARRAY_PREFIX_BYTES = 13  # The length of the common prefix of the ids of an array's entries.
-_KIND = 0xF8  # The bits of the seventh byte of an id that tell arrays and entries from other tasks.
+KIND_OFFSET = 6  # The byte of an ID that distinguishes arrays and array tasks from other tasks.
+_KIND = 0xF8  # The bits of that byte that hold the kind.
 _ARRAY = 0x80
 _ENTRY = 0x88
+ARRAY_KINDS = range(_ARRAY, _ARRAY + 8)  # The three low bits belong to the digest.
+ENTRY_KINDS = range(_ENTRY, _ENTRY + 8)
 _VARIANT = 0b10 << 62
 
 _NO_TIME = TaskSpec("").not_before_utc  # The encoder omits a default only if it is the same object.
@@ -56,11 +59,11 @@ def array_id(origin: bytes, digest: bytes) -> bytes:
 
 
 def is_array(task_id: bytes) -> bool:
-    return task_id[6] & _KIND == _ARRAY
+    return task_id[KIND_OFFSET] & _KIND == _ARRAY
 
 
 def is_entry(task_id: bytes) -> bool:
-    return task_id[6] & _KIND == _ENTRY
+    return task_id[KIND_OFFSET] & _KIND == _ENTRY
 
 
 def array_prefix_of(task_id: bytes) -> bytes:

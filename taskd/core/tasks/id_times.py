@@ -11,11 +11,15 @@ from taskd.protocol.messages import TaskRow
 
 # About 15 minutes. It is a multiple of 2**16, so that a database can recognize a keyed id by two zero bytes.
 KEY_WINDOW_MS = 14 << 16
+KEYED_MARKER = b"\0\0"
+KEYED_MARKER_OFFSET = 4
+TIME_PART_BYTES = 8  # The first half of an ID or list position.
+POSITION_UNITS_PER_S = 1000 << 16
 
 
 def is_keyed(task_id: bytes) -> bool:
     """Whether the time in this id may have been rounded. It is harmless that some other ids match by chance."""
-    return task_id[4:6] == b"\0\0" and not is_entry(task_id)
+    return task_id.startswith(KEYED_MARKER, KEYED_MARKER_OFFSET) and not is_entry(task_id)
 
 
 def list_position(row: TaskRow) -> bytes:
@@ -26,7 +30,7 @@ def list_position(row: TaskRow) -> bytes:
     """
     if not is_keyed(row.id):
         return row.id
-    return int(row.submitted_s * 65_536_000).to_bytes(8) + row.id[8:]
+    return int(row.submitted_s * POSITION_UNITS_PER_S).to_bytes(TIME_PART_BYTES) + row.id[TIME_PART_BYTES:]
 
 
 def last_id_of(time_utc: float) -> bytes:

@@ -31,13 +31,18 @@ REPORT_S = 10.0  # Interval between log lines with the number of submitted tasks
 BUILT_IN = ("command", "http", "python")
 REASONS_MAX = 20
 
-# At most 500 rows and 5 MB. taskd accepts such a list whole or not at all.
-_READ = """
+# taskd accepts a list within these limits atomically.
+BATCH_ROWS_MAX = 500
+BATCH_BYTES_MAX = 5_000_000
+
+_READ = f"""
 SELECT id, task FROM (
     SELECT id, (task || jsonb_build_object('id', id))::text AS task,
         sum(octet_length(task::text)) OVER (ORDER BY id) AS bytes
-    FROM (SELECT * FROM taskd_outbox.tasks WHERE refused IS NULL AND id > $1 ORDER BY id LIMIT 500) AS oldest
-) AS batch WHERE bytes <= 5000000 ORDER BY id"""
+    FROM (
+        SELECT * FROM taskd_outbox.tasks WHERE refused IS NULL AND id > $1 ORDER BY id LIMIT {BATCH_ROWS_MAX}
+    ) AS oldest
+) AS batch WHERE bytes <= {BATCH_BYTES_MAX} ORDER BY id"""  # noqa: S608 - constants
 _DELETE = "DELETE FROM taskd_outbox.tasks WHERE id = ANY($1::uuid[])"
 _REFUSE = "UPDATE taskd_outbox.tasks SET refused = $2 WHERE id = ANY($1::uuid[])"
 _STATUS = """

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+TASK_BYTES_MAX = 1 << 20
+
 # An id has the milliseconds, the version 7, the microseconds and 62 random bits. So the tasks of one transaction keep
 # their order, and each can wait for earlier ones.
 _SQL = """\
@@ -14,7 +16,7 @@ END $$;
 CREATE SCHEMA IF NOT EXISTS taskd_outbox;
 CREATE TABLE IF NOT EXISTS taskd_outbox.tasks (
     id      uuid PRIMARY KEY,                        -- also the id of the task
-    task    jsonb NOT NULL CONSTRAINT task_has_at_most_1_mib CHECK (octet_length(task::text) <= 1048576),
+    task    jsonb NOT NULL CONSTRAINT task_has_at_most_1_mib CHECK (octet_length(task::text) <= {task_bytes_max}),
     made_by name NOT NULL DEFAULT session_user,
     refused text                                     -- why it was not submitted; NULL: it will be
 );
@@ -23,7 +25,8 @@ CREATE OR REPLACE FUNCTION taskd_outbox.submit(task jsonb) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     now_us bigint := extract(epoch FROM clock_timestamp()) * 1000000;
-    made uuid := encode(int8send((now_us / 1000 << 16) | (7 << 12) | now_us % 1000)
+    version_7 CONSTANT bigint := 7 << 12;
+    made uuid := encode(int8send((now_us / 1000 << 16) | version_7 | now_us % 1000)
         || substring(uuid_send(gen_random_uuid()) FROM 9), 'hex')::uuid;
 BEGIN
     IF jsonb_typeof(task) IS DISTINCT FROM 'object' OR NOT task ? 'type' OR task ?| '{{id,array}}' THEN
@@ -42,7 +45,7 @@ COMMIT;
 
 def schema(application: str, forwarder: str) -> str:
     """The SQL for these two roles. It can run again, for another application or after an upgrade."""
-    return _SQL.format(application=_quoted(application), forwarder=_quoted(forwarder))
+    return _SQL.format(task_bytes_max=TASK_BYTES_MAX, application=_quoted(application), forwarder=_quoted(forwarder))
 
 
 def _quoted(role: str) -> str:

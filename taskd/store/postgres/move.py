@@ -33,6 +33,7 @@ from taskd.store.postgres.store import UNFINISHED, PostgresStore
 from taskd.store.searches import COLUMNS
 from taskd.store.sqlite import queries
 from taskd.store.sqlite.changes import INSERT, apply
+from taskd.store.sqlite.expressions import IS_UNFINISHED
 from taskd.store.sqlite.schema import MIGRATIONS, explain, open_reader, open_writer, prepare
 from taskd.store.sqlite.wire import Write
 
@@ -116,7 +117,7 @@ async def _copy_tasks(source: apsw.Connection, target: Any, target_lsns: dict[Te
         # Delete the tasks that have ended since the last copy. They are copied again, unless they were purged. The next
         # leader purges the tasks that had ended earlier.
         ended = {row["id"] for row in await target.fetch("SELECT id FROM taskd.tasks WHERE is_open")}
-        ended.difference_update(id for (id,) in source.execute("SELECT id FROM tasks WHERE state < 20"))
+        ended.difference_update(id for (id,) in source.execute(f"SELECT id FROM tasks WHERE {IS_UNFINISHED}"))
         await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", ended)
     else:
         await target.execute("TRUNCATE taskd.tasks")

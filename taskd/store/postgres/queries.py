@@ -11,18 +11,20 @@ import msgspec
 from msgspec.structs import astuple
 
 from taskd.core.effects import Commit
+from taskd.core.tasks.arrays import ARRAY_KINDS, ARRAY_PREFIX_BYTES, ENTRY_KINDS, KIND_OFFSET
 from taskd.core.tasks.spec import FAILED_STATES, TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, metadata_values
+from taskd.store.postgres.expressions import (
+    IS_ARRAY,
+    IS_DEPENDENT,
+    IS_ENTRY,
+    IS_KEYED,
+    IS_NOT_SUPERSEDED,
+    POSITION,
+    bytea,
+)
 from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, condition_pattern
-
-# See core/tasks/arrays.py.
-IS_ENTRY = "get_byte(id, 6) BETWEEN 136 AND 143"
-IS_ARRAY = "get_byte(id, 6) BETWEEN 128 AND 135"
-IS_DEPENDENT = f"position('\\xa56166746572'::bytea IN spec) > 0 AND NOT {IS_ENTRY}"  # as in the index tasks_dependent
-# See is_keyed and list_position in core/tasks/id_times.py. The indexes tasks_keyed* have the same expressions.
-IS_KEYED = f"substr(id, 5, 2) = '\\x0000' AND NOT {IS_ENTRY}"
-POSITION = "(int8send(trunc(submitted_s * 65536000)::int8) || substr(id, 9))"
 
 SEARCH_PARAMETERS = 3  # Every search has these: $1 and $2 are the range of ids, and $3 is a number of rows.
 
@@ -183,14 +185,20 @@ ENTRIES = """SELECT state, count(*) AS count, (array_agg(id ORDER BY id DESC))[1
 _IS_OLD = """{0}.finished_s > 0 AND {0}.finished_s < $3 AND {0}.notability = 0 AND EXISTS (
     SELECT FROM unnest($5::int8[], $6::int8[], $7::int8[], $8::int8[]) AS cover (epoch, node_id, boot, lsn)
     WHERE (cover.epoch, cover.node_id, cover.boot) = ({0}.epoch, {0}.node_id, {0}.boot) AND cover.lsn >= {0}.lsn)"""
+# The IDs of an array and of its tasks share a prefix, except for the kind byte (core/tasks/arrays.py).
+_PREFIX = f"substr(task.id, 1, {ARRAY_PREFIX_BYTES})"
+_KIND = f"get_byte(task.id, {KIND_OFFSET})"
+_KIND_DISTANCE = ENTRY_KINDS.start - ARRAY_KINDS.start
+_PREFIX_OF_ARRAY = f"set_byte({_PREFIX}, {KIND_OFFSET}, {_KIND} - {_KIND_DISTANCE})"
+_PREFIX_OF_ENTRIES = f"set_byte({_PREFIX}, {KIND_OFFSET}, {_KIND} + {_KIND_DISTANCE})"
+_AFTER_ANY_SUFFIX = bytea(b"\xff" * 4)
 OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND {_IS_OLD.format("task")} AND CASE
     WHEN {IS_ENTRY} THEN NOT EXISTS (
         SELECT FROM taskd.tasks AS array_ WHERE NOT ({_IS_OLD.format("array_")})
-        AND array_.id >= set_byte(substr(task.id, 1, 13), 6, get_byte(task.id, 6) - 8)
-        AND array_.id <= set_byte(substr(task.id, 1, 13), 6, get_byte(task.id, 6) - 8) || '\\xffffffff')
+        AND array_.id >= {_PREFIX_OF_ARRAY} AND array_.id <= {_PREFIX_OF_ARRAY} || {_AFTER_ANY_SUFFIX})
     WHEN {IS_ARRAY} THEN NOT EXISTS (
-        SELECT FROM taskd.tasks AS entry WHERE entry.id >= set_byte(substr(task.id, 1, 13), 6, get_byte(task.id, 6) + 8)
-        AND entry.id <= set_byte(substr(task.id, 1, 13), 6, get_byte(task.id, 6) + 8) || '\\xffffffff')
+        SELECT FROM taskd.tasks AS entry
+        WHERE entry.id >= {_PREFIX_OF_ENTRIES} AND entry.id <= {_PREFIX_OF_ENTRIES} || {_AFTER_ANY_SUFFIX})
     ELSE true END ORDER BY id LIMIT $4"""
 # The last id of one step of OLD, which reads $3 tasks. The history may have millions.
 END_OF_OLD = "SELECT id FROM taskd.tasks WHERE id > $1 AND id <= $2 ORDER BY id OFFSET $3 LIMIT 1"
@@ -259,9 +267,7 @@ def matching(query: Query, key: str) -> tuple[str, list[object]]:
         if all(state < TaskState.SUCCEEDED for state in query.states):
             conditions.append("is_open")
         elif query.skips_retried:
-            conditions.append(
-                "is_unwell" if FAILED_STATES.issuperset(query.states) else f"(retried_as = '' OR {IS_ARRAY})"
-            )
+            conditions.append("is_unwell" if FAILED_STATES.issuperset(query.states) else IS_NOT_SUPERSEDED)
     return " AND ".join(conditions), values
 
 

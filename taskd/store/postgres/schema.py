@@ -7,13 +7,16 @@ from typing import Any
 
 from taskd.errors import StoreError
 from taskd.store.migrations import Migrations
+from taskd.store.postgres import expressions
 
 MIGRATIONS = Migrations(
     "taskd.store.postgres",
     first=9,
+    expressions=vars(expressions),
     obsolete_advice="to continue without its tasks, results and schedules, stop all schedulers, "
     "run this in that database with psql, and try again:\n  ALTER SCHEMA taskd RENAME TO taskd_obsolete;",
 )
+MIGRATION_LOCK_ID = 7710  # Serializes schedulers that start concurrently. Arbitrary, but the same in every version.
 # Not to_regclass: its cache may be older than the commit of the scheduler that we have waited for.
 _HAS_TABLE = "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = $2)"
 
@@ -33,7 +36,7 @@ async def prepare_tables(connection: Any) -> None:
         StoreError: The database is too new or too old.
     """
     async with connection.transaction():
-        await connection.execute("SELECT pg_advisory_xact_lock(7710)")  # Several schedulers may start.
+        await connection.execute("SELECT pg_advisory_xact_lock($1)", MIGRATION_LOCK_ID)
         version = await _version(connection)
         steps = MIGRATIONS.after(version, "the shared database")
         if not steps:

@@ -32,6 +32,7 @@ from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable, 
 from taskd.store.cluster_name import StateOfOtherCluster
 from taskd.store.postgres import queries
 from taskd.store.postgres.connection_watch import ConnectionWatch
+from taskd.store.postgres.expressions import POSITION
 from taskd.store.postgres.queries import commit_id_values, read_commit_id
 from taskd.store.postgres.repair import plan_repair
 from taskd.store.postgres.schema import prepare_tables
@@ -422,7 +423,7 @@ class PostgresStore:
         A step examines about SCANNED tasks, because a search for something rare would read the whole table.
         """
         if query.by_position and not query.array:
-            keyed = await self._scan_by(queries.POSITION, query)
+            keyed = await self._scan_by(POSITION, query)
             others = await self._scan_by("id", query, lowest=keyed[1])
             rows, before = merge_slices(keyed, others, query.limit)
         else:

@@ -36,7 +36,8 @@ UPDATE = f"UPDATE tasks SET {', '.join(f'{name} = ?{n}' for n, name in enumerate
 _TAKE = f"""{INSERT} ON CONFLICT (id) DO UPDATE
     SET {", ".join(f"{name} = excluded.{name}" for name in TaskRow.__struct_fields__ if name != "id")}
     WHERE (excluded.epoch, -excluded.node_id, excluded.boot, excluded.lsn) > (epoch, -node_id, boot, lsn)"""
-_METADATA = f"INSERT OR REPLACE INTO metadata VALUES ({', '.join('?' * 14)})"
+_METADATA_COLUMN_COUNT = 14  # See `metadata_values`.
+_METADATA = f"INSERT OR REPLACE INTO metadata VALUES ({', '.join('?' * _METADATA_COLUMN_COUNT)})"
 _REMOVE_METADATA = "DELETE FROM metadata WHERE (kind, owner, name) = (?, ?, ?)"
 _META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 _VERSION_VECTOR = """INSERT INTO version_vector VALUES (?, ?, ?, ?)

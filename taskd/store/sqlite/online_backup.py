@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from taskd.core.tasks.job_numbers import COUNTER
 from taskd.errors import DatabaseDamaged, StoreError
+from taskd.store.sqlite.expressions import EMPTY_BLOB
 from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, explain, open_reader, open_writer
 from taskd.util.system import linux
 
@@ -27,10 +28,10 @@ NICE = 10  # The backup process runs at a lower priority than the daemon.
 # Jobs that were submitted after a backup may still run, and scripts may still have their numbers. So a restore skips
 # job numbers: a random amount, because the same backup can be restored twice.
 SKIPPED_COUNTS = range(1_000_000, 10_000_000)
-_SKIP_COUNTS = """INSERT INTO metadata
-    SELECT 'mark', '', :name, x'', :counts, 0, epoch, node_id, boot, lsn, epoch, node_id, boot, lsn
+_SKIP_COUNTS = f"""INSERT INTO metadata
+    SELECT 'mark', '', :name, {EMPTY_BLOB}, :counts, 0, epoch, node_id, boot, lsn, epoch, node_id, boot, lsn
     FROM version_vector WHERE true LIMIT 1
-    ON CONFLICT DO UPDATE SET number = number + :counts"""
+    ON CONFLICT DO UPDATE SET number = number + :counts"""  # noqa: S608 - a constant
 READ_BYTES = 1 << 20
 DAMAGED_STATUS = 3  # The exit code if the database is damaged.
 
@@ -120,7 +121,7 @@ def adopt(path: Path) -> None:
                 connection.pragma("user_version", MIGRATIONS.newest)
                 connection.execute("DELETE FROM meta WHERE key = 'writer'")
                 connection.execute("UPDATE meta SET value = ? WHERE key = 'store_id'", (secrets.token_bytes(16),))
-                connection.execute("INSERT OR REPLACE INTO meta VALUES ('restored', x'01')")
+                connection.execute("INSERT OR REPLACE INTO meta VALUES ('restored', ?)", (bytes([True]),))
                 connection.execute(_SKIP_COUNTS, {"name": COUNTER, "counts": secrets.choice(SKIPPED_COUNTS)})
     except apsw.Error as error:
         raise explain(error, path) from error

@@ -39,6 +39,17 @@ from taskd.store.searches import (
     range_of,
     skip_array_entries,
 )
+from taskd.store.sqlite.expressions import (
+    HAS_LABELS,
+    IS_ARRAY,
+    IS_DEPENDENT,
+    IS_KEYED,
+    IS_NOT_ENTRY,
+    IS_NOT_SUPERSEDED,
+    IS_UNFINISHED,
+    IS_UNSUCCESSFUL,
+    POSITION,
+)
 from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
@@ -60,24 +71,16 @@ _JOBS = """SELECT id FROM tasks INDEXED BY tasks_job_number WHERE job_number > 0
     ORDER BY id DESC LIMIT ?"""
 
 _BY_ID = "INDEXED BY sqlite_autoindex_tasks_1 WHERE true"
-# SQLite uses a partial index only if the query repeats its condition word for word (sql/*.sql).
-_BY_UNFINISHED_ID = "INDEXED BY tasks_unfinished WHERE state < 20"
-_NOT_REPLACED = "(retried_as = x'' OR substr(id, 7, 1) BETWEEN x'80' AND x'87')"  # See Query.skips_retried.
-_IS_UNWELL = f"state > 20 AND state != 22 AND {_NOT_REPLACED}"
-_BY_UNWELL_ID = f"INDEXED BY tasks_unwell WHERE {_IS_UNWELL}"
-_BY_LABELLED_ID = "INDEXED BY tasks_labelled WHERE instr(spec, x'a66c6162656c73')"
-_NO_ENTRIES = "AND substr(id, 7, 1) NOT BETWEEN x'88' AND x'8f'"  # See arrays.is_entry.
-_BY_DEPENDENT_ID = f"INDEXED BY tasks_dependent WHERE instr(spec, x'a56166746572') {_NO_ENTRIES}"
-_ONLY_ARRAYS = "AND substr(id, 7, 1) BETWEEN x'80' AND x'87'"
-# See is_keyed and list_position. The position is hexadecimal text, because SQLite cannot turn a number into bytes.
-_IS_KEYED = f"substr(id, 5, 2) = x'0000' {_NO_ENTRIES}"
-_POSITION = "printf('%016X', CAST(submitted_s * 65536000 AS INTEGER)) || hex(substr(id, 9))"
+_BY_UNFINISHED_ID = f"INDEXED BY tasks_unfinished WHERE {IS_UNFINISHED}"
+_BY_UNWELL_ID = f"INDEXED BY tasks_unwell WHERE {IS_UNSUCCESSFUL}"
+_BY_LABELLED_ID = f"INDEXED BY tasks_labelled WHERE {HAS_LABELS}"
+_BY_DEPENDENT_ID = f"INDEXED BY tasks_dependent WHERE {IS_DEPENDENT}"
 _KEYED_COUNTERPART = {
-    _BY_UNFINISHED_ID: f"INDEXED BY tasks_keyed_unfinished WHERE {_IS_KEYED} AND state < 20",
-    _BY_UNWELL_ID: f"INDEXED BY tasks_keyed_unwell WHERE {_IS_KEYED} AND {_IS_UNWELL}",
-    _BY_LABELLED_ID: f"INDEXED BY tasks_keyed_labelled WHERE {_IS_KEYED} AND instr(spec, x'a66c6162656c73')",
+    _BY_UNFINISHED_ID: f"INDEXED BY tasks_keyed_unfinished WHERE {IS_KEYED} AND {IS_UNFINISHED}",
+    _BY_UNWELL_ID: f"INDEXED BY tasks_keyed_unwell WHERE {IS_KEYED} AND {IS_UNSUCCESSFUL}",
+    _BY_LABELLED_ID: f"INDEXED BY tasks_keyed_labelled WHERE {IS_KEYED} AND {HAS_LABELS}",
 }
-_BY_KEYED_POSITION = f"INDEXED BY tasks_keyed WHERE {_IS_KEYED}"
+_BY_KEYED_POSITION = f"INDEXED BY tasks_keyed WHERE {IS_KEYED}"
 _FINISHED = f"SELECT finished_s FROM tasks {_BY_ID} AND id >= ? AND id < ? LIMIT 1"
 
 _BACKLOG = f"""SELECT id, state, priority, queue, type, owner, submitted_s, spec, record
@@ -133,7 +136,7 @@ def load(connection: apsw.Connection) -> Loaded:
         metadata = [read_metadata(values) for values in connection.execute("SELECT * FROM metadata")]
     term = _decode_term(meta["term"]) if "term" in meta else None
     purged = _decode_commit_id(meta["purged"]) if "purged" in meta else None
-    has_unreplicated = meta.get("unreplicated") == b"\x01"
+    has_unreplicated = meta.get("unreplicated") == bytes([True])
     has_replicated_tasks = newest_id is not None and not has_unreplicated
     was_in_sync = bool(version_vector) or has_replicated_tasks
     is_empty = not was_in_sync or "restored" in meta
@@ -196,7 +199,7 @@ def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[Ta
     if not query.by_position or query.array:
         return _scan_by_id(connection, query, limit)
     keyed = _scan_keyed(connection, query, limit)
-    others = _scan_by_id(connection, query, limit, lowest=keyed[1], extra=f"AND NOT ({_IS_KEYED})")
+    others = _scan_by_id(connection, query, limit, lowest=keyed[1], extra=f"AND NOT ({IS_KEYED})")
     return merge_slices(keyed, others, limit)
 
 
@@ -220,13 +223,13 @@ def _scan_by_id(
 def _scan_keyed(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[TaskRow], bytes]:
     """One slice of the keyed tasks, in the order of their list positions."""
     by_id, conditions, values = _conditions(query)
-    source = f"FROM tasks {_KEYED_COUNTERPART.get(by_id, _BY_KEYED_POSITION)} AND {_POSITION} < ?"
-    order = f"ORDER BY {_POSITION} DESC"
+    source = f"FROM tasks {_KEYED_COUNTERPART.get(by_id, _BY_KEYED_POSITION)} AND {POSITION} < ?"
+    order = f"ORDER BY {POSITION} DESC"
     before = (query.before or TOP).hex().upper()
     size = SLICE_TASKS // KEYED_SLICE_DIVISOR
-    end = connection.execute(f"SELECT {_POSITION} {source} {order} LIMIT 1 OFFSET ?", (before, size - 1)).get or ""
+    end = connection.execute(f"SELECT {POSITION} {source} {order} LIMIT 1 OFFSET ?", (before, size - 1)).get or ""
     assert isinstance(end, str)
-    sql = f"SELECT {COLUMNS} {source} AND {_POSITION} >= ? {conditions} {order}"
+    sql = f"SELECT {COLUMNS} {source} AND {POSITION} >= ? {conditions} {order}"
     rows, is_cut = _matching_rows(connection.execute(sql, (before, end, *values)), query, limit)
     return rows, list_position(rows[-1]) if is_cut else bytes.fromhex(end)
 
@@ -251,7 +254,7 @@ def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int
     search stops after `limit` ids."""
     before = before or TOP
     end = _end_of_slice(connection, _BY_ID, before, SLICE_IDS)
-    sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? {_NO_ENTRIES} AND substr(hex(id), ?) = ?
+    sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? AND {IS_NOT_ENTRY} AND substr(hex(id), ?) = ?
         ORDER BY id DESC LIMIT ?"""
     found = connection.execute(sql, (before, end, -len(suffix), suffix.upper(), limit))
     return [id for (id,) in found], skip_array_entries(end)
@@ -284,7 +287,7 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
     """Translate a query into SQL: the clause that selects the best index, further conditions, and their values."""
     conditions = ""
     if not (query.array or query.with_entries):
-        conditions = _ONLY_ARRAYS if query.only_arrays else _NO_ENTRIES
+        conditions = f"AND {IS_ARRAY if query.only_arrays else IS_NOT_ENTRY}"
     values: list[apsw.SQLiteValue] = []
     if query.ended_after_utc:
         conditions += " AND (finished_s = 0 OR finished_s >= ?)"
@@ -321,7 +324,7 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
     if not query.skips_retried:
         return index, conditions, values
     is_unwell = FAILED_STATES.issuperset(query.states)
-    return _BY_UNWELL_ID if is_unwell else index, f"{conditions} AND {_NOT_REPLACED}", values
+    return _BY_UNWELL_ID if is_unwell else index, f"{conditions} AND {IS_NOT_SUPERSEDED}", values
 
 
 # -- Long reads in slices, by id ---------------------------------------------------------------------------------------

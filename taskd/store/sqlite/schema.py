@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from taskd.errors import DatabaseDamaged, NoRoom, StoreError
 from taskd.store.migrations import Migrations
+from taskd.store.sqlite import expressions
 from taskd.store.sqlite.reserve import Reserve
 
 APPLICATION_ID = 0x7461736B  # "task": identifies our files.
@@ -22,7 +23,12 @@ PAGE_BYTES = 8192
 BUSY_S = 10.0  # How long to wait for another program, for example a backup, that has locked the database.
 WRITER_CACHE_KIB = 16 << 10
 WAL_BYTES_KEPT = 64 << 20  # A log that has grown beyond this size is truncated.
-MIGRATIONS = Migrations("taskd.store.sqlite", first=13, obsolete_advice="move it away to start with an empty one")
+MIGRATIONS = Migrations(
+    "taskd.store.sqlite",
+    first=13,
+    expressions=vars(expressions),
+    obsolete_advice="move it away to start with an empty one",
+)
 
 _logger = logging.getLogger("taskd")
 _DAMAGE_ADVICE = "restore a backup, or move the file away to start with an empty one"

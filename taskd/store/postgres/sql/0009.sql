@@ -29,15 +29,11 @@ CREATE TABLE taskd.tasks (
     record      bytea NOT NULL,
     retried_as  bytea NOT NULL,
     -- With is_open and is_unwell instead of the state, an index is written only when a task ends.
-    is_open     bool GENERATED ALWAYS AS (state < 20) STORED,
-    -- These bytes are "labels" in msgpack. A spec without labels has no such field.
-    is_labelled bool GENERATED ALWAYS AS (position('\xa66c6162656c73'::bytea IN spec) > 0) STORED,
+    is_open     bool GENERATED ALWAYS AS ({IS_UNFINISHED}) STORED,
+    is_labelled bool GENERATED ALWAYS AS ({HAS_LABELS}) STORED,
     job_number  int8 NOT NULL DEFAULT 0,  -- 0: the task is not a Slurm job
     notability  int NOT NULL DEFAULT 0,
-    -- A failed array stays unwell after a retry, which may have left out some of its entries.
-    is_unwell   bool GENERATED ALWAYS AS (
-        state IN (21, 23, 24) AND (retried_as = '' OR get_byte(id, 6) BETWEEN 128 AND 135)
-    ) STORED
+    is_unwell   bool GENERATED ALWAYS AS ({IS_UNSUCCESSFUL}) STORED
 ) WITH (fillfactor = 60, autovacuum_vacuum_scale_factor = 0.05);
 CREATE INDEX tasks_open ON taskd.tasks (id) WHERE is_open;
 CREATE INDEX tasks_unwell ON taskd.tasks (id) WHERE is_unwell;

@@ -13,7 +13,7 @@ CREATE TABLE meta (
 -- can be large, and large rows make a WITHOUT ROWID tree deep and slow.
 CREATE TABLE tasks (
     id          BLOB PRIMARY KEY NOT NULL,  -- 16 bytes, UUIDv7: time-ordered, so that new ones are appended
-    state       INTEGER NOT NULL,           -- core.tasks.spec.TaskState: final from 20 on
+    state       INTEGER NOT NULL,           -- core.tasks.spec.TaskState
     priority    INTEGER NOT NULL,
     queue       TEXT NOT NULL,
     type        TEXT NOT NULL,
@@ -29,20 +29,18 @@ CREATE TABLE tasks (
     notability  INTEGER NOT NULL DEFAULT 0, -- in front of the large columns, so that the purge need not read those
     spec        BLOB NOT NULL,              -- msgpack of core.tasks.spec.TaskSpec
     record      BLOB NOT NULL,              -- msgpack of core.tasks.spec.Record
-    retried_as  BLOB NOT NULL DEFAULT x'',  -- the id of the newest task that repeats it
+    retried_as  BLOB NOT NULL DEFAULT {EMPTY_BLOB},  -- the id of the newest task that repeats it
     job_number  INTEGER NOT NULL DEFAULT 0  -- 0: the task is not a Slurm job
 ) STRICT;
 
 -- What a starting scheduler loads and what people list most, whatever the number of finished tasks.
-CREATE INDEX tasks_unfinished ON tasks (id) WHERE state < 20;
+CREATE INDEX tasks_unfinished ON tasks (id) WHERE {IS_UNFINISHED};
 
--- Failed, timed out or expired, and not retried. An array stays after a retry, which may have left out some of its entries.
--- For `state IN (21, 23, 24)`, SQLite would build a temporary table at each change of a task.
+-- Failed, timed out or expired, and not retried.
 CREATE INDEX tasks_unwell ON tasks (id)
-WHERE state > 20 AND state != 22 AND (retried_as = x'' OR substr(id, 7, 1) BETWEEN x'80' AND x'87');
+WHERE {IS_UNSUCCESSFUL};
 
--- These bytes are "labels" in msgpack. A spec without labels has no such field.
-CREATE INDEX tasks_labelled ON tasks (id) WHERE instr(spec, x'a66c6162656c73');
+CREATE INDEX tasks_labelled ON tasks (id) WHERE {HAS_LABELS};
 
 -- The history: see core/tasks/history.py.
 CREATE INDEX tasks_notable ON tasks (notability, id) WHERE notability > 0;
