@@ -199,11 +199,17 @@ IN_THE_CLUSTER = {
         running={"taskd run --gpus": "forwards to the port"},
         check="tar -tf checkpoints.tar checkpoints/last && taskd cancel --state unfinished",
     ),
-    "kept-files.md": Story(check="test -s model.pt -a -s runs/3/curve.csv"),
-    "large-data.md": Story(files={"train.py": "open('images/1.png')", "images/1.png": "", "sim.py": ""}),
+    "manage-results.md": Story(check="test -s model.pt -a -s runs/3/curve.csv"),
     "monitoring.md": Story(
-        changes={"taskd events --kind problem": "echo listening; taskd events --kind problem"},
-        before={"taskd token create": f"{HTTPS} && sudo systemctl restart 'taskd@*'"},
+        changes={
+            "taskd events --kind problem": "echo listening; taskd events --kind problem",
+            "2026-03-02T09:00:00+01:00 to 2026-04-01T10:00:00+02:00": "… to …",
+            block("monitoring.md", "$ taskd usage").partition("AT PEAK")[2]: "\n…\ntotal …\n…\n",
+        },
+        before={
+            "taskd token create": f"{HTTPS} && sudo systemctl restart 'taskd@*'",
+            "taskd usage": "taskd run -- true && sudo taskd run -- true",  # The total row needs two owners.
+        },
         running={"taskd status -w": "lab3", "echo listening": "listening", "journalctl": "taskd"},
         check="test -s taskd.token -a -s taskd.crt && taskd token revoke prometheus",
         is_root=True,
@@ -315,26 +321,21 @@ IN_THE_CLUSTER = {
         },
         check="taskd cancel --name other",
     ),
-    "rerun-with-fixed-code.md": Story(
-        files={"sim.py": f"{SIM}\nassert sys.argv[1] != '3'"},
+    "retries-and-timeouts.md": Story(
+        files={"download.sh": "#!/bin/sh\necho begun; sleep 600", "sim.py": f"{SIM}\nassert sys.argv[1] != '3'"},
         changes={
             "1-300": "1-3",
             "nano sim.py": "taskd wait last; sed -i /assert/d sim.py",
             "300 of 300  300": "3 of 3  3",
         },
         before={
-            "taskd retry last --memory": "{ taskd run --memory 16MiB --shell "
-            """'python3 -c "print(len(b\\"x\\" * 10**8)); __import__(\\"time\\").sleep(2)"'; true; }"""
-        },
-        has_failed_tasks=True,
-    ),
-    "retries-and-timeouts.md": Story(
-        files={"download.sh": "#!/bin/sh\necho begun; sleep 600"},
-        before={
             "taskd show": until("taskd logs download | grep -q begun"),
-            "taskd retry": "{ taskd wait last; true; }",
+            "taskd retry download": "{ taskd wait last; true; }",
+            "taskd retry last --memory": "{ taskd run --memory 16MiB --shell "
+            """'python3 -c "print(len(b\\"x\\" * 10**8)); __import__(\\"time\\").sleep(2)"'; true; }""",
         },
         check="taskd cancel download",
+        has_failed_tasks=True,
     ),
     "run-commands.md": Story(
         files={"sim.py": SIM, "sim": "#!/bin/sh\necho 1; echo 2", "words.txt": "b\na\n", "hosts": "lab2\nlab3\n"},
@@ -346,7 +347,13 @@ IN_THE_CLUSTER = {
         check="ls result-7.csv && test $(cat last.txt) = 2",
     ),
     "send-and-fetch-files.md": Story(
-        files={"sim.py": f"{SIM}\nimport os\nos.mkdir('out')", "data/1": "", "train.py": "open('model.pt', 'w')"},
+        files={
+            "sim.py": f"{SIM}\nimport os\nos.mkdir('out')",
+            "train.py": "import sys\nif 'images' in sys.argv:\n    open('images/1.png')\nopen('model.pt', 'w')",
+            "data/1": "",
+            "images/1.png": "",
+        },
+        changes={"/shared/data/ocean.nc": "ocean.nc"},  # sim.py uses its argument in a file name.
         check="ls -d out result-7.csv results/result-7.csv results/result-sim.py.csv runs/0.01/model.pt",
     ),
     "slurm-scripts.md": Story(
@@ -368,13 +375,6 @@ IN_THE_CLUSTER = {
         machine="lab4",
     ),
     "troubleshooting.md": Story(before={"taskd status": "taskd run -- true"}),
-    "usage.md": Story(
-        changes={
-            "2026-03-02T09:00:00+01:00 to 2026-04-01T10:00:00+02:00": "… to …",
-            block("usage.md", "$ taskd usage").partition("AT PEAK")[2]: "\n…\ntotal …\n…\n",
-        },
-        before={"taskd usage": "taskd run -- true"},
-    ),
     "web-applications.md": Story(
         files={"shop/__init__.py": HANDLER, "shop/tasks.py": HANDLER.replace("confirm", "bill")},
         changes={"export DJANGO_SETTINGS_MODULE": "export OTHER_SETTINGS_MODULE"},
