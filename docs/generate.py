@@ -1,6 +1,6 @@
-"""Writes the reference pages and llms.txt from the code: `make docs`, or `python docs/generate.py`.
+"""Generate the reference pages and llms.txt from the code: `make docs`, or `python docs/generate.py`.
 
-A page has a hand-written introduction, then the line MARKER, then the text of its function in PAGES. Only the text
+Each page has a handwritten introduction, the MARKER line, and the output of its function in PAGES. Only the text
 after the marker is replaced. tests/test_docs.py fails if a committed page is stale.
 """
 
@@ -66,7 +66,7 @@ Json = dict[str, Any]
 
 def commands_page() -> Iterator[str]:
     commands = dict(all_commands(main.cli, "taskd"))
-    yield table(["command", "what it does"], ([command_link(path), summary(commands[path])] for path in commands))
+    yield table(["command", "description"], ([command_link(path), summary(commands[path])] for path in commands))
     for path, command in commands.items():
         context = click.Context(command, info_name=path, **main.cli.context_settings)
         yield f"## {path}"
@@ -83,14 +83,14 @@ def settings_page() -> Iterator[str]:
     for key, (default, text) in shipped_settings().items():
         if not key.startswith(f"{section}."):
             section = key.partition(".")[0]
-            yield f"## The section {section}"
+            yield f"## The {section} section"
         yield f"### {key}"
         yield escaped(text)
         yield (
             f"- Default: `{default}`\n"
             f"- Allowed: {escaped(SETTINGS[key].allowed)}\n"
             f"- Environment variable: `TASKD_{key.replace('.', '_').upper()}`\n"
-            f"- A change needs: {'a reload' if key in RELOADABLE else 'a restart'}"
+            f"- Changes require: {'a reload' if key in RELOADABLE else 'a restart'}"
         )
 
 
@@ -117,14 +117,14 @@ def python_api_page() -> Iterator[str]:
     for module, publics in sections.items():
         publics.sort(key=lambda public: public.__name__.startswith("Async"))
         yield f"## {module}"
-        yield table(["name", "what it is"], ([f"`{public.__name__}`", first_paragraph(public)] for public in publics))
+        yield table(["name", "description"], ([f"`{public.__name__}`", first_paragraph(public)] for public in publics))
         directives = [autodoc_directive(module, public) for public in publics]
         yield "\n".join(["```{eval-rst}", *directives, "```"])
 
 
 def http_requests_page() -> Iterator[str]:
     document = json.loads(openapi_document())
-    yield "## Requests"
+    yield "## Endpoints"
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
             yield f"### {method.upper()} {path}"
@@ -136,7 +136,7 @@ def http_requests_page() -> Iterator[str]:
             ]
             if rows:
                 yield table(["parameter", "in", "type", "meaning"], rows)
-    yield "## Status codes of errors"
+    yield "## Error status codes"
     errors = document["components"]["responses"]
     yield table(["status", "meaning"], ([name.removeprefix("Error"), errors[name]["description"]] for name in errors))
     yield "## JSON objects"
@@ -153,20 +153,20 @@ def exit_codes_page() -> Iterator[str]:
         (0, "Success."),
         (
             1,
-            "An error; a task without an exit code has not succeeded; or one of several tasks has not succeeded.",
+            "An error occurred, a task without an exit code did not succeed, or one of several tasks did not succeed.",
         ),
-        (main.WRONG_CALL, "A wrong call: an unknown command or option, or a value that is not valid."),
-        (NO_DAEMON_EXIT_CODE, "No daemon answers."),
+        (main.WRONG_CALL, "Usage error: an unknown command or option, or an invalid value."),
+        (NO_DAEMON_EXIT_CODE, "No daemon is reachable."),
         (
             exit_codes.TIMED_OUT,
-            "The task ran longer than its `--timeout`, or the `--timeout` of `taskd wait` has passed.",
+            "The task exceeded its `--timeout`, or `taskd wait --timeout` expired.",
         ),
-        (exit_codes.OUTPUT_MISSING, "Output or files are missing, or the files of the task could not be put in place."),
-        (126, "The program of the task cannot be run."),
-        (127, "The program of the task was not found on the worker."),
-        ("128 + N", "Signal N has ended the task: 137 is KILL, 143 is TERM."),
-        (main.INTERRUPTED, "Ctrl-C. `taskd run` cancels its task; after `taskd wait` the tasks continue."),
-        (main.BROKEN_PIPE, "The program that reads the output has closed the pipe, as `head` does."),
+        (exit_codes.OUTPUT_MISSING, "Output or files are missing, or the task's files could not be written."),
+        (126, "The task's program cannot be executed."),
+        (127, "The task's program was not found on the worker."),
+        ("128 + N", "The task was killed by signal N: 137 is SIGKILL, 143 is SIGTERM."),
+        (main.INTERRUPTED, "Ctrl-C. `taskd run` cancels its task; `taskd wait` leaves the tasks running."),
+        (main.BROKEN_PIPE, "Broken pipe: the reader closed it, as `head` does."),
     ]
     yield table(["exit code", "meaning"], rows)
 
@@ -174,90 +174,90 @@ def exit_codes_page() -> Iterator[str]:
 def limits_page() -> Iterator[str]:
     fields = json.loads(openapi_document())["components"]["schemas"]["Submission"]["properties"]
     sections = {
-        "One task": [
+        "Per task": [
             ("parameters of a handler or an HTTP call", format_size(spec.PARAMS_BYTES_MAX)),
             ("the result, as JSON", format_size(spec.RESULT_BYTES_MAX)),
-            ("levels of lists and objects in the result", bounds.RESULT_DEPTH_MAX),
-            ("result, error and end of the output of one attempt", format_size(bounds.REPORT_BYTES_MAX)),
-            ("those of all attempts; the oldest are dropped", format_size(bounds.RECORD_BYTES_MAX)),
-            ("arguments and environment variables together", format_size(validate.ARGUMENTS_BYTES_MAX)),
+            ("nesting depth of the result", bounds.RESULT_DEPTH_MAX),
+            ("result, error and output tail of one attempt", format_size(bounds.REPORT_BYTES_MAX)),
+            ("the same for all attempts; the oldest are dropped", format_size(bounds.RECORD_BYTES_MAX)),
+            ("arguments and environment variables combined", format_size(validate.ARGUMENTS_BYTES_MAX)),
             ("one argument or variable", f"{validate.ARGUMENT_BYTES_MAX:,} bytes"),
-            ("the whole task, without its files", format_size(bounds.SPEC_BYTES_MAX)),
+            ("the whole task, excluding files", format_size(bounds.SPEC_BYTES_MAX)),
             ("the value of a secret", format_size(secrets.VALUE_BYTES_MAX)),
             ("retries", limits.RETRIES_MAX),
             ("priority", f"from {-limits.PRIORITY_MAX:,} to {limits.PRIORITY_MAX:,}"),
-            ("tasks that it waits for (`--after`); an array counts as one", fields["after"]["maxItems"]),
+            ("dependencies (`--after`); an array counts as one", fields["after"]["maxItems"]),
             ("labels", fields["labels"]["maxProperties"]),
             ("constraints", fields["constraints"]["maxItems"]),
             ("named limits (`--limit`)", fields["limits"]["maxItems"]),
-            ("characters of a progress text", messages.PROGRESS_CHARS_MAX),
+            ("characters in a progress message", messages.PROGRESS_CHARS_MAX),
         ],
         "Arrays and parameter sweeps": [
-            ("entries of one array", limits.ENTRIES_MAX),
-            ("the highest number of an entry", arrays.NUMBER_MAX),
+            ("tasks per array", limits.ENTRIES_MAX),
+            ("highest array index", arrays.NUMBER_MAX),
             ("named parameters (`--each`)", placeholders.NAMES_MAX),
-            ("one entry", format_size(array_requests.ENTRY_BYTES_MAX)),
+            ("one array task", format_size(array_requests.ENTRY_BYTES_MAX)),
             ("the whole array, with its items and paths", format_size(bounds.ARRAY_SPEC_BYTES_MAX)),
             ("all items of one array, compressed", format_size(limits.ITEMS_BYTES_MAX)),
-            ("different paths that entries get with `--send {NAME}`", entry_files.ENTRY_PATHS_MAX),
+            ("distinct paths sent with `--send {NAME}`", entry_files.ENTRY_PATHS_MAX),
         ],
         "Files": [
             (
-                "all files of all tasks; files that a worker keeps",
+                "total size of the file store; files kept on a worker",
                 "a quarter of the disk by default: [`node.files_max`](settings.md#nodefiles_max)",
             ),
             (
-                "files and directories in `--send` and `--project` together, in one `--data`, and in a result",
+                "files and directories in `--send` and `--project` combined, in one `--data`, and in a result",
                 archive.NAMES_MAX,
             ),
             ("holes in all sparse files of a `--resume` snapshot", format_size(capture.HOLE_BYTES_MAX)),
-            ("levels of directories", archive.DEPTH_MAX),
-            ("patterns of `--fetch`", fields["fetch"]["maxItems"]),
-            ("paths of `--data`", fields["data"]["maxProperties"]),
-            ("transfers of one user at a node; further ones wait", file_transfers.USER_TRANSFERS_MAX),
-            ("your own modules that an `Executor` sends", format_size(module_upload.BYTES_MAX)),
+            ("directory depth", archive.DEPTH_MAX),
+            ("`--fetch` patterns", fields["fetch"]["maxItems"]),
+            ("`--data` paths", fields["data"]["maxProperties"]),
+            ("concurrent transfers per user and node; the rest wait", file_transfers.USER_TRANSFERS_MAX),
+            ("local modules that an `Executor` sends", format_size(module_upload.BYTES_MAX)),
         ],
-        "Output, and how long things are kept": [
-            ("all finished tasks, with their files", setting("scheduler.finished_age_max")),
-            ("tasks of one owner that then [stay for a year](../how-to/old-results.md)", HISTORY_ROWS_MAX),
-            ("kept directories on one worker, and long outputs, while it has room", limits.KEPT_PER_WORKER_MAX),
-            ("all output on one worker", setting("worker.output_bytes_max")),
+        "Output and retention": [
+            ("retention of finished tasks and their files", setting("scheduler.finished_age_max")),
+            ("tasks per owner that are [retained for a year](../how-to/manage-results.md)", HISTORY_ROWS_MAX),
+            ("kept directories and long outputs per worker, space permitting", limits.KEPT_PER_WORKER_MAX),
+            ("total output per worker", setting("worker.output_bytes_max")),
             ("one stream of one attempt; the oldest bytes are dropped", setting("worker.output_stream_bytes_max")),
-            ("the end of the output, which stays with the task", format_size(spec.OUTPUT_TAIL_BYTES)),
+            ("the output tail stored with the task", format_size(spec.OUTPUT_TAIL_BYTES)),
         ],
-        "The cluster": [
+        "Cluster": [
             ("unfinished tasks", setting("scheduler.queued_max")),
             ("unfinished arrays", admission.ARRAYS_MAX),
             ("the compressed items of all unfinished arrays", format_size(admission.ITEMS_BYTES_MAX)),
             ("scheduling classes of unfinished tasks", scheduling_class.CLASSES_MAX),
-            ("names of limits in use", admission.LIMITS_MAX),
-            ("entries of Slurm arrays in one day", admission.JOB_ENTRIES_MAX),
-            ("schedules and settings of queues together", format_size(metadata.TOTAL_BYTES_MAX)),
-            ("free disk space below which new tasks are refused", setting("scheduler.free_disk_min_bytes")),
+            ("named limits in use", admission.LIMITS_MAX),
+            ("Slurm array tasks per day", admission.JOB_ENTRIES_MAX),
+            ("schedules and queue settings combined", format_size(metadata.TOTAL_BYTES_MAX)),
+            ("free disk space below which new tasks are rejected", setting("scheduler.free_disk_min_bytes")),
             (
                 "free disk space below which a worker takes no new tasks",
-                f"{eviction.PRESSURE_PERCENT} %, at most {format_size(eviction.PRESSURE_BYTES_MAX)}",
+                f"{eviction.PRESSURE_PERCENT}%, at most {format_size(eviction.PRESSURE_BYTES_MAX)}",
             ),
-            ("nodes that are connected to one node", mesh.PEERS_MAX),
-            ("tasks on one worker at the same time", messages.ATTEMPTS_MAX),
-            ("services of one worker, in its settings and again as registrations", limits.SERVICES_MAX),
-            ("types of these services together", limits.SERVICE_TYPES_MAX),
-            ("tokens for HTTPS", tokens.TOKENS_MAX),
+            ("connected peers per node", mesh.PEERS_MAX),
+            ("concurrent tasks per worker", messages.ATTEMPTS_MAX),
+            ("services per worker, counted separately for settings and registrations", limits.SERVICES_MAX),
+            ("total task types of these services", limits.SERVICE_TYPES_MAX),
+            ("HTTPS tokens", tokens.TOKENS_MAX),
         ],
-        "The HTTP API": [
-            ("the body of a request, except a file", setting("api.body_bytes_max")),
-            ("tasks in one request", bodies.TASKS_MAX),
-            ("tasks in one dry run", task_endpoints.PLAN_MAX),
-            ("tasks on one page of a list", limits.PAGE_TASKS_MAX),
-            ("results in one answer; a stream has no limit", format_size(wait.RESULTS_BYTES_MAX)),
-            ("waiting in one request", format_duration(limits.WAIT_S_MAX)),
-            ("requests per second of one user, except administrators", setting("api.requests_per_s_max")),
-            ("connections of one user, except administrators", app.USER_CONNECTIONS_MAX),
+        "HTTP API": [
+            ("request body, except for file uploads", setting("api.body_bytes_max")),
+            ("tasks per request", bodies.TASKS_MAX),
+            ("tasks per dry run", task_endpoints.PLAN_MAX),
+            ("tasks per page", limits.PAGE_TASKS_MAX),
+            ("results per response; streams are unlimited", format_size(wait.RESULTS_BYTES_MAX)),
+            ("wait time per request", format_duration(limits.WAIT_S_MAX)),
+            ("requests per second per user, except administrators", setting("api.requests_per_s_max")),
+            ("connections per user, except administrators", app.USER_CONNECTIONS_MAX),
         ],
     }
     for heading, rows in sections.items():
         yield f"## {heading}"
-        yield table(["what", "limit"], rows)
+        yield table(["item", "limit"], rows)
 
 
 def slurm_commands_page() -> Iterator[str]:
@@ -269,7 +269,7 @@ def slurm_commands_page() -> Iterator[str]:
         working = [option for option in command.options if option.help]
         refused = [option for option in command.options if option.refusal]
         if module is srun:
-            yield "It has the options of `sbatch` that are not only for scripts, and these:"
+            yield "It accepts the `sbatch` options that are not specific to scripts, plus these:"
             working = [option for option in working if option not in sbatch.COMMAND.options]
             refused = [option for option in refused if option not in sbatch.COMMAND.options]
         variables = STEP_VARIABLES if module is srun else {option: option.variable for option in working}
@@ -278,9 +278,9 @@ def slurm_commands_page() -> Iterator[str]:
         ]
         yield table(("option", "effect", "variable"), rows)
         if refused:
-            yield table(("refused", "what to do"), [(f"`--{it.name}`", escaped(it.refusal)) for it in refused])
+            yield table(("unsupported", "alternative"), [(f"`--{it.name}`", escaped(it.refusal)) for it in refused])
         ignored = [f"`--{option.name}`" for option in command.options if not (option.help or option.refusal)]
-        yield f"Accepted without effect: {', '.join(ignored)}."
+        yield f"Accepted but ignored: {', '.join(ignored)}."
         if module in (squeue, sinfo):
             columns = [(f"`%{it.letter}`" if it.letter else "", ", ".join(it.names), it.title) for it in module.COLUMNS]
             yield table(("`--format`", "`--Format`", "header"), [[escaped(text) for text in row] for row in columns])
@@ -298,17 +298,17 @@ def agents_page() -> Iterator[str]:
         if not isinstance(command, click.Group):
             has_json = any("--json" in parameter.opts for parameter in command.params)
             rows.append([f"`{path}`", summary(command), "yes" if has_json else ""])
-    yield table(["command", "what it does", "`--json`"], rows)
+    yield table(["command", "description", "`--json`"], rows)
 
 
 def modules_page() -> Iterator[str]:
     rows = [(f"[`{it.name}/`](#{it.name})", first_sentence(it / "__init__.py")) for it in packages()]
     rows += [(f"`{it.name}`", first_sentence(it)) for it in sorted((ROOT / "taskd").glob("[!_]*.py"))]
-    yield table(["in `taskd/`", "subject"], rows)
+    yield table(["in `taskd/`", "description"], rows)
     for package in packages():
         yield f"## {package.name}"
         modules = sorted(package.rglob("[!_]*.py"), key=lambda path: (path.parent, path.name))
-        yield table(["module", "subject"], [(f"`{it.relative_to(package)}`", first_sentence(it)) for it in modules])
+        yield table(["module", "description"], [(f"`{it.relative_to(package)}`", first_sentence(it)) for it in modules])
 
 
 def decisions_page() -> Iterator[str]:
@@ -319,7 +319,7 @@ def decisions_page() -> Iterator[str]:
 
 
 def decision_title(page: Path) -> str:
-    """The heading, without the number that some headings begin with."""
+    """The page's heading without its leading number, if any."""
     return re.sub(r"^# (\d+\. )?", "", page.read_text(encoding="utf-8").partition("\n")[0])
 
 
@@ -347,7 +347,7 @@ PAGES = {
 
 
 def generated() -> dict[Path, str]:
-    """The text that each generated file should have."""
+    """The expected contents of each generated file."""
     texts = {}
     for name, blocks in PAGES.items():
         page = Path(os.path.normpath(REFERENCE / name))
@@ -358,13 +358,13 @@ def generated() -> dict[Path, str]:
 
 
 def formatted(markdown: str) -> str:
-    """The text as `make format` would leave it."""
+    """Format Markdown as `make format` does."""
     options = tomllib.loads((ROOT / ".mdformat.toml").read_text())
     return mdformat.text(markdown, options=options, extensions={"gfm", "tables"})
 
 
 def llms_text(page: str) -> str:
-    """The page for agents, with links that start at the root of the repository."""
+    """The page for agents, with links relative to the repository root."""
     page = page.replace(f"{MARKER}\n\n", "")
     return re.sub(r"(?<=\]\()[^():#]+\.md", lambda link: posixpath.normpath(f"docs/reference/{link[0]}"), page)
 
@@ -373,7 +373,7 @@ def llms_text(page: str) -> str:
 
 
 def all_commands(group: click.Group, path: str) -> Iterator[tuple[str, click.Command]]:
-    """The visible commands and groups below a group, each with the words that call it."""
+    """The visible commands and groups under a group, each with its full command path."""
     context = click.Context(group)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
@@ -419,7 +419,7 @@ def shipped_settings() -> dict[str, tuple[str, str]]:
 
 
 def setting(key: str) -> str:
-    """A limit that is a setting: its default, and a link."""
+    """Format a configurable limit as its default and a link to the setting."""
     default = shipped_settings()[key][0].strip('"').replace("_", ",")
     return f"{default} by default: [`{key}`](settings.md#{key.replace('.', '')})"
 
@@ -428,7 +428,7 @@ def setting(key: str) -> str:
 
 
 def answers_by_module() -> dict[str, list[type]]:
-    """The classes of the answers that the client returns, and of their parts."""
+    """The response classes that the client returns, including nested ones, by module."""
     found: dict[str, list[type]] = {}
     hints = [
         decode.__self__.type
@@ -474,17 +474,17 @@ BOUNDS = {
 
 
 def operation_facts(operation: Json) -> Iterator[str]:
-    """The body, the answers and the errors of a request, as items of a list."""
+    """An operation's body, responses and errors, as list items."""
     for content_type, content in operation.get("requestBody", {}).get("content", {}).items():
         body = operation["requestBody"].get("description") or type_text(content["schema"])
         yield f"- Body (`{content_type}`): {body}"
     for content_type, content in operation["responses"]["200"]["content"].items():
-        yield f"- Answer (`{content_type}`): {type_text(content['schema'])}"
+        yield f"- Response (`{content_type}`): {type_text(content['schema'])}"
     yield f"- Errors: {', '.join(status for status in operation['responses'] if status != '200')}"
 
 
 def type_text(schema: Json) -> str:
-    """A JSON schema in words, with its bounds."""
+    """A human-readable description of a JSON schema, including its limits."""
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
         return f"[{name}](#{name.lower().replace('.', '')})"
@@ -521,7 +521,7 @@ def cell(value: str | int) -> str:
 
 
 def escaped(text: str) -> str:
-    """Plain text as Markdown. Code in backticks stays as it is."""
+    """Escape plain text for Markdown, leaving code spans unchanged."""
     return re.sub(r"(`[^`]*`)|[*<\\]", lambda found: found[1] or f"\\{found[0]}", text)
 
 

@@ -174,13 +174,13 @@ def _early(patch: Patch, is_early: Callable[[fx.Effect], bool]) -> None:
 
 @mutant
 def accepts_before_the_commit(patch: Patch) -> None:
-    """A client is answered before its tasks are durable."""
+    """The leader responds to a client before its tasks are durable."""
     _early(patch, lambda effect: isinstance(effect, fx.Reply))
 
 
 @mutant
 def trusts_an_old_look(patch: Patch) -> None:
-    """A task that was accepted, ran and ended while the store was asked for it is accepted again."""
+    """A task that was accepted and finished during a store lookup for it is accepted again."""
     accept = TaskLifecycle.accept
 
     def careless(lifecycle: TaskLifecycle, new: ev.NewTask, now_utc: float) -> bool:
@@ -196,38 +196,38 @@ def trusts_an_old_look(patch: Patch) -> None:
 
 @mutant
 def forgets_changes_during_a_read(patch: Patch) -> None:
-    """The same, because so many others have changed since the store was asked."""
+    """A finished task is accepted again because many other tasks changed during its store lookup."""
     patch.set(RecentChanges, "begin_read", lambda recent_changes: 0)
     patch.set(RecentChanges, "end_read", _nothing)
 
 
 @mutant
 def deposes_leaders_that_it_cannot_hear(patch: Patch) -> None:
-    """A scheduler takes the lead of a shared database although that shows that the leader lives."""
+    """A scheduler claims leadership although the shared database shows that the leader is alive."""
     patch.set(Election, "on_heartbeat", _nothing)
 
 
 @mutant
 def writes_without_a_fence(patch: Patch) -> None:
-    """A shared database takes commits of a leader after another one has taken the lead."""
+    """A shared database accepts commits from a deposed leader."""
     patch.set(SharedDatabase, "fence", _nothing)
 
 
 @mutant
 def forgets_what_a_shared_database_may_lose(patch: Patch) -> None:
-    """A shared database goes back to an earlier state, and its leader does not write its last commits again."""
+    """A shared database rolls back, and the leader does not rewrite its last commits."""
     patch.set(SharedDatabase, "resend", _nothing)
 
 
 @mutant
 def overlooks_lost_commits_of_the_previous_leader(patch: Patch) -> None:
-    """A shared database loses commits of two leaders, and the second one continues as if only its own were lost."""
+    """A shared database loses commits from two leaders, and the second assumes that only its own were lost."""
     patch.set(repair_module, "_has_lost_earlier_commits", _nothing)
 
 
 @mutant
 def forgets_the_rest_of_a_list(patch: Patch) -> None:
-    """Of a list that comes in parts the first is taken, and all are answered."""
+    """Only the first part of a multipart submission is accepted, but all parts are acknowledged."""
     take = Leader.on_submitted
 
     def hasty(leader: Leader, event: ev.Submitted, now: float) -> None:
@@ -239,19 +239,19 @@ def forgets_the_rest_of_a_list(patch: Patch) -> None:
 
 @mutant
 def acknowledges_results_before_the_commit(patch: Patch) -> None:
-    """A worker is told to forget an outcome before it is durable."""
+    """An outcome is acknowledged to the worker before it is durable."""
     _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Acknowledged))
 
 
 @mutant
 def hands_out_before_the_commit(patch: Patch) -> None:
-    """An attempt leaves for its worker before its token is durable."""
+    """An attempt is dispatched before its fencing token is durable."""
     _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Run))
 
 
 @mutant
 def announces_before_the_commit(patch: Patch) -> None:
-    """Waiters hear of a result before it is durable."""
+    """Waiters are notified of a result before it is durable."""
     next_commit = Outbox._next_commit
 
     def eager(outbox: Outbox) -> fx.Commit:
@@ -280,26 +280,26 @@ def announces_before_the_commit(patch: Patch) -> None:
 
 @mutant
 def waits_for_no_standby(patch: Patch) -> None:
-    """Promises leave when the leader alone has what they promise, although a standby is in sync."""
+    """Effects are released before replication although a standby is in sync."""
     patch.set(StandbyTracker, "_check_copies", _nothing)
 
 
 @mutant
 def waits_long_for_a_dead_standby(patch: Patch) -> None:
-    """The last standby's process dies, and everything waits for it as if it were only silent."""
+    """The last standby crashes, and the leader waits as long as it would for a silent one."""
     patch.set(SchedulerSettings, "lost_standby_wait_s", SchedulerSettings.copy_wait_s)
 
 
 @mutant
 def says_replicated_without_a_copy(patch: Patch) -> None:
-    """Every accepted task is called replicated."""
+    """Every accepted task is reported as replicated."""
     answered = Outbox._with_durability
     patch.set(Outbox, "_with_durability", lambda outbox, effects, is_copied: answered(outbox, effects, is_copied=True))
 
 
 @mutant
 def accepts_alone_against_the_settings(patch: Patch) -> None:
-    """min_replicas asks for a copy, and tasks are accepted without one."""
+    """Tasks are accepted without the replica that `min_replicas` requires."""
     patch.set(Scheduler, "lacks_copies", False)
     answered = Outbox._with_durability
 
@@ -312,7 +312,7 @@ def accepts_alone_against_the_settings(patch: Patch) -> None:
 
 @mutant
 def goes_on_after_a_failed_commit(patch: Patch) -> None:
-    """A commit fails, and its effects happen as if it had not."""
+    """The effects of a failed commit are released."""
 
     def forgiving(scheduler: Scheduler, event: ev.CommitFailed, now: float) -> None:
         scheduler.on_committed(ev.Committed(event.seq), now)
@@ -322,7 +322,7 @@ def goes_on_after_a_failed_commit(patch: Patch) -> None:
 
 @mutant
 def standby_answers_before_its_commit(patch: Patch) -> None:
-    """A standby says that it has a copy which is not on its disk yet."""
+    """A standby acknowledges rows before persisting them."""
 
     def at_once(standby: Standby, message: msg.PageTaken | msg.Replicated) -> None:
         standby._outbox.at_once(fx.Send(message.term.node_id, message))
@@ -332,7 +332,7 @@ def standby_answers_before_its_commit(patch: Patch) -> None:
 
 @mutant
 def standby_answers_while_it_catches_up(patch: Patch) -> None:
-    """A standby acknowledges commits although it lacks earlier ones."""
+    """A standby acknowledges commits while it is missing earlier ones."""
     replicate = Standby.on_replicate
 
     def eager(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
@@ -348,7 +348,7 @@ def standby_answers_while_it_catches_up(patch: Patch) -> None:
 
 @mutant
 def advances_with_the_first_page(patch: Patch) -> None:
-    """A standby advances its version vector fully when the first page has come, which leaves a gap."""
+    """A standby fully advances its version vector on the first page, leaving a gap."""
     take_page = Standby.on_page
 
     def hasty(standby: Standby, sender: int, page: msg.Page, now: float) -> None:
@@ -361,7 +361,7 @@ def advances_with_the_first_page(patch: Patch) -> None:
 
 @mutant
 def leaves_out_the_last_row_of_a_page(patch: Patch) -> None:
-    """A page is a row short."""
+    """A page omits its last row."""
     take_rows = _Stream.take_rows
 
     def short(stream: _Stream) -> tuple[msg.TaskRow, ...]:
@@ -373,7 +373,7 @@ def leaves_out_the_last_row_of_a_page(patch: Patch) -> None:
 
 @mutant
 def remembers_nothing_recent(patch: Patch) -> None:
-    """Whoever lacks a little is told that it lacks nothing."""
+    """A slightly lagging scheduler is treated as up to date."""
     beyond = RecentChanges.changed_between
     patch.set(
         RecentChanges,
@@ -384,7 +384,7 @@ def remembers_nothing_recent(patch: Patch) -> None:
 
 @mutant
 def streams_half_of_a_commit(patch: Patch) -> None:
-    """Standbys get one row less than a commit has."""
+    """A replicated commit omits one row."""
     parts = standbys_module._parts
 
     def half(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
@@ -396,7 +396,7 @@ def streams_half_of_a_commit(patch: Patch) -> None:
 
 @mutant
 def streams_no_purges(patch: Patch) -> None:
-    """Standbys are not told what was purged."""
+    """Purges are not replicated."""
     parts = standbys_module._parts
 
     def keeping(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
@@ -407,7 +407,7 @@ def streams_no_purges(patch: Patch) -> None:
 
 @mutant
 def standby_purges_by_itself(patch: Patch) -> None:
-    """A standby removes finished tasks without the leader's word."""
+    """A standby purges finished tasks independently of the leader."""
     replicate = Standby.on_replicate
 
     def prune(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
@@ -419,7 +419,7 @@ def standby_purges_by_itself(patch: Patch) -> None:
 
 @mutant
 def purges_at_once(patch: Patch) -> None:
-    """Finished tasks are removed before their time."""
+    """Finished tasks are purged too early."""
     ask = Leader._purge
 
     def hasty(leader: Leader, now: float) -> None:
@@ -433,7 +433,7 @@ def purges_at_once(patch: Patch) -> None:
 
 @mutant
 def trusts_the_clock(patch: Patch) -> None:
-    """A task is deleted when the clock alone says that it is old."""
+    """A task expires by the wall clock alone."""
     patch.set(
         Ages, "older_than", lambda ages, age_s: {it.commit_id.term: it.commit_id.lsn for it in ages.stamps.commits}
     )
@@ -441,13 +441,13 @@ def trusts_the_clock(patch: Patch) -> None:
 
 @mutant
 def trusts_the_count(patch: Patch) -> None:
-    """A task is deleted when the count alone says that it is old."""
+    """A task expires by the `leader seconds` counter alone."""
     patch.set(purge_module, "ReadOld", lambda call, before_s, *rest: fx.ReadOld(call, float("inf"), *rest))
 
 
 @mutant
 def joins_the_count_without_its_stamps(patch: Patch) -> None:
-    """A merge takes the greater count of seconds, and keeps the stamps that were made under the lesser count."""
+    """A merge takes the higher `leader seconds` counter but keeps the stamps of the lower one."""
     merge = metadata_module.MetadataTable.merge
 
     def mixing(table: metadata_module.MetadataTable, rows: Any, theirs: Any) -> list[msg.MetadataRow]:
@@ -461,7 +461,7 @@ def joins_the_count_without_its_stamps(patch: Patch) -> None:
 
 @mutant
 def counts_seconds_twice(patch: Patch) -> None:
-    """A leader adds the time since its own last count to a newer count that a merge has brought."""
+    """A leader adds the time since its own last update to a newer counter from a merge."""
     count = Retention.advance_leader_time
 
     def greedy(retention: Retention, now: float) -> None:
@@ -473,37 +473,37 @@ def counts_seconds_twice(patch: Patch) -> None:
 
 @mutant
 def stamps_each_term_once(patch: Patch) -> None:
-    """Later commits of a term get no stamp, so their tasks are never deleted."""
+    """Later commits in a term get no stamp, so their tasks are never purged."""
     patch.set(retention_module, "STAMPS_PER_AGE", 1e-9)
 
 
 @mutant
 def keeps_no_history(patch: Patch) -> None:
-    """A task that has returned files is deleted after `finished_age_max`."""
+    """A task that returned files is purged after `finished_age_max`."""
     patch.set(TaskLifecycle, "_mark_notable", _nothing)
 
 
 @mutant
 def ends_the_year_by_the_clock(patch: Patch) -> None:
-    """A task stops being notable when the clock alone says that it is a year old."""
+    """A retention mark expires by the wall clock alone."""
     patch.set(HistoryReview, "_is_expired", lambda review, row: row.finished_s < review._expired_before_utc)
 
 
 @mutant
 def keeps_the_history_for_ever(patch: Patch) -> None:
-    """No review takes the mark from a notable task."""
+    """Retention marks are never cleared."""
     patch.set(purge_module.Purger, "_review_some", _nothing)
 
 
 @mutant
 def takes_missing_inputs_for_deleted(patch: Patch) -> None:
-    """A task fails although a scheduler that is away has its inputs."""
+    """A task fails although an absent scheduler has its inputs."""
     patch.set(KnownNodes, "recently_seen", lambda nodes, now_utc, but: [])
 
 
 @mutant
 def believes_an_old_search_for_inputs(patch: Patch) -> None:
-    """A task fails although the scheduler with its inputs has come back since the worker looked for them."""
+    """A task fails although the scheduler with its inputs returned after the worker searched for them."""
     judge = missing_inputs.judge_missing_inputs
 
     def forgetful(task: Task, ended: msg.AttemptEnded, context: Any, standbys: Any, now: float) -> msg.AttemptEnded:
@@ -515,31 +515,31 @@ def believes_an_old_search_for_inputs(patch: Patch) -> None:
 
 @mutant
 def gives_up_schedulers_by_the_clock(patch: Patch) -> None:
-    """A clock that is ahead ends the wait for a scheduler, and results that only it can place are dropped."""
+    """A fast clock ends the wait for an absent scheduler, and results for its attempts are dropped."""
     patch.set(Ages, "out_of_sync_s", lambda ages, row: float("inf"))
 
 
 @mutant
 def journals_any_report(patch: Patch) -> None:
-    """A worker does not bound reports."""
+    """A worker does not enforce report size limits."""
     patch.set(worker_module, "bounded_end", lambda ended: ended)
 
 
 @mutant
 def believes_any_report(patch: Patch) -> None:
-    """The leader relies on workers to bound their reports."""
+    """The leader relies on workers to enforce report size limits."""
     patch.set(leader_module, "bounded_end", lambda ended: ended)
 
 
 @mutant
 def overlooks_the_depth_of_results(patch: Patch) -> None:
-    """Results are bounded only by bytes."""
+    """Results are limited by size but not by nesting depth."""
     patch.set(bounds_module, "_is_too_deep", lambda json: False)
 
 
 @mutant
 def drops_reports_only_by_count(patch: Patch) -> None:
-    """A record keeps ten reports, however large they are."""
+    """A record keeps ten reports regardless of their size."""
     patch.set(bounds_module, "RECORD_BYTES_MAX", 1 << 40)
 
 
@@ -551,13 +551,13 @@ def accepts_any_spec(patch: Patch) -> None:
 
 @mutant
 def replicates_by_count(patch: Patch) -> None:
-    """A commit is cut into messages by its number of rows, not by bytes."""
+    """A commit is split into messages by row count rather than by size."""
     patch.set(standbys_module, "task_bytes", lambda row: 0)
 
 
 @mutant
 def overlooks_conditions_of_queued_tasks(patch: Patch) -> None:
-    """A new leader misses the conditions of a queued task that has a umask, and deletes the results that it needs."""
+    """A new leader misses the dependencies of a queued task with a umask, and purges results that it needs."""
     decode = backlog_module._decode_class
 
     def blind(spec: bytes) -> Any:
@@ -568,7 +568,7 @@ def overlooks_conditions_of_queued_tasks(patch: Patch) -> None:
 
 @mutant
 def takes_purged_rows_back(patch: Patch) -> None:
-    """A task that was purged comes back from a scheduler that missed it."""
+    """A purged task is resurrected by a scheduler that missed the purge."""
     merge = Merger._merge
 
     def generous(merger: Merger, row: msg.TaskRow, mine: msg.TaskRow | None, *rest: Any) -> None:
@@ -582,14 +582,14 @@ def takes_purged_rows_back(patch: Patch) -> None:
 
 @mutant
 def passes_on_no_purge_that_it_had_nothing_of(patch: Patch) -> None:
-    """A leader that is told of a purge of tasks which it never had does not have its standbys follow that."""
+    """A leader does not forward a purge to its standbys if it never had the purged tasks."""
     patch.set(Outbox, "remember_purge", _nothing)
     patch.set(Outbox, "repeat_purge", _nothing)
 
 
 @mutant
 def keeps_purged_tasks_that_became_ready(patch: Patch) -> None:
-    """A task that was purged elsewhere stays, and runs again, if it has become ready here since."""
+    """A task that was purged elsewhere is kept and rerun if it has since become ready locally."""
     patch.set(merger_module, "_was_purged", lambda row, theirs: theirs.covers(row.commit_id))
 
 
@@ -598,7 +598,7 @@ def keeps_purged_tasks_that_became_ready(patch: Patch) -> None:
 
 @mutant
 def the_newer_row_wins(patch: Patch) -> None:
-    """Histories are overwritten instead of joined."""
+    """Histories are resolved by last-writer-wins instead of being merged."""
 
     def overwrite(merger: Merger, row: msg.TaskRow, mine: msg.TaskRow | None, theirs: Any, now: float) -> None:
         if mine is None or row.commit_id.rank() > mine.commit_id.rank():
@@ -609,14 +609,14 @@ def the_newer_row_wins(patch: Patch) -> None:
 
 @mutant
 def the_lesser_decision_wins(patch: Patch) -> None:
-    """The join takes the weaker of two decisions."""
+    """The merge picks the lower-ranked decision."""
     ranks = join_module._RANK
     patch.set(join_module, "_RANK", {state: -rank for state, rank in ranks.items()})
 
 
 @mutant
 def a_lost_attempt_beats_its_result(patch: Patch) -> None:
-    """The join believes the leader that gave an attempt up, and not the worker that ended it."""
+    """The merge prefers a presumed loss to the outcome that the worker reported."""
     progress = join_module._progress
 
     def backwards(attempt: Attempt) -> tuple[object, ...]:
@@ -627,7 +627,7 @@ def a_lost_attempt_beats_its_result(patch: Patch) -> None:
 
 @mutant
 def forgets_the_wish_to_cancel(patch: Patch) -> None:
-    """The join drops it."""
+    """The merge drops a cancellation request."""
     join = join_module.join
 
     def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
@@ -651,7 +651,7 @@ def forgets_who_has_cancelled(patch: Patch) -> None:
 
 @mutant
 def forgets_retries(patch: Patch) -> None:
-    """The join takes one side's word for whether a task was retried."""
+    """The merge drops one side's record that a task was retried."""
     join = join_module.join
 
     def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
@@ -662,7 +662,7 @@ def forgets_retries(patch: Patch) -> None:
 
 @mutant
 def shares_a_process_again(patch: Patch) -> None:
-    """A leader that reads a call from its disk does not see that the call has to run alone."""
+    """A leader that loads a call from disk ignores its run-alone flag."""
     from_row = Task.from_row
 
     def forgetful(row: msg.TaskRow) -> Task:
@@ -675,7 +675,7 @@ def shares_a_process_again(patch: Patch) -> None:
 
 @mutant
 def keeps_the_old_commit_id_after_a_join(patch: Patch) -> None:
-    """A joined row is not stamped anew, so that others take it for the row they have."""
+    """A merged row keeps its old commit ID, so other schedulers assume that they already have it."""
     join, adopt = join_module.join, Reconciler.adopt
     patch.set(merger_module, "join", lambda mine, theirs, commit_id: join(mine, theirs, mine.commit_id))
 
@@ -688,7 +688,7 @@ def keeps_the_old_commit_id_after_a_join(patch: Patch) -> None:
 
 @mutant
 def supersedes_without_a_word(patch: Patch) -> None:
-    """A result that was told is replaced, and nobody is told of that."""
+    """A published result is replaced without an event."""
     then = Outbox.after_durable
     replaced: set[bytes] = set()
 
@@ -718,7 +718,7 @@ def supersedes_without_a_word(patch: Patch) -> None:
 
 @mutant
 def claims_a_used_epoch(patch: Patch) -> None:
-    """A new term has the epoch of the last one."""
+    """A new term reuses the previous epoch."""
 
     def again(election: Election) -> msg.Term:
         epoch = election.greatest_term.epoch if election.greatest_term is not None else 1
@@ -730,13 +730,13 @@ def claims_a_used_epoch(patch: Patch) -> None:
 
 @mutant
 def learns_no_epoch_of_others(patch: Patch) -> None:
-    """What others lead under is not remembered: two leaders under one epoch."""
+    """A scheduler does not record other leaders' terms, so two leaders share an epoch."""
     patch.set(Election, "observe_term", _nothing)
 
 
 @mutant
 def claims_while_a_peer_hears_a_leader(patch: Patch) -> None:
-    """A scheduler that lost its leader claims although others still follow it."""
+    """A scheduler that lost its leader claims although its peers still follow that leader."""
     patch.set(
         Election, "_is_in_the_way",
         lambda election, peer, now: peer.is_scheduler and peer.may_lead and peer.info.node_id < election.node.node_id,
@@ -745,7 +745,7 @@ def claims_while_a_peer_hears_a_leader(patch: Patch) -> None:
 
 @mutant
 def claims_over_a_lower_id(patch: Patch) -> None:
-    """Whoever is first leads."""
+    """The first scheduler to claim leads, regardless of its ID."""
     patch.set(
         Election, "_is_in_the_way",
         lambda election, peer, now: (not peer.has_reported and now < peer.report_due_at)
@@ -755,43 +755,43 @@ def claims_over_a_lower_id(patch: Patch) -> None:
 
 @mutant
 def takes_over_without_asking(patch: Patch) -> None:
-    """A claimer does not ask the live schedulers for what it lacks."""
+    """A candidate does not request missing rows from the live schedulers."""
     patch.set(Candidate, "request_rows", _nothing)
 
 
 @mutant
 def claims_before_the_term_is_durable(patch: Patch) -> None:
-    """Others are asked under a term that a crash would forget."""
+    """A candidate sends its claim before persisting the term."""
     _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Claim))
 
 
 @mutant
 def answers_a_claim_before_the_term_is_durable(patch: Patch) -> None:
-    """A scheduler gives its rows to a claimer under a term that a crash would forget."""
+    """A scheduler sends its rows to a candidate before persisting the term."""
     patch.set(Outbox, "is_durable", property(lambda outbox: True))
 
 
 @mutant
 def does_not_step_down(patch: Patch) -> None:
-    """A leader that hears a greater term goes on."""
+    """A leader that sees a higher term does not step down."""
     patch.set(Leadership, "_step_down", _nothing)
 
 
 @mutant
 def never_hands_over(patch: Patch) -> None:
-    """The lowest id never leads again."""
+    """Leadership never returns to the lowest ID."""
     patch.set(StandbyTracker, "hand_over_to", lambda standbys, now: None)
 
 
 @mutant
 def drops_what_came_during_a_hand_over(patch: Patch) -> None:
-    """What waits while a leader may not decide is forgotten."""
+    """A quiesced leader drops requests instead of deferring them."""
     patch.set(Quiesce, "defer", _nothing)
 
 
 @mutant
 def hands_over_before_all_is_copied(patch: Patch) -> None:
-    """The successor is told to lead while it lacks the last commits."""
+    """The leader hands over before the successor has the last commits."""
     patch.set(StandbyTracker, "is_caught_up", lambda standbys, node_id: True)
     patch.set(Outbox, "is_idle", property(lambda outbox: True))
 
@@ -801,7 +801,7 @@ def hands_over_before_all_is_copied(patch: Patch) -> None:
 
 @mutant
 def mints_a_token_twice(patch: Patch) -> None:
-    """All attempts of a term have the same commit number."""
+    """All attempts in a term have the same lsn."""
     begin = TaskLifecycle.begin_attempt
 
     def again(lifecycle: TaskLifecycle, task: Any, worker: int, now_utc: float) -> msg.AttemptKey:
@@ -815,7 +815,7 @@ def mints_a_token_twice(patch: Patch) -> None:
 
 @mutant
 def believes_attempts_without_a_signature(patch: Patch) -> None:
-    """Whoever names an attempt is taken for the worker that it was given to."""
+    """Attempt signatures are not verified, so any worker can report on any attempt."""
 
     def current(lifecycle: TaskLifecycle, key: msg.AttemptKey) -> Task | None:
         task = lifecycle.tasks.get(key.task_id)
@@ -831,7 +831,7 @@ def believes_attempts_without_a_signature(patch: Patch) -> None:
 
 @mutant
 def does_not_reconcile(patch: Patch) -> None:
-    """Attempts that a worker does not hold any more stay open."""
+    """Attempts that a worker no longer holds remain open."""
     on_register = Leader.on_register
 
     def trusting(leader: Leader, sender: int, message: msg.Register, now: float) -> None:
@@ -846,7 +846,7 @@ def does_not_reconcile(patch: Patch) -> None:
 
 @mutant
 def forgets_the_worker_outbox(patch: Patch) -> None:
-    """A worker that starts again does not report what its last process had to say."""
+    """A restarted worker does not report the outcomes that its previous process journaled."""
     on_journal_loaded = Worker.on_journal_loaded
 
     def forgetful(worker: Worker, event: ev.JournalLoaded, now: float) -> None:
@@ -857,7 +857,7 @@ def forgets_the_worker_outbox(patch: Patch) -> None:
 
 @mutant
 def reports_only_once(patch: Patch) -> None:
-    """A worker does not send an outcome again that no leader acknowledged."""
+    """A worker does not resend unacknowledged outcomes."""
     patch.set(Worker, "_send_again", _nothing)
     on_registered = Worker.on_registered
 
@@ -871,7 +871,7 @@ def reports_only_once(patch: Patch) -> None:
 
 @mutant
 def obeys_a_lower_term(patch: Patch) -> None:
-    """A worker follows whoever spoke last."""
+    """A worker follows the most recently announced leader, regardless of its term."""
     on_leading = Worker.on_leading
 
     def obedient(worker: Worker, sender: int, message: msg.Leading, now: float) -> None:
@@ -884,7 +884,7 @@ def obeys_a_lower_term(patch: Patch) -> None:
 
 @mutant
 def throws_late_successes_away(patch: Patch) -> None:
-    """The success of an attempt that was given up is acknowledged and forgotten."""
+    """The success of an abandoned attempt is acknowledged and discarded."""
 
     def careless(late: LateResults, sender: int, ended: list[msg.AttemptEnded], *_rest: Any) -> None:
         late._to_acknowledge[sender] += [it.key for it in ended]
@@ -894,7 +894,7 @@ def throws_late_successes_away(patch: Patch) -> None:
 
 @mutant
 def cancels_while_it_runs(patch: Patch) -> None:
-    """A task is called cancelled with an attempt still open."""
+    """A task is marked cancelled while an attempt is still open."""
     cancel = TaskLifecycle.cancel
 
     def hasty(lifecycle: TaskLifecycle, task: Any, now_utc: float, user: str = "") -> None:
@@ -907,7 +907,7 @@ def cancels_while_it_runs(patch: Patch) -> None:
 
 @mutant
 def runs_again_what_must_not(patch: Patch) -> None:
-    """A lost task is queued again although on_lost is fail."""
+    """A lost task is requeued although `on_lost` is `fail`."""
     lose = TaskLifecycle.lose_attempt
 
     def generous(lifecycle: TaskLifecycle, task: Any, reason: str, cause: str, now_utc: float) -> None:
@@ -951,13 +951,13 @@ def waits_for_ever_for_a_setup(patch: Patch) -> None:
 
 @mutant
 def runs_what_another_may_have_run(patch: Patch) -> None:
-    """A scheduler that was down leads, and at once runs tasks again that must not run twice."""
+    """A scheduler that was down becomes leader and immediately reruns at-most-once tasks."""
     patch.set(AtMostOnceGuard, "_keep_back", _nothing)
 
 
 @mutant
 def begins_before_its_time(patch: Patch) -> None:
-    """not_before is not looked at."""
+    """`not_before` is ignored."""
     accept = TaskLifecycle.accept
 
     def hasty(lifecycle: TaskLifecycle, new: ev.NewTask, now_utc: float) -> bool:
@@ -968,7 +968,7 @@ def begins_before_its_time(patch: Patch) -> None:
 
 @mutant
 def wakes_nobody_when_a_read_is_done(patch: Patch) -> None:
-    """What should go on inside the core after a commit does not."""
+    """The core drops some continuations that wait for a commit."""
     committed = Outbox.on_committed
     count = [0]
 
@@ -985,7 +985,7 @@ def wakes_nobody_when_a_read_is_done(patch: Patch) -> None:
 
 @mutant
 def registers_before_it_knows_what_is_held(patch: Patch) -> None:
-    """A worker registers before its supervisor has told it what still runs."""
+    """A worker registers before its supervisor has reported what is still running."""
     on_journal_loaded = Worker.on_journal_loaded
 
     def hasty(worker: Worker, event: ev.JournalLoaded, now: float) -> None:
@@ -996,7 +996,7 @@ def registers_before_it_knows_what_is_held(patch: Patch) -> None:
 
 @mutant
 def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
-    """The worker keeps no time limit, although only commands have a shim that does."""
+    """The worker leaves time limits to the shim, although only commands have one."""
     on_progressed = Worker.on_progressed
 
     def forgetful(worker: Worker, event: ev.Progressed, now: float) -> None:
@@ -1009,13 +1009,13 @@ def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
 
 @mutant
 def counts_held_tasks_as_free_room(patch: Patch) -> None:
-    """What runs since before the worker's start takes no room."""
+    """Tasks that survived a worker restart do not count against its capacity."""
     patch.set(RunQueue, "resume", lambda room, key, spec: Allocation({}, 0))
 
 
 @mutant
 def counts_only_the_total_of_gpus(patch: Patch) -> None:
-    """A GPU share that fits on no card goes to the emptiest card."""
+    """A GPU share that fits on no device is placed on the least loaded one."""
     pick = DeviceLoads.pick
 
     def or_emptiest(loads: DeviceLoads, amounts: dict[str, int]) -> msg.DeviceNames:
@@ -1031,7 +1031,7 @@ def counts_only_the_total_of_gpus(patch: Patch) -> None:
 
 @mutant
 def takes_stop_for_restart(patch: Patch) -> None:
-    """A worker is stopped, and its tasks run on."""
+    """Stopping a worker leaves its tasks running."""
     on_stop_requested = Worker.on_stop_requested
 
     def careless(worker: Worker, event: ev.StopRequested, now: float) -> None:
@@ -1042,7 +1042,7 @@ def takes_stop_for_restart(patch: Patch) -> None:
 
 @mutant
 def takes_restart_for_stop(patch: Patch) -> None:
-    """A worker is restarted, and ends its tasks."""
+    """Restarting a worker kills its tasks."""
     on_stop_requested = Worker.on_stop_requested
 
     def careless(worker: Worker, event: ev.StopRequested, now: float) -> None:
@@ -1053,19 +1053,19 @@ def takes_restart_for_stop(patch: Patch) -> None:
 
 @mutant
 def ends_tasks_when_no_leader_was_found(patch: Patch) -> None:
-    """The service manager gives a start up that finds no leader, and the worker ends its tasks."""
+    """A worker kills its tasks when the service manager aborts a startup that found no leader."""
     patch.set(Host, "_keeps_tasks_at_term", lambda host: False)
 
 
 @mutant
 def says_goodbye_at_a_restart(patch: Patch) -> None:
-    """A worker that is about to come back with its tasks says goodbye."""
+    """A worker sends `Goodbye` although it is restarting with its tasks still running."""
     patch.set(Host, "_may_say_goodbye", lambda host: True)
 
 
 @mutant
 def forgets_an_end_when_it_is_sent(patch: Patch) -> None:
-    """A supervisor forgets how a task ended before the worker has written it down."""
+    """A supervisor discards an outcome before the worker has journaled it."""
     progressed = Supervisor._progressed
 
     def forgetful(supervisor: Supervisor, started: list[msg.AttemptStarted], ended: list[msg.AttemptEnded]) -> None:
@@ -1077,13 +1077,13 @@ def forgets_an_end_when_it_is_sent(patch: Patch) -> None:
 
 @mutant
 def adopts_attempts_of_another_worker(patch: Patch) -> None:
-    """A supervisor gives a worker what another one has left there."""
+    """A supervisor passes one worker's attempts to a different worker."""
     patch.set(Supervisor, "connect", lambda supervisor, host: setattr(supervisor, "_host", host))
 
 
 @mutant
 def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
-    """A new leader has no more patience with attempts that have run for long."""
+    """A new leader does not extend the grace period for long-running attempts."""
     begin = Leader.begin
 
     def hasty(leader: Leader, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
@@ -1098,7 +1098,7 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
 
 @mutant
 def ends_without_counting(patch: Patch) -> None:
-    """An array ends when its last entries have ended, though other numbers may never have got a row."""
+    """An array finishes when its last tasks do, although other indexes may never have been materialized."""
 
     def hasty(arrays: Arrays, tally: ArrayCount, array: Task, _event: ev.EntriesRead, now: float) -> None:
         if not tally.unfinished:
@@ -1109,7 +1109,7 @@ def ends_without_counting(patch: Patch) -> None:
 
 @mutant
 def begins_again_at_one(patch: Patch) -> None:
-    """A new leader writes the entries of an array again, from the first one on."""
+    """A new leader materializes an array again from its first index."""
     found_last = Arrays._restore_progress
 
     def forgetful(arrays: Arrays, tally: ArrayCount, array: Task, event: ev.EntriesRead, now: float) -> None:
@@ -1120,13 +1120,13 @@ def begins_again_at_one(patch: Patch) -> None:
 
 @mutant
 def drops_results_of_entries_to_come(patch: Patch) -> None:
-    """The result of an entry that only another leader has written counts as that of a purged task."""
+    """The result of an array task that only another leader materialized is treated as that of a purged task."""
     patch.set(Arrays, "write_absent", _nothing)
 
 
 @mutant
 def purges_entries_of_open_arrays(patch: Patch) -> None:
-    """Entries are purged by their own age, though their array goes on."""
+    """Array tasks are purged by their own age while their array is unfinished."""
     old_ids = disk_module.old_ids
 
     def by_age(rows: Mapping[bytes, msg.TaskRow], before_s: float, old_commits: Any, after: bytes) -> list[bytes]:
@@ -1138,7 +1138,7 @@ def purges_entries_of_open_arrays(patch: Patch) -> None:
 
 @mutant
 def misses_ends_that_come_by_merge(patch: Patch) -> None:
-    """An entry that ended at another leader counts as open, and its array stands still."""
+    """An array task that finished under another leader still counts as unfinished, which stalls its array."""
     leave = ArrayCounts.remove_entry
 
     def forgetful(array_counts: ArrayCounts, task_id: bytes, state: TaskState) -> None:
@@ -1150,7 +1150,7 @@ def misses_ends_that_come_by_merge(patch: Patch) -> None:
 
 @mutant
 def fills_the_window_after_cancel(patch: Patch) -> None:
-    """An array that was cancelled gets more entries."""
+    """A cancelled array materializes more tasks."""
     end_early = Arrays._end_early
 
     def busy(arrays: Arrays, tally: ArrayCount, array: Task, now: float) -> None:
@@ -1164,7 +1164,7 @@ def fills_the_window_after_cancel(patch: Patch) -> None:
 
 @mutant
 def takes_an_array_for_its_sweep(patch: Patch) -> None:
-    """A task starts after a retry has succeeded, while the rest of the sweep still runs."""
+    """A dependent task starts once a retry succeeds, while the rest of the sweep is still running."""
 
     def hasty(dependencies: Dependencies, upstream: bytes, state: int, spec: object, now: float) -> None:
         dependencies._ended_upstreams.append(_EndedUpstream(upstream, state, None))
@@ -1174,32 +1174,32 @@ def takes_an_array_for_its_sweep(patch: Patch) -> None:
 
 @mutant
 def purges_a_part_of_a_sweep(patch: Patch) -> None:
-    """The first array of a sweep is purged while a task needs its retry."""
+    """The first array of a sweep is purged while a task depends on its retry."""
     patch.set(purge_module.Purger, "_kept_prefixes", lambda purger, arrays, before_s: set())
 
 
 @mutant
 def limits_each_array_alone(patch: Patch) -> None:
-    """A retry runs beside as many entries as `max_concurrent` allows."""
+    """`max_concurrent` applies per array, so a retry lets the sweep exceed it."""
     patch.set(ArrayCounts, "sharing_limit", lambda counts, tally: [tally])
 
 
 @mutant
 def releases_after_a_failure(patch: Patch) -> None:
-    """A task that needs the success of another one runs when that has failed."""
+    """A task that requires its dependency to succeed runs after it fails."""
     patch.set(Condition, "holds", lambda condition, has_succeeded: condition.allows_success or not has_succeeded)
 
 
 @mutant
 def releases_after_a_success(patch: Patch) -> None:
-    """A task that waits for the failure of another one runs when that has succeeded."""
+    """A task that requires its dependency to fail runs after it succeeds."""
     holds = Condition.holds
     patch.set(Condition, "holds", lambda condition, has_succeeded: has_succeeded or holds(condition, has_succeeded))
 
 
 @mutant
 def shares_an_exclusive_worker(patch: Patch) -> None:
-    """An exclusive task takes only the CPUs that it names."""
+    """An exclusive task occupies only the CPUs that it requests."""
     patch.set(registry_module.KnownWorker, "needs_of", lambda worker, scheduling_class: scheduling_class.needs)
     patch.set(RunQueue, "_with_whole_worker", lambda run_queue, spec: spec)
     patch.set(RunQueue, "_may_start", lambda run_queue, spec: True)
@@ -1207,7 +1207,7 @@ def shares_an_exclusive_worker(patch: Patch) -> None:
 
 @mutant
 def forgets_conditions_at_take_over(patch: Patch) -> None:
-    """A new leader does not know what tasks wait for."""
+    """A new leader does not load task dependencies."""
     load = Leader.load
 
     def forgetful(leader: Leader, backlog: Backlog, now: float) -> None:
@@ -1218,7 +1218,7 @@ def forgets_conditions_at_take_over(patch: Patch) -> None:
 
 @mutant
 def judges_upstreams_while_merging(patch: Patch) -> None:
-    """A task that is not here yet counts as gone, and whatever waits for it is cancelled."""
+    """A task that has not been merged yet is treated as deleted, and its dependents are cancelled."""
     found = Dependencies._on_states_read
     standbys: Any = SimpleNamespace(has_all_commits=lambda now: True)
 
@@ -1231,7 +1231,7 @@ def judges_upstreams_while_merging(patch: Patch) -> None:
 
 @mutant
 def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
-    """The join takes a task that waits for others for one that waits for a worker."""
+    """The merge queues a task that is still waiting for its dependencies."""
     open_state = join_module._unfinished_state
 
     def eager(*arguments: Any) -> TaskState:
@@ -1246,13 +1246,13 @@ def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
 
 @mutant
 def forgets_rows_that_came_alone(patch: Patch) -> None:
-    """Rows that came without what belongs to them are not remembered as such, and never reach another scheduler."""
+    """Unreplicated rows are not flagged, and never reach another scheduler."""
     patch.set(Outbox, "expect_unreplicated", _nothing)
 
 
 @mutant
 def loses_the_page_after_a_late_one(patch: Patch) -> None:
-    """A page of waiting tasks that comes late takes the next one, which is still being read, for its own."""
+    """A late page of queued tasks is mistaken for the next page, which is still being read."""
 
     arrived = ClassQueue.on_page_read
 
@@ -1266,7 +1266,7 @@ def loses_the_page_after_a_late_one(patch: Patch) -> None:
 
 @mutant
 def takes_a_drained_scheduler_for_a_worker(patch: Patch) -> None:
-    """Of a node of both roles that is away, draining the worker forgets that it is a scheduler."""
+    """Draining an absent node that has both roles erases its scheduler role."""
 
     def careless(nodes: KnownNodes, row: msg.NodeRow, *, is_connected: bool) -> None:
         nodes.write(row)
@@ -1276,28 +1276,28 @@ def takes_a_drained_scheduler_for_a_worker(patch: Patch) -> None:
 
 @mutant
 def brings_forgotten_nodes_back(patch: Patch) -> None:
-    """What another scheduler remembers of a node counts, however old it is."""
+    """Another scheduler's row for a node always wins, however stale it is."""
     wins = metadata_module._wins
     patch.set(metadata_module, "_wins", lambda row, other: row.kind == "node" or wins(row, other))
 
 
 @mutant
 def takes_removed_rows_back(patch: Patch) -> None:
-    """A merge takes every queue, schedule and node that it lacks."""
+    """A merge takes every queue, schedule and node that is missing locally."""
     join = metadata_module._join
     patch.set(metadata_module, "_join", lambda mine, other, *known: join(mine, other, *known) if mine else other)
 
 
 @mutant
 def keeps_rows_that_others_have_removed(patch: Patch) -> None:
-    """A scheduler that returns and leads keeps the queues, schedules and nodes that the others lack."""
+    """A scheduler that returns and leads keeps the queues, schedules and nodes that the others deleted."""
     join = metadata_module._join
     patch.set(metadata_module, "_join", lambda mine, other, *known: join(mine, other, *known) if other else mine)
 
 
 @mutant
 def standby_keeps_removed_rows(patch: Patch) -> None:
-    """A standby that catches up adds the leader's metadata to its own."""
+    """A standby that catches up adds the leader's metadata to its own instead of replacing it."""
     write = Standby._write_metadata
 
     def adding(standby: Standby, given_lsn: int) -> None:
@@ -1309,7 +1309,7 @@ def standby_keeps_removed_rows(patch: Patch) -> None:
 
 @mutant
 def lets_a_change_undo_a_removal(patch: Patch) -> None:
-    """A removed row returns if a scheduler that missed the removal has changed the row."""
+    """A deleted row is resurrected if a scheduler that missed the deletion changed it."""
     join = metadata_module._join
 
     def by_last_change(mine: Any, other: Any, ours: Any, theirs: Any) -> Any:
@@ -1323,13 +1323,13 @@ def lets_a_change_undo_a_removal(patch: Patch) -> None:
 
 @mutant
 def trusts_standbys_that_seem_in_sync(patch: Patch) -> None:
-    """A result is not provisional although a standby has not acknowledged it, until the leader misses that standby."""
+    """A result is reported as final because a standby appears to be in sync, without its acknowledgment."""
     patch.set(StandbyTracker, "has_acknowledged", lambda standbys, node_id, commit_id: node_id in standbys.in_sync)
 
 
 @mutant
 def trusts_the_last_commit_of_the_leader(patch: Patch) -> None:
-    """A standby assumes that the leader's own disk has each commit that the leader has streamed."""
+    """A standby assumes that the leader has persisted every commit that it streamed."""
     replicate = Standby.on_replicate
 
     def trusting(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
@@ -1341,7 +1341,7 @@ def trusts_the_last_commit_of_the_leader(patch: Patch) -> None:
 
 @mutant
 def keeps_the_claim_of_a_process_that_stood_still(patch: Patch) -> None:
-    """A claimer that stood still goes on with its claim, though those that it asked have come anew since."""
+    """A candidate resumes its claim after a process pause, although its peers have since reconnected."""
     on_stalled = Leadership.on_stalled
 
     def careless(leadership: Leadership, event: ev.Stalled, now: float) -> None:
@@ -1354,13 +1354,13 @@ def keeps_the_claim_of_a_process_that_stood_still(patch: Patch) -> None:
 
 @mutant
 def takes_pages_of_who_is_gone(patch: Patch) -> None:
-    """A claimer goes on without one that died, and takes its last page beside the tasks that it has loaded since."""
+    """A candidate skips a crashed scheduler, but still merges its last page after loading the tasks."""
     patch.set(Merger, "_is_given_up", lambda merger, source: False)
 
 
 @mutant
 def looks_around_no_more_when_it_hands_over(patch: Patch) -> None:
-    """A leader that stood still while it handed over takes the next term at once, though its successor may lead."""
+    """A leader that paused during a handover immediately claims the next term, although its successor may lead."""
     on_stalled = Leadership.on_stalled
 
     def careless(leadership: Leadership, event: ev.Stalled, now: float) -> None:
@@ -1372,7 +1372,7 @@ def looks_around_no_more_when_it_hands_over(patch: Patch) -> None:
 
 @mutant
 def passes_over_tasks_that_left_the_memory_again(patch: Patch) -> None:
-    """Tasks are read from the disk. Others that were in memory, and have left it by then, are forgotten."""
+    """Tasks that are evicted from memory while others are being read from disk are skipped."""
     ensure_loaded = Leader.ensure_loaded
 
     def careless(leader: Leader, ids: list[bytes], then: Any, now: float) -> None:
@@ -1383,7 +1383,7 @@ def passes_over_tasks_that_left_the_memory_again(patch: Patch) -> None:
 
 @mutant
 def answers_no_call_about_tasks_that_were_being_read(patch: Patch) -> None:
-    """A leader steps down while it reads tasks that a client wants cancelled, and the client is never answered."""
+    """A leader steps down while reading tasks for a cancel request, and never responds to the client."""
     close = Leader.close
 
     def silent(leader: Leader) -> None:
@@ -1395,7 +1395,7 @@ def answers_no_call_about_tasks_that_were_being_read(patch: Patch) -> None:
 
 @mutant
 def compares_with_what_it_did_not_read(patch: Patch) -> None:
-    """A row is given while its task is in memory, and compared when it is on the disk alone: taken for purged."""
+    """A task is evicted from memory between receiving and comparing its row, and is treated as purged."""
     read_rows = LeaderContext.read_rows
 
     def careless(
@@ -1408,13 +1408,13 @@ def compares_with_what_it_did_not_read(patch: Patch) -> None:
 
 @mutant
 def forgets_where_tasks_came_in(patch: Patch) -> None:
-    """Placement gives a task from a node with only the worker key to a worker that holds the scheduler key."""
+    """A task submitted through a node with only the worker key is placed on a worker with the scheduler key."""
     patch.set(class_module, "kinds_of", lambda *_: 0)
 
 
 @mutant
 def believes_a_worker_key_about_users(patch: Patch) -> None:
-    """A worker that runs tasks as their submitters gets one whose submitter is only the word of another worker."""
+    """A worker that runs tasks as their submitters gets a task whose submitter only a worker vouches for."""
     patch.set(registry_module, "refused_by", lambda labels, **_: refused_by(labels, trusts_workers=True))
 
 
@@ -1423,7 +1423,7 @@ def believes_a_worker_key_about_users(patch: Patch) -> None:
 
 @mutant
 def counts_from_zero(patch: Patch) -> None:
-    """A new leader does not count what runs already when it compares with limits."""
+    """A new leader does not count already running tasks against limits."""
     load = Leader.load
 
     def careless(leader: Leader, backlog: Backlog, now: float) -> None:
@@ -1442,7 +1442,7 @@ def counts_from_zero(patch: Patch) -> None:
 
 @mutant
 def prefetches_limited_tasks(patch: Patch) -> None:
-    """Tasks that count for a limit wait at workers."""
+    """Tasks that are subject to a limit are prefetched."""
     patch.set(
         SchedulingPolicy, "is_capped", lambda order, scheduling_class: order.stopped_by(scheduling_class) is not None
     )
@@ -1450,19 +1450,19 @@ def prefetches_limited_tasks(patch: Patch) -> None:
 
 @mutant
 def forgets_parked_classes(patch: Patch) -> None:
-    """Tasks that waited for a limit do not begin when it is free."""
+    """Tasks that were parked on a limit do not start when it frees up."""
     patch.set(ReadyQueue, "unpark", _nothing)
 
 
 @mutant
 def hands_out_a_burst(patch: Patch) -> None:
-    """A queue with a rate hands out all that fits once its interval has passed."""
+    """A rate-limited queue dispatches everything that fits once its interval has passed."""
     patch.set(RateLimits, "on_placed", _nothing)
 
 
 @mutant
 def forgets_the_interval_at_take_over(patch: Patch) -> None:
-    """A new leader hands out a task of a queue with a rate at once."""
+    """A new leader dispatches from a rate-limited queue immediately."""
     change = RateLimits.set_rates
 
     def hasty(rates: RateLimits, new: dict[str, float], now: float) -> None:
@@ -1474,7 +1474,7 @@ def forgets_the_interval_at_take_over(patch: Patch) -> None:
 
 @mutant
 def hands_out_while_paused(patch: Patch) -> None:
-    """A queue is paused, and its tasks begin."""
+    """Tasks in a paused queue start."""
     load = SchedulingPolicy.load
 
     def careless(order: SchedulingPolicy, rows: Iterable[msg.MetadataRow], now: float) -> None:
@@ -1486,7 +1486,7 @@ def hands_out_while_paused(patch: Patch) -> None:
 
 @mutant
 def older_setting_wins(patch: Patch) -> None:
-    """Of two settings of a queue the one of the older commit is kept."""
+    """The merge keeps the older version of a queue's settings."""
     wins = metadata_module._wins
 
     def backwards(row: msg.MetadataRow, other: msg.MetadataRow) -> bool:
@@ -1497,7 +1497,7 @@ def older_setting_wins(patch: Patch) -> None:
 
 @mutant
 def smaller_watermark_wins(patch: Patch) -> None:
-    """Of two watermarks of a schedule, the earlier one is kept."""
+    """The merge keeps the lower of a schedule's two watermarks."""
     wins = metadata_module._wins
 
     def backwards(row: msg.MetadataRow, other: msg.MetadataRow) -> bool:
@@ -1508,7 +1508,7 @@ def smaller_watermark_wins(patch: Patch) -> None:
 
 @mutant
 def moves_the_watermark_later(patch: Patch) -> None:
-    """The watermark of a schedule is written after the tasks of its run, in a commit of its own."""
+    """A schedule's watermark is written in a separate commit, after the tasks of its run."""
     started = Schedules.on_started
 
     def late(schedules: Schedules, run: ScheduledRun, now: float) -> None:
@@ -1519,19 +1519,19 @@ def moves_the_watermark_later(patch: Patch) -> None:
 
 @mutant
 def names_runs_at_random(patch: Patch) -> None:
-    """The ids of a run do not follow from its moment, so two leaders that start it make two tasks."""
+    """Run IDs do not derive from the scheduled time, so two leaders create two tasks for one run."""
     patch.set(SimulatedSchedules, "task_id", lambda schedules, name, at_utc: schedules.world.new_id())
 
 
 @mutant
 def makes_ids_from_the_time_alone(patch: Patch) -> None:
-    """The id of a job is only the time of its submission, so jobs on both sides of a cut become one task."""
+    """A job's ID is only its submission time, so jobs on both sides of a partition collide."""
     patch.set(World, "new_id", lambda world: int(world.utc_s * 50).to_bytes(6) + b"\x70" + bytes(9))
 
 
 @mutant
 def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
-    """A worker comes with an attempt that a join has closed, and has it recorded a second time."""
+    """A worker registers an attempt that a merge has closed, and the leader records it a second time."""
     reconcile = Reconciler.reconcile_attempts
 
     def careless(reconciler: Reconciler, *arguments: Any) -> None:
@@ -1550,51 +1550,51 @@ def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
 
 @mutant
 def reserves_no_worker(patch: Patch) -> None:
-    """Small tasks take each slot that becomes free, while a large task waits."""
+    """Small tasks take every free slot and starve a large task."""
     patch.set(Reservations, "on_no_room", _nothing)
 
 
 @mutant
 def forgets_a_worker_that_was_reserved(patch: Patch) -> None:
-    """A reservation ends, and the tasks that it kept away are not placed again."""
+    """Tasks that a reservation blocked are not reconsidered when it ends."""
     patch.set(PlacementRules, "_offer_again", lambda rules: rules.kept_free.clear())
     patch.set(ReadyQueue, "mark_all_fresh", _nothing)
 
 
 @mutant
 def excludes_no_worker(patch: Patch) -> None:
-    """A worker gets entries of an array however many have failed there."""
+    """A worker keeps receiving an array's tasks however many have failed there."""
     patch.set(Breakers, "on_failure", _nothing)
 
 
 @mutant
 def excludes_the_last_worker(patch: Patch) -> None:
-    """A worker is excluded for an array that no other worker could run."""
+    """A worker is ejected for an array that no other worker can run."""
     patch.set(Breakers, "baseline", lambda *_: 0)
 
 
 @mutant
 def prefetches_before_the_first_success(patch: Patch) -> None:
-    """Entries wait at a worker on which none has succeeded, so a broken worker fails them all at once."""
+    """Array tasks are prefetched before any has succeeded on the worker, so a broken worker fails them all."""
     patch.set(Breakers, "may_prefetch", lambda *_: True)
     patch.set(FailingGroups, "on_ended", _nothing)
 
 
 @mutant
 def retries_where_it_has_failed(patch: Patch) -> None:
-    """A retry goes to the worker where its task has just failed, because that worker is free."""
+    """A retry is placed on the worker where the task just failed, because that worker is free."""
     patch.set(rules_module, "avoided_by", lambda *_: frozenset())
 
 
 @mutant
 def recalls_nothing_that_is_overdue(patch: Patch) -> None:
-    """Calls that were sent ahead stay at their worker, however long they turn out to be."""
+    """Prefetched calls are never recalled, however long the calls turn out to take."""
     patch.set(Dispatch, "recall_overdue", _nothing)
 
 
 @mutant
 def trusts_a_worker_after_one_success(patch: Patch) -> None:
-    """A worker is never ejected from a group that has once succeeded there."""
+    """A worker is never ejected for a task group that has succeeded there once."""
     patch.set(Breaker, "is_suspect", property(lambda it: not it.successes and it.failures >= FAILURE_THRESHOLD))
 
 
@@ -1606,7 +1606,7 @@ def fails_all_that_was_sent_ahead(patch: Patch) -> None:
 
 @mutant
 def allows_no_probe(patch: Patch) -> None:
-    """An ejected worker receives no probes, so it stays ejected after its repair."""
+    """An ejected worker receives no probes, so it stays ejected after it recovers."""
     ejected = Breakers.ejected
 
     def never_half_open(breakers: Breakers, task: Task) -> frozenset[int]:
@@ -1620,19 +1620,19 @@ def allows_no_probe(patch: Patch) -> None:
 
 @mutant
 def compares_calls_with_a_full_worker(patch: Patch) -> None:
-    """A worker that is full of other work counts as healthy, so bad inputs eject every available worker."""
+    """A worker that is busy with other tasks counts as healthy, so bad inputs eject every available worker."""
     patch.set(PlacementRules, "_is_peer", lambda *_: True)
 
 
 @mutant
 def blames_all_workers_for_bad_inputs(patch: Patch) -> None:
-    """A run of bad inputs ejects all workers, and the sweep advances only by probes."""
+    """A run of bad inputs ejects all workers, and the sweep advances only through probes."""
     patch.set(Breakers, "baseline", lambda *_: 0)
 
 
 @mutant
 def forgives_503_for_ever(patch: Patch) -> None:
-    """A call is given back after each 503, without a limit."""
+    """A call is requeued after every 503, without limit."""
     patch.set(retry, "forgives_unavailable", lambda *_: True)
 
 
@@ -1649,7 +1649,7 @@ def ignores_the_capacity_of_a_service(patch: Patch) -> None:
 
 @mutant
 def counts_throttled_calls_as_slots(patch: Patch) -> None:
-    """Calls that wait for their service take slots from other services."""
+    """Calls that are waiting for their service take slots from other services."""
     patch.set(KnownWorker, "slots_taken", property(lambda worker: len(worker.assigned)))
 
 
@@ -1661,7 +1661,7 @@ def places_calls_without_regard_to_capacity(patch: Patch) -> None:
 
 @mutant
 def spends_a_retry_on_503(patch: Patch) -> None:
-    """A 503 is a failure like any other."""
+    """A 503 consumes a retry like any other failure."""
     patch.set(retry, "forgives_unavailable", _nothing)
 
 
@@ -1673,7 +1673,7 @@ def notifies_only_in_a_slot(patch: Patch) -> None:
 
 @mutant
 def notifies_without_a_limit(patch: Patch) -> None:
-    """A worker gets and starts any number of `notify` tasks."""
+    """A worker receives and starts any number of `notify` tasks."""
     patch.set(registry_module, "NOTIFYING_MAX", 1000)
     patch.set(run_queue_module, "NOTIFYING_MAX", 1000)
 
@@ -1687,43 +1687,43 @@ def _alter_refusals(patch: Patch, **changes: bool) -> None:
 
 @mutant
 def claims_beside_another_version(patch: Patch) -> None:
-    """A scheduler claims although a scheduler of another version answers that it leads."""
+    """A scheduler claims although a scheduler of another version reports `leads`."""
     _alter_refusals(patch, leads=False)
 
 
 @mutant
 def lets_the_older_version_go_first(patch: Patch) -> None:
-    """Nobody leads, and a scheduler claims although a scheduler of a newer version would lead."""
+    """With no leader, a scheduler claims although a scheduler of a newer version reports `may_lead`."""
     _alter_refusals(patch, may_lead=False)
 
 
 @mutant
 def believes_a_worker_that_it_leads(patch: Patch) -> None:
-    """A node with a worker's certificate answers that it leads with another version, and no scheduler claims."""
+    """A node of another version with a worker certificate reports `leads`, and no scheduler claims."""
     _alter_refusals(patch, is_scheduler=True)
 
 
 @mutant
 def waits_for_a_silent_version(patch: Patch) -> None:
-    """The answer of a leader of another version still counts long after that leader has died."""
+    """The `refusal` from a leader of another version remains valid long after that leader has died."""
     patch.set(other_versions_module, "REFUSAL_VALID_S", 3600.0)
 
 
 @mutant
 def leads_beside_a_newer_version(patch: Patch) -> None:
-    """Two leaders of different versions meet after a partition, and both continue."""
+    """Two leaders of different versions reconnect after a partition, and neither steps down."""
     patch.set(OtherVersions, "newer_leader", _nothing)
 
 
 @mutant
 def leads_no_workers_for_ever(patch: Patch) -> None:
-    """All workers are upgraded, and a leader of the old version still keeps the upgraded scheduler waiting."""
+    """An old-version leader still blocks the upgraded scheduler after all workers have been upgraded."""
     patch.set(other_versions_module, "WITHOUT_WORKERS_S", 3600.0)
 
 
 @mutant
 def joins_copies_by_the_outcome(patch: Patch) -> None:
-    """One leader has given an attempt up, and its old copy wins over the newer ones that another leader has."""
+    """A stale snapshot from a leader that abandoned the attempt wins over another leader's newer snapshots."""
     join = join_module._join_attempt
 
     def by_outcome(one: Attempt, other: Attempt) -> Attempt:
@@ -1734,7 +1734,7 @@ def joins_copies_by_the_outcome(patch: Patch) -> None:
 
 @mutant
 def takes_the_copy_of_a_cut_off_attempt(patch: Patch) -> None:
-    """An attempt that was given up reports a copy, and the leader takes it for one of the open attempt."""
+    """A snapshot from an abandoned attempt is attributed to the open attempt."""
     started = TaskLifecycle.on_started
 
     def for_any_attempt(lifecycle: TaskLifecycle, report: msg.AttemptStarted, now_utc: float) -> None:
@@ -1748,7 +1748,7 @@ def takes_the_copy_of_a_cut_off_attempt(patch: Patch) -> None:
 
 @mutant
 def passes_on_only_its_own_copies(patch: Patch) -> None:
-    """A retry that has made no copy passes nothing on to its own retry, so the state goes with the first task."""
+    """A retry that took no snapshot passes none to its own retry, so the state is purged with the first task."""
     state_for_retry = checkpoints_module.state_for_retry
 
     def if_it_has_copies(row: msg.TaskRow) -> ResumeState | None:
@@ -1759,19 +1759,19 @@ def passes_on_only_its_own_copies(patch: Patch) -> None:
 
 @mutant
 def falls_back_in_a_manual_retry(patch: Patch) -> None:
-    """A manual retry inherits the fallback that an early failure has chosen."""
+    """A manual retry inherits the fallback snapshot chosen after an early failure."""
     patch.set(checkpoints_module, "with_chosen_fallback", lambda state, wants_previous: state)
 
 
 @mutant
 def does_not_wait_for_a_reboot(patch: Patch) -> None:
-    """A task waits for the worker with its only state only while that worker is connected."""
+    """A task waits for the only worker that has its state only while that worker is connected."""
     patch.set(rules_module, "REBOOT_S_MAX", 0.0)
 
 
 @mutant
 def gives_way_to_whoever_has_less(patch: Patch) -> None:
-    """The shares are compared before the change, and not after it."""
+    """Fair shares are compared before the preemption instead of after it."""
 
     def is_fair(preemption: Preemption, task: Task, victims: list[Task]) -> bool:
         return preemption._share(victims[-1].spec.owner) > preemption._share(task.spec.owner)
@@ -1781,7 +1781,7 @@ def gives_way_to_whoever_has_less(patch: Patch) -> None:
 
 @mutant
 def counts_on_tasks_that_cannot_give_way(patch: Patch) -> None:
-    """Tasks are stopped for one that does not fit beside those that stay."""
+    """Tasks are preempted for a task that still does not fit alongside the non-preemptible ones."""
     lack = Preemption._shortfall
     patch.set(
         Preemption,
@@ -1792,13 +1792,13 @@ def counts_on_tasks_that_cannot_give_way(patch: Patch) -> None:
 
 @mutant
 def ends_the_command_of_a_returning_worker(patch: Patch) -> None:
-    """A command that was given up is cancelled, although its task is still queued."""
+    """An abandoned command is cancelled although its task is still queued."""
     patch.set(Adoption, "orphans", lambda *_: [])
 
 
 @mutant
 def takes_a_given_up_attempt_for_a_failure(patch: Patch) -> None:
-    """One leader ends an attempt that it has given up, and the next one takes the signal for a failure."""
+    """One leader kills an abandoned attempt, and the next leader treats the signal as a failure."""
     on_cancel = Worker.on_cancel
 
     def as_if_by_a_user(worker: Worker, sender: int, message: msg.Cancel, now: float) -> None:
@@ -1809,13 +1809,13 @@ def takes_a_given_up_attempt_for_a_failure(patch: Patch) -> None:
 
 @mutant
 def gives_killed_tasks_back_for_ever(patch: Patch) -> None:
-    """A task that has filled the largest machine alone starts again."""
+    """A task that exhausted the memory of the largest machine by itself is requeued."""
     patch.set(MemoryNeeds, "_why_it_fails", lambda *_, was_alone: "")
 
 
 @mutant
 def frees_the_slot_at_the_start(patch: Patch) -> None:
-    """The start of a command is taken for the start of its delivery."""
+    """The start of a command is mistaken for the start of its delivery."""
     on_progressed = Worker.on_progressed
     delivery = msg.AttemptProgress(None, "sends", "sending_results")
 
@@ -1827,14 +1827,14 @@ def frees_the_slot_at_the_start(patch: Patch) -> None:
 
 @mutant
 def has_no_bound_on_deliveries(patch: Patch) -> None:
-    """Tasks start however many results wait on their worker."""
+    """Tasks start however many deliveries are pending on their worker."""
     patch.set(KnownWorker, "is_at_delivery_bound", lambda *_: False)
     patch.set(Worker, "_give_back_beyond_bound", lambda *_: None)
 
 
 @mutant
 def keeps_the_slot_of_a_delivery(patch: Patch) -> None:
-    """The leader counts a slot as taken until the files are stored."""
+    """The leader counts a slot as occupied until the result files are stored."""
     patch.set(KnownWorker, "begin_delivery", lambda *_: None)
 
 
@@ -1843,25 +1843,25 @@ def keeps_the_slot_of_a_delivery(patch: Patch) -> None:
 
 @mutant
 def keeps_the_current_attempt(patch: Patch) -> None:
-    """An orphan never replaces the open attempt, however much work it has."""
+    """An orphan never replaces the open attempt, however much work it has done."""
     patch.set(Adoption, "_work_s", lambda *_: 0.0)
 
 
 @mutant
 def counts_a_suspend_as_work(patch: Patch) -> None:
-    """Running time includes the time that the machine was suspended."""
+    """Running time includes time spent suspended."""
     patch.set(Node, "awake", lambda node, now: now)
 
 
 @mutant
 def ignores_the_work_in_a_snapshot(patch: Patch) -> None:
-    """An attempt that has resumed from a snapshot is credited only with its own running time."""
+    """An attempt that resumed from a snapshot is credited only with its own running time."""
     patch.set(lifecycle_module, "snapshot_work_s", lambda *_: 0.0)
 
 
 @mutant
 def counts_the_duplicate_against_the_limit(patch: Patch) -> None:
-    """An orphan is stopped because its own duplicate fills its limit."""
+    """An orphan is stopped because its own duplicate exhausts its limit."""
     refusal = Adoption._refusal
 
     def strict(adoption: Adoption, task: Task, orphan: Attempt, now: float) -> str:
@@ -1874,13 +1874,13 @@ def counts_the_duplicate_against_the_limit(patch: Patch) -> None:
 
 @mutant
 def discards_the_snapshot_of_an_ended_attempt(patch: Patch) -> None:
-    """An orphan is adopted although an attempt that has ended has left a snapshot with more work."""
+    """An orphan is adopted although a finished attempt left a snapshot with more work."""
     patch.set(adoption_module, "snapshot_work_s", lambda *_: 0.0)
 
 
 @mutant
 def stops_the_loser_before_the_commit(patch: Patch) -> None:
-    """The attempt that loses is stopped before the adoption is durable."""
+    """The losing attempt is stopped before the adoption is durable."""
     send = Outbox.send
 
     def hasty(outbox: Outbox, node_id: int, message: msg.Message) -> None:
@@ -1894,25 +1894,25 @@ def stops_the_loser_before_the_commit(patch: Patch) -> None:
 
 @mutant
 def ignores_generations_in_a_join(patch: Patch) -> None:
-    """The join orders attempts by their numbers, so the loser outranks the survivor again."""
+    """The merge ignores generations, so the losing attempt outranks the adopted one again."""
     patch.set(join_module, "_precedence", join_module._token)
 
 
 @mutant
 def fails_a_command_behind_a_partition(patch: Patch) -> None:
-    """An isolated scheduler fails a task whose command still runs on the other side."""
+    """An isolated scheduler fails a task whose command is still running across the partition."""
     patch.set(TaskLifecycle, "_fail_or_defer", TaskLifecycle._fail)
 
 
 @mutant
 def fails_as_soon_as_the_scheduler_returns(patch: Patch) -> None:
-    """A deferred task fails before the workers of the other side have had time to reconnect."""
+    """A deferred task fails before the workers across the partition have had time to reconnect."""
     patch.set(StandbyTracker, "last_synced_at", float("-inf"))
 
 
 @mutant
 def reruns_a_deferred_task_after_a_join(patch: Patch) -> None:
-    """The join requeues a deferred task, which must get no further attempt."""
+    """The merge requeues a deferred task, which must not get another attempt."""
     unfinished_state = join_module._unfinished_state
 
     def requeued(*arguments: Any) -> TaskState:

@@ -38,7 +38,7 @@ class Bite(Struct):
     def row(self) -> str:
         """A line of the table."""
         words = " ".join((MUTANTS[self.name].__doc__ or "").split())
-        first = "its own world" if self.is_scripted else str(self.first or "never")
+        first = "scripted" if self.is_scripted else str(self.first or "never")
         return f"| `{self.name}` | {words} | {first} | {', '.join(self.invariants)} |"
 
 
@@ -77,7 +77,7 @@ def catch(name: str, seeds_max: int = COMMON_SEEDS) -> Result | None:
 def print_table(seeds_max: int, jobs: int) -> int:
     """All mutants, as a table in Markdown. Returns the exit status: 1 where one was not caught."""
     begun = time.monotonic()
-    print("| mutant | what it breaks | noticed after | by invariant |")
+    print("| mutant | bug | seeds to detect | invariants |")
     print("|---|---|---|---|")
     missed = []
     with multiprocessing.get_context("fork").Pool(max(1, jobs)) as pool:
