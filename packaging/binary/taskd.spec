@@ -46,7 +46,7 @@ def standard_library():
 
 
 is_optimised = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
-how = "optimised" if is_optimised else "not optimised: see docs/decisions/0024-one-executable.md"
+how = "optimised" if is_optimised else "not optimised: see docs/decisions/0021-self-contained-executable.md"
 print(f"packaging Python {platform.python_version()} of {sys.base_prefix}, {how}")
 
 root = os.path.dirname(os.path.dirname(SPECPATH))

@@ -15,7 +15,9 @@ from taskd.client.arrays import packed
 from taskd.client.draft import ArrayField, TaskDraft
 from taskd.util.formats.placeholders import item_placeholders
 
-FOR_NEW_FILES = 'For new files, let your crontab run `taskd submit`: see "A folder that grows" in how-to/cron-jobs.md'
+FOR_NEW_FILES = (
+    'For new files, let your crontab run `taskd submit`: see "Process new files in a directory" in how-to/cron-jobs.md'
+)
 _NOTED = "taskd.noted_sweep"  # A key in click's `Context.meta`.
 
 

@@ -1,6 +1,6 @@
 """How much of a disk should stay free, and the order in which a worker deletes what it has stored.
 
-These functions are pure. See docs/decisions/0133-one-order-for-a-workers-disk.md.
+These functions are pure. See docs/decisions/0113-retention-and-eviction.md.
 """
 
 from __future__ import annotations

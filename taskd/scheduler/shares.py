@@ -1,6 +1,6 @@
 """How much of a shared resource one owner may use. The same rule applies to every bounded resource.
 
-The reasons: docs/decisions/0058-bounds-for-each-owner.md.
+The reasons: docs/decisions/0058-per-owner-quotas.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Refuses a state directory whose format is older than the first one that taskd can read (decision 0123).
+"""Refuses a state directory whose format is older than the first one that taskd can read (decision 0082).
 
 The check only reads plain files, and comes before the locks. SQLite would write beside a database even to read it.
 """

@@ -1,4 +1,4 @@
-"""The endpoint that adds up who has used how much: see docs/decisions/0081-usage-is-added-up-from-tasks.md."""
+"""The endpoint that adds up who has used how much: see docs/decisions/0081-task-history-and-usage.md."""
 
 from __future__ import annotations
 

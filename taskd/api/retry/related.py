@@ -1,6 +1,6 @@
 """Extends a retry to failed prerequisites, and to the dependents that these failures have cancelled.
 
-See docs/decisions/0009-retry-makes-a-new-task.md.
+See docs/decisions/0009-manual-retry-creates-a-task.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Adds the `notify` tasks to new tasks that ask for a message (docs/decisions/0075-a-message-is-a-task.md)."""
+"""Adds the `notify` tasks to new tasks that ask for a message (docs/decisions/0075-notifications-are-tasks.md)."""
 
 from __future__ import annotations
 

@@ -192,7 +192,7 @@ def _check_task_users(nodes: list[NodeView]) -> Iterator[Finding]:
         if allowed:
             names.setdefault(allowed, []).append(node.name)
     for allowed, workers in names.items():
-        advice = "to change that, set [worker] task_user there: docs/how-to/configuration.md, As which user tasks run"
+        advice = "to change that, set [worker] task_user there: docs/how-to/configuration.md, Which user tasks run as"
         yield Finding(NOTE, "task user", f"{', '.join(workers)}: only {allowed} run there", advice)
 
 

@@ -1,7 +1,7 @@
 """The files that only some entries of an array get: the paths in `send` that have placeholders, such as `{video}`.
 
 Each path becomes a tar archive. Small ones are joined into one stored file, and an entry unpacks only those that start
-at its offsets. See docs/decisions/0074-files-of-entries-and-of-earlier-tasks.md.
+at its offsets. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
 from __future__ import annotations

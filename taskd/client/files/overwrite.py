@@ -1,6 +1,6 @@
 """Decides what a fetch does with one returned file. Pure.
 
-See docs/decisions/0139-what-taskd-displaces-it-keeps.md.
+See docs/decisions/0114-recoverable-file-conflicts.md.
 """
 
 from __future__ import annotations

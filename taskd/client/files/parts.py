@@ -2,7 +2,7 @@
 
 The cuts depend only on names and sizes. So no record of an earlier submission is needed, and a new file moves at most
 two cuts. They are chosen by priority sampling (Duffield, Lund and Thorup, 2007), with the hash of a name as its random
-number. See docs/decisions/0099-large-directories-travel-in-parts.md.
+number. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ its origin may be damaged. A *repair* is a change to a directory by `taskd exec`
 retries.
 
 The state of an attempt is newer than that of all before it in the record, whatever their numbers, and whenever it was
-reported. See docs/decisions/0131-the-same-directory-again.md.
+reported. See docs/decisions/0131-resume-from-directory-snapshots.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The bound on the results that wait on one worker. The leader and the worker both apply it (decision 0122).
+"""The bound on the results that wait on one worker. The leader and the worker both apply it (decision 0090).
 
 A *delivery* is an attempt whose command has ended, and whose result files are still being uploaded.
 """

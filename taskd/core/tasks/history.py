@@ -1,7 +1,7 @@
 """Which finished tasks are notable, and so stay listed for a year instead of `finished_age_max`.
 
 The row of a task has this as a mark, `notability`. The mark of an array stands for its entries. See
-docs/decisions/0134-results-stay-until-their-room-is-needed.md.
+docs/decisions/0113-retention-and-eviction.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The numbers of Slurm jobs: ten times a count, plus the place of the leader that accepted the job.
 
 The *count* rises with each job. A leader's *place* is its index among the known schedulers. Leaders that cannot reach
-each other use the same counts, but different places. See docs/decisions/0056-numbers-of-slurm-jobs.md.
+each other use the same counts, but different places. See docs/decisions/0056-slurm-compatibility-layer.md.
 """
 
 from __future__ import annotations

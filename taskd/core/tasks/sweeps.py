@@ -1,5 +1,5 @@
 """A sweep is its first array with all retries of it. Each of its numbers has one current entry: that of the newest
-array with this number. See docs/decisions/0115-a-sweep-is-one-thing.md.
+array with this number. See docs/decisions/0047-array-tasks-are-ordinary-tasks.md.
 
 The leader and the API read the rows, each in its own way. Only this module says what they mean.
 """

@@ -1,7 +1,7 @@
 """Tasks that a worker refuses, because it would run them as a user with more rights than their submitter.
 
 The labels of a worker give the kinds that it refuses, and the spec of a task gives the task's kinds. Both are bit
-masks, which placement compares. See docs/decisions/0042-where-a-task-came-in.md.
+masks, which placement compares. See docs/decisions/0030-trust-nodes-and-track-origin.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Keeps room on the disks of a worker: lists all that it stores, and deletes what files/eviction.py chooses.
 
 The daemon has the archives and the output. The supervisor has the directories and the cache of data and environments;
-it lists and removes them on request. See docs/decisions/0133-one-order-for-a-workers-disk.md.
+it lists and removes them on request. See docs/decisions/0113-retention-and-eviction.md.
 
 *Room* is free disk space and inodes. *Passing* files are results and copies that are being uploaded, so their room will
 soon be free again.

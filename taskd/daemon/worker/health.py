@@ -1,6 +1,6 @@
 """Whether this worker can run tasks at all. If it cannot, it closes, and opens again when the cause is gone.
 
-The reasons for this design are in docs/decisions/0067-a-worker-checks-its-machine.md.
+The reasons for this design are in docs/decisions/0067-worker-health-and-start-failures.md.
 
 The *margin* of a check is a factor on the resources that must be free. It is higher while the worker has a problem, so
 that the worker does not flap. A *returned* attempt goes back to the leader without having run.

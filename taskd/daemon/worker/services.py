@@ -3,7 +3,7 @@
 A worker accepts the types of a service while that accepts connections. Failed calls are only reported here. The
 leader's circuit breakers keep further calls away (scheduler/leader/breakers.py).
 
-The reasons for this design are in docs/decisions/0102-services-by-type.md.
+The reasons for this design are in docs/decisions/0102-http-services.md.
 """
 
 from __future__ import annotations

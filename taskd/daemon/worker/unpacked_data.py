@@ -1,4 +1,4 @@
-"""Removes the archives of `--data` once they are unpacked, so that a worker holds the data once (decision 0122).
+"""Removes the archives of `--data` once they are unpacked, so that a worker holds the data once (decision 0090).
 
 A data set travels in *parts*, each of which is one archive. The supervisor has the unpacked parts.
 """

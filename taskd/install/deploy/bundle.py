@@ -1,6 +1,6 @@
 """Assembles what a machine needs that cannot run a plain copy of this taskd: a Python, and wheels for its processor.
 
-See docs/decisions/0101-bundles.md.
+See docs/decisions/0041-deployment-over-ssh.md.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ whether the worker or the input is at fault, so workers are compared: a worker i
 more consecutive failures than its best peer. Bad inputs raise all counts together, and the best peer is never ejected.
 An ejected worker receives only half-open probes, with exponential backoff.
 
-The model is Envoy's outlier detection; see docs/decisions/0129-one-circuit-breaker.md. The state is in the leader's
+The model is Envoy's outlier detection; see docs/decisions/0129-circuit-breakers.md. The state is in the leader's
 memory. Times that end in `_at` are monotonic, and workers are identified by node ID.
 """
 

@@ -1,4 +1,4 @@
-"""Lets a worker download the input of a later entry of a sweep while it computes (decision 0122).
+"""Lets a worker download the input of a later entry of a sweep while it computes (decision 0090).
 
 That entry stays in the queue, and is promised nothing. Only when its sweep has its turn on that worker in any case, it
 goes there in place of an entry whose input is on another worker.

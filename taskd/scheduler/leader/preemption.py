@@ -1,4 +1,4 @@
-"""Tasks that can resume give way: to an owner who has less, and when their worker's hours end (decision 0120).
+"""Tasks that can resume give way: to an owner who has less, and when their worker's hours end (decision 0062).
 
 The decision to stop an attempt is in its row, so the next leader carries it out too. Times are UTC seconds.
 

@@ -1,9 +1,10 @@
-"""What follows when a worker returns a task that it cannot start (docs/decisions/0095-every-wait-shows-progress.md).
+"""What follows when a worker returns a task that it cannot start
+(docs/decisions/0068-health-checks-and-stall-detection.md).
 
 The return pauses the worker (start_backoff.py). This module decides whose fault it is, and what the status lists. A
 worker that lacks the program gets no probes while another worker might have it. A missing directory, secret or user is
 a fault that somebody will repair, so that worker keeps getting probes. If all workers lack a name, it is a typing
-error, and the task fails (docs/decisions/0107-what-one-machine-lacks.md).
+error, and the task fails (docs/decisions/0067-worker-health-and-start-failures.md).
 
 All of this is in the leader's memory, and times are monotonic unless their names end in `_utc`.
 

@@ -1,8 +1,8 @@
 """The process that commits for a store. Two forks of it do long reads: one for the node itself, one for users.
 
 These are not threads, because a thread next to a busy one waits for the interpreter lock at each step of SQLite: see
-docs/decisions/0001-writing-to-sqlite.md. Each process has its own socket and ends when that is closed, so it survives
-the daemon by at most one commit.
+docs/decisions/0001-sqlite-writer-process.md. Each process has its own socket and ends when that is closed, so it
+survives the daemon by at most one commit.
 
 Its arguments are DATABASE WRITER COMMITS READS SEARCHES: the path, the right to write as hexadecimal digits
 (schema.StoreIdentity.writer), and the file descriptors of the three sockets.

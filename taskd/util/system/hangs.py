@@ -1,4 +1,6 @@
-"""Decides whether another process of this machine hangs: see docs/decisions/0096-what-hangs-counts-as-dead.md."""
+"""Decides whether another process of this machine hangs: see
+docs/decisions/0068-health-checks-and-stall-detection.md.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Reads files whose paths a person has named. They may be on a network disk that hangs, so no event loop touches them.
 
-See docs/decisions/0097-stored-files-are-checked-again.md.
+See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The supervisor of the service lends a user to each pair of owner and origin, and an administrator frees it. A lent user
 has a directory here, with its lease and its home. Only root can change a lease, and daemons read it to know whose task
-connects to their socket. See docs/decisions/0060-a-system-user-for-each-owner.md.
+connects to their socket. See docs/decisions/0029-task-isolation.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Measures for how long each attempt has made no progress, while it is not running its own code.
 
 This is the one check for all phases and all types of tasks. It knows no causes: a runner only reports a number that
-grows (docs/decisions/0095-every-wait-shows-progress.md).
+grows (docs/decisions/0068-health-checks-and-stall-detection.md).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The cache of a worker: directories that the tasks of one owner share, with unpacked data and Python environments.
 
 This is the supervisor's side. It makes an empty directory for the user of a task, and removes those that no process
-uses. Shims fill the directories (shim/cached_directory.py). See docs/decisions/0071-projects.md.
+uses. Shims fill the directories (shim/cached_directory.py). See docs/decisions/0071-project-environments.md.
 
 When two versions of a data set have a part in common, its files are stored only once. The sizes of a version's parts
 are recorded in DIRECTORY.parts. That file is kept outside the directory, where tasks cannot change it.

@@ -4,7 +4,7 @@
 almost none (see DiskState). Results *travel* while they are being uploaded, and still occupy the disk until then. A
 task is *crowded out* if it fails for lack of room that pending uploads or evictable files have taken.
 
-The worker decides what is deleted (daemon/worker/evictor.py). See docs/decisions/0133-one-order-for-a-workers-disk.md.
+The worker decides what is deleted (daemon/worker/evictor.py). See docs/decisions/0113-retention-and-eviction.md.
 """
 
 from __future__ import annotations

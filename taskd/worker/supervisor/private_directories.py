@@ -2,7 +2,7 @@
 
 A directory is made where it stays, so it survives whatever ends its command, a power cut included. The supervisor never
 opens a file in one: shims and helpers read, measure and empty it, as its user. See
-docs/decisions/0113-a-directory-outlives-its-command.md.
+docs/decisions/0113-retention-and-eviction.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What a shim knows about Apptainer, so that a task works inside a container as it does outside.
 
-See docs/decisions/0137-apptainer-is-the-engine-for-tasks.md.
+See docs/decisions/0117-staged-sigterm.md.
 """
 
 from __future__ import annotations

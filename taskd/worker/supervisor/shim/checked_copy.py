@@ -2,7 +2,7 @@
 
 A cleaner of old files or a task may change the content at any time. So a record beside it has checksums of names,
 sizes, modes and times. Content that differs is made again, in a new directory: running tasks hold a shared lock on
-their copy, and keep it. See docs/decisions/0097-stored-files-are-checked-again.md.
+their copy, and keep it. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Makes one copy of a data set from its parts. This runs in a shim.
 
 A part that another version has already unpacked is not read: its files get hard links. For that, each directory of the
-cache has a listing of each of its parts. See docs/decisions/0099-large-directories-travel-in-parts.md.
+cache has a listing of each of its parts. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The directories that a task expects on its worker: the one in which it starts, its home, and mount points.
 
 The type of an error tells the leader whether the path can be a typing error
-(docs/decisions/0107-what-one-machine-lacks.md).
+(docs/decisions/0067-worker-health-and-start-failures.md).
 """
 
 from __future__ import annotations

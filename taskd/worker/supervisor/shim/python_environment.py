@@ -2,7 +2,7 @@
 
 An environment serves one attempt at a time, because the project's own packages are installed from that attempt's
 directory. The next attempt with the same owner and versions uses it again, unless its files have changed. See
-docs/decisions/0071-projects.md.
+docs/decisions/0071-project-environments.md.
 """
 
 from __future__ import annotations

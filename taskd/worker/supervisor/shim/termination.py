@@ -1,7 +1,7 @@
 """Stops a command as `kill PID` stops its program by hand: the program saves its work while its helpers still run.
 
 A command may be a script, a pipeline or a wrapper, so the program is not known. It is taken to be each topmost process
-that catches TERM and is not a shell. See docs/decisions/0117-term-goes-to-the-program.md.
+that catches TERM and is not a shell. See docs/decisions/0117-staged-sigterm.md.
 """
 
 from __future__ import annotations
