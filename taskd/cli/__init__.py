@@ -1,9 +1,9 @@
-"""The command line: one function for each command. They use the client."""
+"""The command-line interface: one function per command, built on the client."""
 
 import sys
 
-# SIGHUP would end a daemon that still imports its modules. Every entry point passes here before those imports. The
-# daemon unblocks the signal when it has a handler.
+# SIGHUP would kill a daemon that is still importing its modules. Every entry point runs this code before those imports.
+# The daemon unblocks the signal once it has installed a handler.
 if sys.argv[1:2] == ["start"] and sys.platform == "linux":
     import signal
 

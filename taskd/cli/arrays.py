@@ -1,4 +1,4 @@
-"""The options of submit that make an array: --each, --array, --each-line, --max-concurrent, --max-failures."""
+"""The submit options that create an array: --each, --array, --each-line, --max-concurrent, --max-failures."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _NOTED = "taskd.noted_sweep"  # A key in click's `Context.meta`.
 
 
 def grid_array(task: TaskDraft, each: Sequence[str], directory: str = "", *, is_scheduled: bool = False) -> ArrayField:
-    """The value of the field `array` for the texts of --each. `task` has all options. Raises UsageError, OSError."""
+    """Build the `array` field from the --each values. `task` must have all options set. Raises UsageError, OSError."""
     from taskd.client.grid import Grid, check_use
 
     if not (task.argv or task.shell):
@@ -41,7 +41,7 @@ def grid_array(task: TaskDraft, each: Sequence[str], directory: str = "", *, is_
 
 
 def array_of(task: TaskDraft, work: WorkOptions, *, is_scheduled: bool = False) -> ArrayField | None:
-    """The field `array` for these options; None if they ask for no array. Raises UsageError."""
+    """Build the `array` field, or return None if the options do not request an array. Raises UsageError."""
     numbers = work.numbers
     each_line = work.each_line
     limits = _limits(work)
@@ -70,7 +70,7 @@ def array_of(task: TaskDraft, work: WorkOptions, *, is_scheduled: bool = False) 
 
 
 def _array_of_lines(task: TaskDraft, each_line: str, *, is_null_separated: bool) -> ArrayField:
-    """An entry for each line of the file `each_line`: JSON for a handler, and otherwise text. Raises UsageError."""
+    """Build an array with one task per line of `each_line`: JSON for a handler, else text. Raises UsageError."""
     items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if task.type else _items(each_line, is_null_separated)
     try:
         return ArrayField(packed=packed(items, _block_json))
@@ -81,7 +81,7 @@ def _array_of_lines(task: TaskDraft, each_line: str, *, is_null_separated: bool)
 
 
 def _limits(work: WorkOptions) -> ArrayField:
-    """The part of the field `array` that --max-concurrent and --max-failures set. Empty if neither is given."""
+    """Return the `array` subfields set by --max-concurrent and --max-failures, if any."""
     limits = ArrayField()
     if work.max_concurrent is not None:
         limits["max_concurrent"] = work.max_concurrent
@@ -91,7 +91,7 @@ def _limits(work: WorkOptions) -> ArrayField:
 
 
 def _likely_mistake(task: TaskDraft, numbers: str | None) -> str:
-    """A warning about the most likely mistake in a command with --array or --each-line. Empty if none is found."""
+    """Return a warning about the most likely misuse of --array or --each-line, or "" if none is found."""
     command = task.argv or ["{}"]  # A shell line or a handler gets its item without a placeholder.
     uses = [*command, *(task.send or ())]
     is_used = any(item_placeholders(word) or re.search(r"\{#\}|TASKD_(ITEM|INDEX)", word) for word in uses)
@@ -109,10 +109,7 @@ def _likely_mistake(task: TaskDraft, numbers: str | None) -> str:
 
 
 def _warn_of_mistake(text: str) -> None:
-    """Print a warning about a likely mistake, unless the text is empty.
-
-    A submission prints at most one such warning, and none with --quiet.
-    """
+    """Print a warning unless `text` is empty. Prints at most once per submission, and never with --quiet."""
     context = click.get_current_context()
     if text and not context.params.get("quiet") and not context.meta.get(_NOTED):
         context.meta[_NOTED] = True
@@ -120,17 +117,17 @@ def _warn_of_mistake(text: str) -> None:
 
 
 def _block_json(items: list[Any]) -> bytes:
-    """Encode a block of consecutive items of --each-line as JSON. Raises UsageError for a value such as NaN."""
+    """Encode a block of consecutive --each-line items as JSON. Raises UsageError for a value such as NaN."""
     try:
         return json_of(items)
     except click.UsageError:
-        for item in items:  # The index within the block is not the number of the line, so name only the param.
+        for item in items:  # The index within the block is not the line number, so report only the param.
             json_of(item, "params")
         raise
 
 
 def _items(source: str, null: bool) -> Iterator[str]:
-    """The items in a file: its lines or, with `null`, its NUL-terminated texts. Empty items at the end are dropped."""
+    """Yield the lines or NUL-terminated items of a file. Trailing empty items are dropped."""
     with click.open_file(source, "rb") as file:
         if file.isatty():
             note("type one line for each task, then Ctrl-D")
@@ -149,7 +146,7 @@ def _items(source: str, null: bool) -> Iterator[str]:
 
 
 def _lines(file: Iterable[bytes]) -> Iterator[bytes]:
-    """The lines of a file, without LF or CR LF and without a byte order mark. Any other CR is part of its line."""
+    """Yield the lines of a file, stripped of LF, CRLF and a byte order mark. Any other CR is kept."""
     for number, line in enumerate(file):
         text = line.removesuffix(b"\r\n" if line.endswith(b"\r\n") else b"\n")
         yield text if number else text.removeprefix(codecs.BOM_UTF8)

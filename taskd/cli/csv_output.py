@@ -13,7 +13,7 @@ _FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")
 
 
 def print_csv(rows: Iterable[Iterable[object]]) -> None:
-    """Print these rows. Tasks and other users choose the text, so text that looks like a formula gets a leading '."""
+    """Print rows as CSV. The text is untrusted, so anything that looks like a formula gets a leading '."""
     csv.writer(_UnixLines()).writerows(map(_escape_formula, row) for row in rows)
 
 
@@ -24,7 +24,9 @@ def _escape_formula(value: object) -> object:
 
 
 class _UnixLines:
-    """Writes the rows of a csv.writer with LF. With LF as its `lineterminator`, it would not quote a CR in a cell."""
+    """Writes a csv.writer's rows with LF endings. With `lineterminator` set to LF, it would not quote a CR in a
+    cell.
+    """
 
     def write(self, row: str) -> None:
         sys.stdout.write(row.removesuffix("\r\n") + "\n")

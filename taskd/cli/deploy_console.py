@@ -1,4 +1,4 @@
-"""The terminal of the commands that work on other machines through ssh."""
+"""The console for commands that manage other machines over ssh."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 
 
 class Terminal:
-    """See `taskd.install.deploy.fleet.Console`. Texts come from other machines, so control characters are escaped."""
+    """Implements `taskd.install.deploy.fleet.Console`. Escapes control characters, as text comes from other
+    machines.
+    """
 
     @property
     def is_interactive(self) -> bool:
@@ -40,9 +42,9 @@ class Terminal:
 
 @contextmanager
 def fleet_at_terminal() -> Iterator[Fleet]:
-    """Open the Fleet, which manages machines over ssh, with this terminal for its messages and questions.
+    """Open the Fleet, which manages machines over ssh, with this terminal for its messages and prompts.
 
-    When the block ends, the failures of machines are printed. If there are any, the command exits with 1.
+    On exit, print the machines that failed. If there are any, the command exits with 1.
     """
     if sys.platform != "linux":
         raise click.ClickException("type this command on a machine of the cluster")

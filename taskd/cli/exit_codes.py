@@ -1,4 +1,4 @@
-"""How a task ended, as text for people and as an exit code for shells."""
+"""Converts a task's outcome to a human-readable message and a shell exit code."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from taskd.client.arrays import is_array
 from taskd.client.request import Json
 from taskd.errors import NO_ANSWER_TYPE
 
-TIMED_OUT = 124  # as in the command `timeout`
+TIMED_OUT = 124  # as in `timeout`
 OUTPUT_MISSING = 125  # Output or files are missing. `timeout` and `env` use this code for their own failures.
 WARNINGS_SHOWN_MAX = 10
-LINE_BREAK = "\n"  # The message of a failed installation has several lines.
-# The signals of Linux, from number 1 on. A client on macOS or Windows has other numbers in its module `signal`.
+LINE_BREAK = "\n"  # The message for a failed installation has several lines.
+# Linux signal names, starting at 1. The `signal` module has different numbers on a macOS or Windows client.
 SIGNALS = (
     "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT "
     "CHLD CONT STOP TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
@@ -21,7 +21,7 @@ SIGNALS = (
 
 
 def exit_code_of(result: Json) -> int:
-    """The exit code for a result: the task's own exit code if it has one, or 128 + N for signal N."""
+    """Return the exit code for a result: the task's own if it has one, or 128 + N for signal N."""
     if result["state"] == "succeeded":
         return 0
     if result["state"] == "timed_out":
@@ -34,7 +34,7 @@ def exit_code_of(result: Json) -> int:
 
 
 def text_of(result: Json) -> str:
-    """How a task ended in a few words: "exit code 7: no such file", "ValueError: no luck"."""
+    """Summarize a task's outcome, such as "exit code 7: no such file" or "ValueError: bad input"."""
     state = result["state"]
     error = result.get("error")
     reason = result.get("reason")
@@ -51,7 +51,7 @@ def text_of(result: Json) -> str:
         return "was cancelled" + (f": {reason}" if reason else "") + unanswered
     if result["exit_code"]:
         return f"exit code {result['exit_code']}" + (f": {clean(reason, LINE_BREAK)}" if reason else "")
-    if reason:  # `reason` explains why the task got no further attempt. The end of the last attempt was not the cause.
+    if reason:  # `reason` explains why the task got no further attempt. The last attempt's outcome was not the cause.
         return clean(reason)
     if error and error.get("type"):
         message = clean(error.get("message") or "", "\n\t")
@@ -62,14 +62,14 @@ def text_of(result: Json) -> str:
 
 
 def sentence(result: Json) -> str:
-    """The text of `text_of`, with the id and name of the task."""
+    """Return `outcome_text` prefixed with the task's ID and name."""
     name = f" ({clean(result['name'])})" if result.get("name") else ""
     kind = "sweep" if is_array(result["id"]) else "task"
     return f"{kind} {short(result['id'], result['array'], result['index'])}{name}: {text_of(result)}"
 
 
 def print_warnings(counts: Counter[str]) -> None:
-    """Print warnings of tasks to stderr, each once, with the number of tasks that have it."""
+    """Print each distinct task warning to stderr, with the number of tasks that have it."""
     for text, count in counts.most_common(WARNINGS_SHOWN_MAX):
         warn(clean(text if count == 1 else f"{count:,} tasks: {text}"))
     if len(counts) > WARNINGS_SHOWN_MAX:
@@ -77,6 +77,6 @@ def print_warnings(counts: Counter[str]) -> None:
 
 
 def signal_text(number: int) -> str:
-    """The number and name of a signal, such as "9 (SIGKILL)"."""
+    """Format a signal's number and name, such as "9 (SIGKILL)"."""
     names = dict(enumerate(SIGNALS.split(), 1))
     return f"{number} (SIG{names[number]})" if number in names else str(number)

@@ -1,4 +1,4 @@
-"""The files of tasks on the command line: progress of large ones, and what to type if one is missing."""
+"""Task files in the CLI: transfer progress, standard input, and hints about files that a command will not get."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ BAR_DELAY_S = 0.5  # A shorter transfer shows no bar.
 REDRAW_S = 0.1
 IN_MEMORY_BYTES = 1 << 20
 FIRST_LINE_BYTES_MAX = 256  # Linux reads this much of a script to find its interpreter.
-HEADER_BYTES_MAX = 16 << 10  # #SBATCH lines are looked for in this part of a file,
-SCRIPT_WORDS_MAX = 32  # and in the files that this many words of a command name.
-SILENCE_S = 3.0  # After this time without input, print what the command is waiting for.
-# Matches interpreters. The word after an interpreter is a program file.
+HEADER_BYTES_MAX = 16 << 10  # Search this much of a file for #SBATCH lines.
+SCRIPT_WORDS_MAX = 32  # Search the files named by this many leading arguments for #SBATCH lines.
+SILENCE_S = 3.0  # After this long, print that the command is waiting for its input.
+# Matches interpreters. The argument after an interpreter is a script.
 INTERPRETER = re.compile(r"(.*/)?(python|bash$|sh$|perl$|Rscript$|julia$|node$)")
 _REPORTED = "taskd.reported_inputs"  # A key in click's `Context.meta`.
 
 
 class TransferBar:
-    """The progress bar of one upload or download after another."""
+    """A progress bar for consecutive uploads or downloads."""
 
     def __init__(self) -> None:
         self._started_at: float | None = None  # None between two transfers
@@ -50,7 +50,7 @@ class TransferBar:
         self._is_drawn = False
 
     def update(self, moved: int, size: int, now: float) -> str | None:
-        """The text that replaces the terminal's line; None if the line stays. A `size` of 0 ends the transfer."""
+        """Return the text that replaces the terminal line, or None to leave it. A `size` of 0 ends the transfer."""
         if not size:
             text = "" if self._is_drawn else None
             self._started_at = None
@@ -72,7 +72,7 @@ _bar = TransferBar()
 
 
 def show_bytes(moved: int, size: int) -> None:
-    """Show how much of an archive has been moved, at a terminal."""
+    """Show an archive's transfer progress, if stderr is a terminal."""
     text = _bar.update(moved, size, time.monotonic())
     if text is not None and sys.stderr.isatty():
         columns = shutil.get_terminal_size().columns - 1
@@ -80,18 +80,18 @@ def show_bytes(moved: int, size: int) -> None:
 
 
 def is_input(file: TextIO | None) -> bool:
-    """Whether standard input is meant for the command: it is a file, a pipe or a socket, and not a terminal."""
+    """Whether standard input is meant for the command: it is a file, pipe or socket, not a terminal."""
     try:
         mode = os.fstat(file.fileno()).st_mode if file is not None else 0
     except (OSError, ValueError):
-        return False  # The file was closed meanwhile.
+        return False  # The file was already closed.
     return stat.S_ISREG(mode) or stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
 def has_unread_input(file: TextIO | None) -> bool:
-    """Whether standard input is a file of which nothing was read so far.
+    """Whether standard input is a non-empty file that has not been read yet.
 
-    A pipe does not count. It has no position that would show whether the caller reads it, line by line.
+    A pipe does not count: it has no position that would show whether the caller is reading it line by line.
     """
     if file is None or not is_input(file):
         return False
@@ -100,14 +100,14 @@ def has_unread_input(file: TextIO | None) -> bool:
 
 
 def open_input(path: str, directory: str = "") -> BinaryIO | None:
-    """Open the input of a task: a file, or `-` for standard input. Raises UsageError.
+    """Open a task's input: a file, or `-` for standard input. Raises UsageError.
 
-    The result can seek, because it may have to be sent twice. It is None if the input is empty.
+    The result is seekable, because it may have to be sent twice. It is None if the input is empty.
     """
     keep = click.get_current_context().with_resource
     try:
         if path != "-":
-            file: BinaryIO = keep(open(os.path.join(directory, path), "rb"))  # noqa: SIM115  # closed by `keep`
+            file: BinaryIO = keep(open(os.path.join(directory, path), "rb"))  # noqa: SIM115 # closed by `close_on_exit`
         elif sys.stdin is None:
             return None
         else:
@@ -115,7 +115,7 @@ def open_input(path: str, directory: str = "") -> BinaryIO | None:
         if not _can_seek(file):
             from tempfile import SpooledTemporaryFile
 
-            file = _spool(keep(SpooledTemporaryFile(IN_MEMORY_BYTES)), file, path)  # noqa: SIM115  # closed by `keep`
+            file = _spool(keep(SpooledTemporaryFile(IN_MEMORY_BYTES)), file, path)  # noqa: SIM115 # closed by `close_on_exit`
         start = file.tell()
         is_empty = not file.read(1)
         file.seek(start)
@@ -129,15 +129,15 @@ def open_input(path: str, directory: str = "") -> BinaryIO | None:
 
 
 def _can_seek(file: BinaryIO) -> bool:
-    if IS_WINDOWS:  # There, `seekable` is true for pipes too.
+    if IS_WINDOWS:  # On Windows, `seekable` is true for pipes too.
         return stat.S_ISREG(os.fstat(file.fileno()).st_mode)
     return file.seekable()
 
 
 def _spool(file: Any, pipe: BinaryIO, path: str) -> BinaryIO:
-    """Copy a pipe to a file, and return that file rewound. Warn if the copy takes longer than SILENCE_S.
+    """Copy a pipe to a file, and return that file rewound. Warn if this takes longer than INPUT_WARNING_DELAY_S.
 
-    The pipe may never end: some services and CI jobs have an unused pipe as their input.
+    The pipe may never reach EOF: some services and CI jobs have an unused pipe as their input.
     """
     text = f"waiting for the end of {path}"
     if path == "-":
@@ -154,7 +154,7 @@ def _spool(file: Any, pipe: BinaryIO, path: str) -> BinaryIO:
 
 
 def report_left(session: Session, results: Sequence[Result]) -> None:
-    """Tell the user about files that these tasks have left on their workers, if any are worth mentioning."""
+    """Warn about any significant leftover files that these tasks have on their workers."""
     from taskd.client.left_files import left_files_line
 
     if line := left_files_line(session.transport, results):
@@ -168,15 +168,15 @@ def report_fetched(returned: FetchedFiles) -> None:
 
 
 class MissingFile(NamedTuple):
-    """A file or directory that exists here, and that the task will not find at this path."""
+    """A local file or directory that the task will not find at this path."""
 
     path: str
-    problem: str  # follows the path in a sentence
-    option: str = ""  # the option that sends it; empty if the command has to name it differently
+    problem: str  # follows the path in the message
+    option: str = ""  # the option that sends it; empty if the command must use a different path
     other_ways: str = ""
     is_script: bool = False
-    is_argument: bool = True  # False: the command line does not name it.
-    may_be_output: bool = False  # A directory, or an ignored file: a correct command often names those.
+    is_argument: bool = True  # False if it does not appear on the command line.
+    may_be_output: bool = False  # A directory or an ignored file, which a correct command often uses for output.
 
 
 def check_command(
@@ -184,8 +184,8 @@ def check_command(
 ) -> list[MissingFile]:
     """Check a command for common mistakes, and return the local files that it may need but will not get.
 
-    Obvious mistakes are reported at once: as a warning, or as UsageError if the command's script cannot run. The
-    returned files are only suspects, for `hint_at_missing`. `inputs` is None if the task sends no files.
+    Obvious mistakes are reported immediately: as a warning, or as UsageError if the command's script cannot run. The
+    returned files are only candidates for `warn_about_missing_files`. `inputs` is None if the task sends no files.
     """
     words = task.words
     if not words:
@@ -210,7 +210,7 @@ def check_command(
 def hint_at_missing(missing: Sequence[MissingFile], reason: str | None = None) -> None:
     """Warn about the unsent files that the command most likely needs, with the options that send them.
 
-    `reason` is why the task has failed, and a file that it names comes first. It is None for a hint at submission.
+    `reason` is why the task failed, and a file that it mentions comes first. It is None for a hint at submission.
     """
     likely = [file for file in missing if not file.may_be_output]
     if reason is not None:
@@ -232,10 +232,10 @@ def warn_once(text: str) -> None:
 
 
 def _missing_without_sent_files(session: Session, missing: list[MissingFile]) -> list[MissingFile]:
-    """For a task that sends no files: those of `missing` that it will really lack.
+    """For a task that sends no files: return the subset of `missing` that it really will not have.
 
-    Such a task starts in the current directory if its worker can. Where that is possible the result is empty, and at
-    most a hint is printed.
+    Such a task starts in the current directory if its worker can. If that is possible, the result is empty and at most
+    a hint is printed.
     """
     here = current_directory()
     if here is None:
@@ -254,13 +254,13 @@ def _missing_without_sent_files(session: Session, missing: list[MissingFile]) ->
 
 
 def _is_named_in(reason: str, path: str) -> bool:
-    """Whether the reason of a failure mentions this path as a whole word. A leading ../ is ignored."""
-    name = path.rpartition("../")[2]  # The error of git names .git, also in a subdirectory.
+    """Whether a failure reason mentions this path as a whole word. A leading ../ is ignored."""
+    name = path.rpartition("../")[2]  # git's error mentions .git, even in a subdirectory.
     return re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", reason) is not None
 
 
 def _hint(files: Sequence[MissingFile]) -> str:
-    """A message with the problem of the first file, and the options that would send all these files."""
+    """Format the first file's problem, followed by the options that would send all of these files."""
     first = files[0]
     options = " ".join(dict.fromkeys(file.option for file in files if file.option))
     add = ": add" if first.is_script else ". If the command reads it, add"
@@ -270,13 +270,13 @@ def _hint(files: Sequence[MissingFile]) -> str:
 def _missing_arguments(
     task: TaskDraft, words: list[str], inputs: TaskInputs | None, directory: str
 ) -> Iterator[MissingFile]:
-    """Yield the files that a command's arguments name, that exist here, and that the task will not find.
+    """Yield the local files that a command's arguments reference and that the task will not find.
 
-    A path is a whole word, or its part after `=`. Of an array, only the first entry is checked.
+    A path is a whole argument, or the part after `=`. For an array, only the first task is checked.
     """
     filled = _for_first_entry(task, words)
     fetch = task.fetch_patterns
-    if _has_braces(words):  # Otherwise no word can name the result of a single entry.
+    if _has_braces(words):  # Otherwise no argument can reference the output of a single array task.
         fetch = _for_first_entry(task, fetch)
     script_positions = (0, 1) if INTERPRETER.match(words[0]) else (0,)
     for position, (word, value) in enumerate(zip(words, filled, strict=True)):
@@ -300,7 +300,7 @@ def _missing_arguments(
 
 
 def _needs_no_sending(task: TaskDraft, path: str, *, is_program: bool) -> bool:
-    """Whether a path is only dots and slashes, a program in the worker's PATH, or a file of an earlier task."""
+    """Whether a path is only dots and slashes, a program in the worker's PATH, or a prerequisite's output."""
     if not path.strip("./\\"):
         return True
     if is_program and not os.path.dirname(path):
@@ -310,7 +310,7 @@ def _needs_no_sending(task: TaskDraft, path: str, *, is_program: bool) -> bool:
 
 
 def _for_first_entry(task: TaskDraft, texts: list[str]) -> list[str]:
-    """The texts as the first entry of the task's array gets them. Unchanged if the task is not an array."""
+    """Expand the placeholders in `texts` for the first array task. No-op if the task is not an array."""
     if task.array is None or not _has_braces(texts):
         return texts
     from taskd.client.files.entry_files import of_first_entry
@@ -323,11 +323,11 @@ def _has_braces(texts: list[str]) -> bool:
 
 
 def _why_missing(path: str, typed: str, local_path: str, inputs: TaskInputs | None) -> MissingFile | None:
-    """Why a task will not find the file that its command names as `path`; None if it may find the file.
+    """Explain why a task will not find the file that its command references as `path`, or return None if it may.
 
-    `typed` is the path before its placeholders were filled, and `local_path` is where the file is on this machine.
+    `template` is the path before placeholder expansion, and `local_path` is the file's location on this machine.
     """
-    if IS_WINDOWS and path.find("\\") > 0:  # A word that begins with a backslash is more likely a regular expression.
+    if IS_WINDOWS and path.find("\\") > 0:  # An argument that starts with a backslash is more likely a regex.
         better = os.path.basename(path) if os.path.isabs(path) else path.replace("\\", "/")
         return MissingFile(path, f"is a Windows path, but workers run Linux: send the file, and write {better}")
     if inputs is not None and inputs.has(path):
@@ -344,7 +344,7 @@ def _why_missing(path: str, typed: str, local_path: str, inputs: TaskInputs | No
 
 
 def _unsent(path: str, typed: str, *, is_ignored: bool) -> MissingFile:
-    """Describe a file that is not sent, with the option --send for it. `typed` is its path as the user wrote it."""
+    """Describe an unsent file, with the --send option that fixes it. `template` is its path as the user wrote it."""
     problem = "is not sent, because it is ignored" if is_ignored else "is not sent"
     value = shlex.quote(typed.removeprefix("./"))
     for_output = f"; or --fetch {value} if it writes there" if is_ignored and os.path.isdir(path) else ""
@@ -352,7 +352,7 @@ def _unsent(path: str, typed: str, *, is_ignored: bool) -> MissingFile:
 
 
 def _check_executable(program: str, task: TaskDraft) -> None:
-    """Refuse a program that is a file here, but cannot be run by this name."""
+    """Reject a program that exists as a local file but cannot be run by this name."""
     starts_elsewhere = task.cwd is not None or task.project is not None
     if "/" in program and (starts_elsewhere or os.path.isabs(program)):
         return  # The worker may have another file at this path.
@@ -363,7 +363,7 @@ def _check_executable(program: str, task: TaskDraft) -> None:
 
 
 def _check_sbatch_lines(task: TaskDraft, words: list[str], directory: str) -> None:
-    """Warn if the command names a job script of Slurm. Any word counts, because a wrapper may run the script."""
+    """Warn if the command references a Slurm job script. Any argument counts, because a wrapper may run the script."""
     if any(os.path.basename(word) == "sbatch" for word in words):
         return
     start = os.path.join(directory, str(task.cwd or ""))
@@ -378,7 +378,7 @@ def _has_sbatch_lines(path: str) -> bool:
     if not os.path.isfile(path):
         return False
     with contextlib.suppress(OSError), open(path, "rb") as file:
-        # Files of the kernel have the size 0, and reading one can block.
+        # Kernel pseudo-files have size 0, and reading one can block.
         header = file.read(min(os.fstat(file.fileno()).st_size, HEADER_BYTES_MAX))
         return header.lstrip().startswith(b"#") and re.search(rb"(?m)^#SBATCH\s", header) is not None
     return False
@@ -398,7 +398,7 @@ def _check_line_ends(program: str, arguments: list[str]) -> None:
 
 
 def _has_crlf(path: str) -> bool:
-    """Whether this is a text file whose first line ends as on Windows."""
+    """Whether this is a text file whose first line ends with CRLF."""
     if not os.path.isfile(path) or not os.access(path, os.R_OK):
         return False
     with open(path, "rb") as file:
@@ -407,14 +407,14 @@ def _has_crlf(path: str) -> bool:
 
 
 def _is_program(path: str) -> bool:
-    """Whether a worker could run this file by this name. Windows has no execute bit that would show it."""
+    """Whether a worker could run this file by this name. Windows has no execute bit to check."""
     return bool(os.path.dirname(path)) if IS_WINDOWS else shutil.which(path) is not None
 
 
 def _may_run_as_submitter(session: Session) -> bool:
     """Whether some worker may run this user's commands under the user's own account. True if that is unknown.
 
-    The answer comes from the dry run of a trivial task.
+    This is determined by a dry run of a trivial task.
     """
     plan = session.ask(endpoints.plan(endpoints.encode({"argv": ["true"]})))
     nodes = (plan.get("explanation") or {}).get("nodes", ())

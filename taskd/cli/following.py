@@ -1,4 +1,4 @@
-"""Prints the output of a task while it is written, and until then why the task is waiting."""
+"""Streams a task's output, and reports why the task is waiting until it starts."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 from taskd.util.system.standard_streams import TerminalFilter, discard
 
 BOTH = ("stdout", "stderr")
-SILENCE_S = 1.0  # After this time without output, the reason why a task is waiting is shown.
+SILENCE_S = 1.0  # After this long without output, show why the task is waiting.
 ASK_AGAIN_S = 5.0
-SEEN_RUNNING_MAX = 3  # The news that a worker installs packages can arrive a second after that of the start.
+# Poll a few more times: the report that a worker is installing packages can lag the start by a second.
+SEEN_RUNNING_MAX = 3
 
 
 raw_option = click.option("--raw", "is_raw", is_flag=True, help="Pass control characters on to the terminal.")
@@ -40,9 +41,9 @@ def follow(
     is_quiet: bool = False,
     returns_files: bool = False,
 ) -> None:
-    """Print the output of all attempts of a task until it has ended, or that of one `attempt`. Unless `is_quiet`, also
-    print why the task waits, and with `returns_files` how far its results have come.
+    """Stream the output of all attempts of a task, or of one `attempt`, until the task finishes.
 
+    Unless `is_quiet`, also print why the task is waiting and, with `returns_files`, the progress of its result upload.
     Raises ApiError, NoDaemon.
     """
     waiting = _Waiting(session, task_id, returns_files)
@@ -69,8 +70,7 @@ def _report_attempt_change(task_id: str, stream: str, previous: int, current: in
 
 
 class _Waiting:
-    """Prints why a task is waiting, once for each reason, until it has started. Afterwards it prints the progress of
-    the files that the task returns."""
+    """Prints why a task is waiting (once per reason) until it starts, and then the progress of its result upload."""
 
     def __init__(self, session: Session, task_id: str, returns_files: bool) -> None:
         self._session = session
@@ -81,7 +81,7 @@ class _Waiting:
         self._notes = WaitNotes(f"task {short(task_id)}")
 
     def report(self) -> None:
-        """Ask the daemon what the task is waiting for, and print the answer if it is news. Raises NoDaemon.
+        """Poll the daemon for what the task is waiting for, and print it if it changed. Raises NoDaemon.
 
         Call this after each second without output. A started task is polled only if it returns files.
         """
@@ -92,14 +92,14 @@ class _Waiting:
         try:
             why = self._session.ask(endpoints.explain(self._id))
         except (ConnectionLost, ApiError):
-            return  # The stream of output reports errors that last.
+            return  # The output stream reports persistent errors.
         if has_started and why["reason"] not in ("Delivery", "MayStillRun"):
             self._next_poll_at = now + ASK_AGAIN_S
             return
         is_setup = why["reason"] == "Setup"
         if why["state"] in ("running", "cancelling") and not is_setup:
             self._seen_running += 1
-        if why["reason"] not in BRIEF_REASONS | USUAL_STEPS:  # Brief steps are checked again each second.
+        if why["reason"] not in BRIEF_REASONS | USUAL_STEPS:  # Poll brief steps every second.
             self._next_poll_at = now + ASK_AGAIN_S
         if line := self._notes.line_for(why, now):
             warn(clean(line))
@@ -116,9 +116,10 @@ def print_output(
 
 
 def save_output(session: Session, tasks: Mapping[str, str], streams: Collection[str], attempt: int | None) -> bool:
-    """Write the output so far to files such as out/17.stdout, several at a time. `tasks`: ids, each with "out/17".
+    """Save the output so far to files such as out/17.stdout, concurrently, and return whether all are complete.
 
-    Returns whether all files are complete."""
+    `path_stems` maps each task ID to its path without the suffix, such as "out/17".
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     for directory in set(map(os.path.dirname, tasks.values())):
@@ -126,7 +127,7 @@ def save_output(session: Session, tasks: Mapping[str, str], streams: Collection[
     incomplete: list[str] = []
 
     def save(task_id: str) -> None:
-        """Write each stream of one task to its file, and note the files that lack output in `incomplete`."""
+        """Write each of a task's streams to its file, and add any incomplete file to `incomplete`."""
         for name in streams:
             path = f"{tasks[task_id]}.{name}"
             if not _save_stream(session, task_id, name, attempt, path):
@@ -134,7 +135,7 @@ def save_output(session: Session, tasks: Mapping[str, str], streams: Collection[
 
     ids = list(tasks)
     with ThreadPoolExecutor(IDLE_MAX) as pool:
-        for start in range(0, len(ids), 1000):  # Each call of `map` makes all of its futures at once.
+        for start in range(0, len(ids), 1000):  # Batch, because `map` creates all of its futures up front.
             list(pool.map(save, ids[start : start + 1000]))
     return not incomplete
 
@@ -174,17 +175,20 @@ def _missing_text(stream: str, count: int) -> str:
 
 
 class Printer:
-    """Writes the output of tasks to stdout and stderr at once. At a terminal, control characters are escaped unless
-    `is_raw`. Files and pipes get the exact bytes, with `tag` before each line."""
+    """Writes task output to stdout and stderr, unbuffered.
+
+    In a terminal, control characters are escaped unless `is_raw`. Files and pipes get the exact bytes, with `tag`
+    before each line.
+    """
 
     tag = b""
     has_written = False
     is_incomplete = False
 
     def __init__(self, *, is_raw: bool = False, is_kept: bool = True) -> None:
-        """`is_kept` is whether `taskd logs` can print this output again, which is suggested if a write fails."""
+        """`is_stored` is whether `taskd logs` can print this output again, which is suggested if a write fails."""
         self._advice = ". The task keeps running, and `taskd logs` has its output" if is_kept else ""
-        self._streams_in_mid_line: set[str] = set()  # streams in the middle of a line
+        self._streams_in_mid_line: set[str] = set()  # streams whose last line is unterminated
         self._files = {"stdout": sys.stdout, "stderr": sys.stderr}
         self._filters: dict[str, TerminalFilter] = {}
         if not is_raw:
@@ -203,17 +207,17 @@ class Printer:
         self._write_unfiltered(stream, data if filter is None else filter.feed(data))
 
     def report_missing(self, stream: str, count: int) -> None:
-        """Warn on stderr that this many bytes of a stream cannot be printed. Does nothing for 0."""
+        """Warn on stderr that `count` bytes of a stream are missing. No-op for 0."""
         if count:
             self.is_incomplete = True
             warn(_missing_text(stream, count))
 
     def exit_code(self, of_task: int = 0) -> int:
-        """The exit code `of_task`, or OUTPUT_MISSING if the task has succeeded but some output was not printed."""
+        """Return `task_exit_code`, or OUTPUT_MISSING if the task succeeded but some output was not printed."""
         return of_task or (OUTPUT_MISSING if self.is_incomplete else 0)
 
     def end(self) -> None:
-        """Write the bytes that were held back, such as half a character at the end."""
+        """Flush any buffered bytes, such as a trailing partial character."""
         for stream, filter in self._filters.items():
             self._write_unfiltered(stream, filter.end())
         while self._streams_in_mid_line:

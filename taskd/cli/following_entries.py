@@ -1,4 +1,4 @@
-"""Prints the output of all entries of an array while it is written, each line after the name of its entry."""
+"""Streams the output of all tasks of an array, prefixing each line with its task's label."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from taskd.client.errors import ApiError
 from taskd.errors import Forbidden
 from taskd.util.formats.placeholders import parameters_text
 
-FOLLOWED_MAX = 32  # Each entry that is followed takes a thread and a connection.
+FOLLOWED_MAX = 32  # Each followed task needs a thread and a connection.
 HELD_BYTES_MAX = 64 << 10  # A longer line is printed in parts.
 _LINE_END = re.compile(rb"\r?\n|\r(?=[^\n])")
 
 
 def tag_of(entry: Result) -> bytes:
-    """What stands before each line of an entry's output: its named parameters, or its number."""
+    """Return the prefix for an array task's output lines: its named parameters, or its index."""
     is_named = bool(entry.parameters) and entry.parameters.keys() != {"item"}
     return f"{clean(parameters_text(entry.parameters)) if is_named else entry.index}\t".encode()
 
@@ -30,7 +30,7 @@ def tag_of(entry: Result) -> bytes:
 def follow_entries(
     session: Session, entries: Sequence[Result], streams: Collection[str], attempt: int | None, *, is_raw: bool
 ) -> bool:
-    """Follow the entries in their order, FOLLOWED_MAX at a time. Returns whether all output was printed.
+    """Follow array tasks in order, FOLLOWED_MAX at a time, and return whether all output was printed.
 
     Raises ApiError, NoDaemon.
     """
@@ -39,7 +39,7 @@ def follow_entries(
     outcomes = SimpleQueue[bool | BaseException]()
 
     def follow_one(entry: Result) -> bool:
-        """Print the output of one entry until it ends, and return whether that output was complete."""
+        """Stream one task's output until it finishes, and return whether the output was complete."""
         printer = _WholeLinePrinter(tag_of(entry), lock, is_raw=is_raw)
         try:
             follow(session, entry.id, printer, streams, attempt, is_quiet=True)
@@ -51,7 +51,7 @@ def follow_entries(
         return not printer.is_incomplete
 
     def follow_some() -> None:
-        """The loop of each thread: follow waiting entries until none is left, and queue the outcome of each."""
+        """Thread body: follow pending tasks until none is left, and queue each outcome."""
         while True:
             try:
                 entry = waiting.popleft()
@@ -77,16 +77,16 @@ def follow_entries(
 
 
 class _WholeLinePrinter(Printer):
-    """Prints only whole lines, so that those of several entries do not mix. A carriage return ends a line too."""
+    """Prints only whole lines, so that several tasks' output does not interleave. A CR also ends a line."""
 
     def __init__(self, tag: bytes, lock: threading.Lock, *, is_raw: bool) -> None:
         super().__init__(is_raw=is_raw)
         self.tag = tag
         self._lock = lock
-        self._partial_lines = defaultdict[str, bytes](bytes)  # the beginning of a line, by stream
+        self._partial_lines = defaultdict[str, bytes](bytes)  # by stream
 
     def write(self, stream: str, data: bytes) -> None:
-        """Print the lines that `data` completes, and hold back the rest unless it exceeds HELD_BYTES_MAX."""
+        """Print the lines that `data` completes, and buffer the rest unless it exceeds BUFFERED_BYTES_MAX."""
         *lines, self._partial_lines[stream] = _LINE_END.split(self._partial_lines[stream] + data)
         if len(self._partial_lines[stream]) > HELD_BYTES_MAX:
             lines.append(self._partial_lines.pop(stream))

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 import click
 
-# Options of other systems that people try, and what to use instead.
+# Options from other systems that users try, and what to use instead.
 ELSEWHERE = {
     "--array": "submit the tasks, then look at them:  taskd submit --array 1-300 --wait -- ./sim {} && taskd logs last",
     "--dependency": "name the task to wait for:  --after ID, or --after any:ID even if it fails",
@@ -18,7 +18,7 @@ ELSEWHERE = {
     "--on": "choose a machine by its name:  --constraint node=NAME",
     "--exclude": "to send fewer files, list them in .taskdignore; to avoid a machine:  --constraint 'node!=NAME'",
     "--gres": "write the number of GPUs:  --gpus 1",
-    "--time": "write --timeout with a unit:  --timeout 30m",  # A plain number means minutes in Slurm, and seconds here.
+    "--time": "write --timeout with a unit:  --timeout 30m",  # A bare number means minutes in Slurm, but seconds here.
     "--cron": "add a schedule:  taskd schedule add nightly --cron '0 3 * * *' -- /srv/nightly.sh",
 }
 ELSEWHERE |= {
@@ -57,8 +57,10 @@ class TaskOption(click.Option):
 
 
 class GroupedCommand(click.Command):
-    """A command whose --help shows `COMMON` options, and --help-all every option under the headings of `GROUPS`. That
-    table names the options that are not TaskOptions."""
+    """A command whose --help shows the `COMMON` options, and whose --help-all shows every option by group.
+
+    `GROUPS` lists the headings, each with those of its options that are not TaskOptions.
+    """
 
     COMMON: ClassVar[tuple[str, ...]] = (
         *("each", "name", "project", "send", "data", "fetch", "to", "resume"),
@@ -78,7 +80,7 @@ class GroupedCommand(click.Command):
     }
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse as click does, with better errors for options of other systems and for stray words before `--`."""
+        """Parse as Click does, with better errors for other systems' options and for stray arguments before `--`."""
         typed = list(args)  # The parser empties `args`.
         try:
             rest = super().parse_args(ctx, args)
@@ -92,15 +94,15 @@ class GroupedCommand(click.Command):
         return rest
 
     def _supports_advice(self, text: str) -> bool:
-        """Whether this command has all options that a piece of advice recommends.
+        """Whether this command has all the options that an advice text recommends.
 
-        Options in a complete example, which begins with `taskd`, do not count: that may be another command.
+        Options in a complete example, which starts with `taskd`, do not count, because it may be a different command.
         """
         named = re.findall(r"--[a-z-]+", text.partition("  taskd ")[0])
         return all(any(name in param.opts for param in self.params) for name in named)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        """The parameters of the command, with --help-all inserted before --help."""
+        """Return the command's parameters, with --help-all inserted before --help."""
         show_all = click.Option(
             ["--help-all"],
             is_flag=True,
@@ -132,7 +134,7 @@ class GroupedCommand(click.Command):
 
 
 def print_whole_help(ctx: click.Context, param: click.Parameter, value: Any) -> None:
-    """The callback of --help-all."""
+    """Callback for --help-all."""
     if value:
         ctx.meta[SHOW_ALL] = True
         click.echo(ctx.get_help())
@@ -140,10 +142,10 @@ def print_whole_help(ctx: click.Context, param: click.Parameter, value: Any) -> 
 
 
 def _check_stray_words(ctx: click.Context, before: list[str], command: list[str]) -> None:
-    """Refuse a surplus value of an option that would be taken for the program, like `b` in `--fetch a b -- sim`.
+    """Reject an extra option value that would be mistaken for the program, like `b` in `--fetch a b -- sim`.
 
-    `before` has the words that were parsed as options, and `command` the rest. A command that begins with a real
-    program may contain `--`, as in `git log -- file`.
+    `option_args` holds the arguments that were parsed as options, and `command` the rest. A command that starts with a
+    real program may contain `--`, as in `git log -- file`.
     """
     options = [word.partition("=")[0] for word in before if word.startswith("-")]
     if not options or "--" in before or "--" not in command:

@@ -1,4 +1,4 @@
-"""The entry point: finds the command, loads only the modules that it needs, and prints errors."""
+"""The entry point: finds the command, imports only the modules that it needs, and prints errors."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ DEBUG_VARIABLE = "TASKD_DEBUG"
 
 
 class LazyCommand(NamedTuple):
-    """A command: its module, and its line in the help. The help therefore loads no command."""
+    """A command's module and its help line, so that printing the help imports no command."""
 
     module: str
     attribute: str
     help: str
 
 
-# In the order of the help.
+# In help order.
 SECTIONS: dict[str, dict[str, LazyCommand]] = {
     "Run work": {
         "run": LazyCommand("run", "run", "Run a command on the cluster and print its output."),
@@ -83,7 +83,7 @@ DAILY = (
     *("status", "dashboard", "list", "results", "logs", "explain"),
     *("start", "reload", "node", "service", "key", "install", "uninstall", "doctor"),
 )
-# In these commands, a value that is dropped would select or submit other tasks than the user means.
+# In these commands, a silently dropped option value would select or submit the wrong tasks.
 ABOUT_TASKS = ("run", "submit", "cancel", "retry", "wait", "list")
 # Run by programs, not by people.
 HIDDEN = {"supervisor": LazyCommand("supervisor", "supervisor", "Run the processes of a worker's tasks.")}
@@ -114,7 +114,7 @@ ALIASES = {
     "schedules": "schedule",
     "kill": "cancel",
 }
-# Commands of other programs, and their names in taskd.
+# Commands from other programs, and their taskd equivalents.
 INSTEAD = {
     "cron": "schedule",
     "crontab": "schedule",
@@ -129,7 +129,7 @@ _STOP = "press Ctrl-C where `taskd start` runs; the system service: sudo systemc
 _RESTART = (
     "press Ctrl-C where `taskd start` runs, and start it again; the system service: sudo systemctl restart 'taskd@*'"
 )
-# Commands that people guess, and what to do instead.
+# Commands that users guess, and what to do instead.
 ADVICE = {
     "taskd stop": _STOP,
     "taskd restart": _RESTART,
@@ -141,7 +141,7 @@ ADVICE = {
     "taskd join": "in the cluster, type `taskd node add HOST`; or here: taskd key import, then taskd start",
     "taskd config set": "edit the settings file. `taskd config check` names that file and checks it",
 }
-# Below this similarity, a command is a different word and not a typing error: "usage" and "pause" have 0.6.
+# Below this similarity, a command is a different word and not a typo: "usage" and "pause" score 0.6.
 SIMILARITY_MIN = 0.75
 # The subcommand that runs if one of these groups is called without a subcommand.
 ALONE = {"cluster": "status", "node": "list", "queue": "list", "schedule": "list"}
@@ -149,17 +149,17 @@ COMMANDS = {name: lazy for section in SECTIONS.values() for name, lazy in sectio
 
 
 class ReaderGone(Exception):
-    """The program that reads our output has closed the pipe."""
+    """The program reading our output closed the pipe."""
 
 
 class Commands(click.Group):
-    """The commands. Each is imported when it is used."""
+    """The top-level command group. Imports each command on first use."""
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            raise ReaderGone() from None  # Otherwise click ends the process with its own exit code.
+            raise ReaderGone() from None  # Otherwise Click exits with its own exit code.
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -174,9 +174,9 @@ class Commands(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command that the arguments name, after expanding aliases and default subcommands.
+        """Find the command for these arguments, after expanding aliases and default subcommands.
 
-        Refuses unknown commands, commands that need Linux on other systems, and repeated options that take one value.
+        Rejects unknown commands, Linux-only commands on other systems, and repeated single-value options.
         """
         if args and args[0] in ALIASES:
             args = [ALIASES[args[0]], *args[1:]]
@@ -211,7 +211,7 @@ def _reject_linux_only(args: list[str]) -> None:
 
 
 def _check_command_name(ctx: click.Context, path: str, args: list[str], commands: Collection[str]) -> None:
-    """Raises UsageError if the first word is not one of these commands."""
+    """Raise UsageError if the first argument is not one of `commands`."""
     if not args:
         return
     word = args[0]
@@ -220,7 +220,7 @@ def _check_command_name(ctx: click.Context, path: str, args: list[str], commands
 
 
 def _check_repeated(ctx: click.Context, args: list[str]) -> None:
-    """Raises UsageError if an option that takes one value is given twice. Click would drop the first value."""
+    """Raise UsageError if a single-value option is given twice. Click would silently drop the first value."""
     try:
         _, _, given = ctx.command.make_parser(ctx).parse_args(list(args))
     except click.UsageError:
@@ -234,7 +234,7 @@ def _check_repeated(ctx: click.Context, args: list[str]) -> None:
 
 
 def _hint(path: str, word: str, commands: Collection[str]) -> str:
-    """What to type instead of a word that is not a command."""
+    """Suggest what to run instead of an unknown command."""
     from difflib import get_close_matches
 
     if advice := ADVICE.get(f"{path} {word}"):
@@ -270,7 +270,7 @@ def cli(ctx: click.Context) -> None:
 
 
 def run(args: list[str]) -> int:
-    """Run one command line; returns the exit code. Errors are printed."""
+    """Run one command line, print any error, and return the exit code."""
     color = False if os.environ.get("NO_COLOR") else None
     try:
         code = cli.main(args, prog_name="taskd", standalone_mode=False, color=color)
@@ -291,9 +291,9 @@ def run(args: list[str]) -> int:
 
 
 def _print_error(error: Exception) -> int:
-    """Print an error; returns the exit code."""
+    """Print an error and return the exit code."""
     if isinstance(error, TaskdError):
-        # These messages already name the setting or the missing file.
+        # These messages already mention the setting or the missing file.
         is_named = not error.field or error.status in (404, 409, 500)
         where = "" if is_named else f"{error.field}: "
         click.echo(f"taskd: {where}{error.message}", err=True)
@@ -306,7 +306,7 @@ def _print_error(error: Exception) -> int:
         return 1
     if isinstance(error, UnicodeEncodeError):  # Arguments and variables are bytes, and requests are UTF-8.
         before = error.object[max(0, error.start - 40) : error.end]
-        # Drop the JSON in front of the invalid text.
+        # Drop the JSON that precedes the invalid text.
         text = before.rpartition('"')[2].encode("utf-8", "surrogateescape")
         click.echo(f"taskd: this is not UTF-8 text: {text.decode('utf-8', 'backslashreplace')}", err=True)
         return WRONG_CALL
@@ -319,7 +319,7 @@ def _print_error(error: Exception) -> int:
 
 
 def _chown_bytecode_caches() -> None:
-    """Give root's __pycache__ directories of the loaded modules to the user who owns the directory around them.
+    """Chown the loaded modules' root-owned __pycache__ directories to the owner of their parent directory.
 
     Under sudo, Python creates them as root inside a user's installation, which uv then cannot upgrade or remove.
     """
@@ -332,19 +332,19 @@ def _chown_bytecode_caches() -> None:
 
 
 def main() -> None:
-    """Run the command line and end the process."""
+    """Run the command line and exit the process."""
     args = sys.argv[1:]
-    if args[:1] in (["start"], ["supervisor"]):  # Daemons keep their streams as they are, and exit in order.
+    if args[:1] in (["start"], ["supervisor"]):  # Daemons leave their streams alone, and exit cleanly.
         code = run(args)
         try:
             sys.stderr.flush()
-        except OSError:  # The terminal is closed, or the disk of the log is full. Python would exit with 120.
+        except OSError:  # The terminal is closed, or the log disk is full. Python would exit with 120.
             discard(sys.stderr)
         sys.exit(code)
     prepare_standard_streams()
     code = run(args)
     if "SUDO_UID" in os.environ:
         _chown_bytecode_caches()
-    # An orderly exit of the interpreter would take a tenth of the time of `taskd submit`.
+    # A clean interpreter shutdown would add a tenth to the run time of `taskd submit`.
     sys.stderr.flush()
     os._exit(code)

@@ -1,4 +1,4 @@
-"""Prints tables and colours at a terminal, plain text into pipes, and JSON for programs."""
+"""Output formatting: tables and colors for terminals, plain text for pipes, and JSON for scripts."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from taskd.schema.tasks import TaskView
 
 GAP_CHARS = 2  # Spaces between two columns of a table.
-FLEXIBLE_CHARS_MIN = 16  # The least width of a table's flexible column. A narrower column would be useless.
+FLEXIBLE_CHARS_MIN = 16  # The minimum width of a table's flexible column. Anything narrower would be useless.
 WRAPPED_CHARS_MIN = 24
-NARROW_CHARS = 12  # No column is cut to less, so ids, states and times stay whole.
+NARROW_CHARS = 12  # No column is truncated below this, so IDs, states and times stay intact.
 LINES_AT_ONCE = 1000
 BAR_CHARS = 20
 
@@ -38,7 +38,7 @@ _CONTROL = re.compile(r"[\x7f-\x9f]")  # JSON itself escapes the characters belo
 
 
 def print_json(document: object) -> None:
-    """Print a JSON document: indented at a terminal, else on one line."""
+    """Print a JSON document: indented in a terminal, else on one line."""
     click.echo(json_text(document, indent=2 if sys.stdout.isatty() else None))
 
 
@@ -49,13 +49,13 @@ def print_lines(documents: Iterable[object]) -> None:
 
 
 def json_text(document: object, indent: int | None = None) -> str:
-    """A document as JSON. Control characters that JSON allows are escaped as well."""
+    """Serialize a document as JSON, also escaping the control characters that JSON allows."""
     text = json.dumps(document, ensure_ascii=False, indent=indent, default=_fields_of)
     return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def _fields_of(answer: Any) -> Json:
-    """The JSON object of a class of `taskd.schema`."""
+    """Convert a `taskd.schema` instance to a JSON object."""
     import msgspec
 
     fields: Json = msgspec.to_builtins(answer)
@@ -63,7 +63,7 @@ def _fields_of(answer: Any) -> Json:
 
 
 def note(text: str) -> None:
-    """Print a hint, but only at a terminal."""
+    """Print a hint, but only if stderr is a terminal."""
     if sys.stderr.isatty():
         click.secho(text, err=True, dim=True)
 
@@ -74,10 +74,10 @@ def warn(text: str) -> None:
 
 
 def clean(text: str, allowed: str = "") -> str:
-    """Escape the control characters in text from other users, except those in `allowed`, for one line or cell.
+    """Escape the control characters in untrusted text, except those in `allowed`, for use in one line or cell.
 
-    The output streams already filter what could harm a terminal (streams.py). This also removes colours and line
-    breaks.
+    The output streams already filter sequences that could harm a terminal (streams.py). This also escapes colors and
+    line breaks.
     """
     if text.isprintable():
         return text
@@ -91,7 +91,7 @@ def clean(text: str, allowed: str = "") -> str:
 
 
 def state_text(state: str) -> str:
-    """A state as text in its colour."""
+    """Format a state in its color."""
     return click.style(state.replace("_", " "), fg=_STYLES.get(state))
 
 
@@ -99,34 +99,34 @@ short = short_id
 
 
 def name_of(task: TaskView) -> str:
-    """A short id that all commands accept."""
+    """Return a short task reference that all commands accept."""
     if task.array and task.retried_as:
-        return task.id  # SWEEP.NUMBER would name the retry of this entry.
+        return task.id  # SWEEP.INDEX would resolve to this array task's retry.
     return short(task.id, task.sweep or task.array, task.index)
 
 
 def duration_text(seconds: float | None) -> str:
-    """A duration for people; a hyphen for None."""
+    """Format a duration, or return a hyphen for None."""
     from taskd.util.formats.values import format_duration
 
     return "-" if seconds is None else format_duration(max(0.0, seconds))
 
 
 def bar_text(fraction: float) -> str:
-    """A bar for a fraction from 0 to 1: "[#####---------------]"."""
+    """Format a progress bar for a fraction from 0 to 1: "[#####---------------]"."""
     done = round(fraction * BAR_CHARS)
     return f"[{'#' * done:-<{BAR_CHARS}}]"
 
 
 def size_text(size: float) -> str:
-    """A size for people."""
+    """Format a size in bytes."""
     from taskd.util.formats.sizes import format_size
 
     return format_size(round(size))
 
 
 def instant_text(seconds: float | None, now_utc: float | None = None) -> str:
-    """A time for people, and how long ago it was or how soon it is."""
+    """Format a timestamp, followed by its distance from now."""
     if seconds is None:
         return "-"
     from taskd.util.formats.values import format_instant
@@ -137,27 +137,27 @@ def instant_text(seconds: float | None, now_utc: float | None = None) -> str:
 
 
 def amounts_text(amounts: dict[str, float]) -> str:
-    """Resources for people: "cpus 4, memory 8GiB"."""
+    """Format resource amounts: "cpus 4, memory 8GiB"."""
     return ", ".join(f"{name} {amount_text(name, amount)}" for name, amount in amounts.items())
 
 
 def amount_text(name: str, amount: float) -> str:
-    """The amount of one resource, for people."""
+    """Format the amount of one resource."""
     return size_text(amount) if name == "memory" else f"{amount:.12g}"
 
 
 def pairs_text(pairs: dict[str, Any]) -> str:
-    """Labels, variables: "a=b, c=d"."""
+    """Format labels or variables: "a=b, c=d"."""
     return ", ".join(f"{name}={value}" for name, value in pairs.items())
 
 
 def plural(count: int, what: str) -> str:
-    """For example "1 task", "2 tasks"."""
+    """Format a count with its noun: "1 task", "2 tasks"."""
     return f"{count:,} {what}" if count == 1 else f"{count:,} {what}s"
 
 
 def print_fields(fields: Iterable[tuple[str, str]], indent: str = "") -> None:
-    """Print a line for each name and its value. Names without a value are left out; values can have several lines."""
+    """Print aligned name-value pairs, omitting those without a value. Values can span several lines."""
     shown = [(name, value) for name, value in fields if value and value != "-"]
     width = max((len(name) for name, _ in shown), default=0) + 2
     for name, value in shown:
@@ -181,7 +181,7 @@ def wrapped(text: str, indent: str) -> str:
 
 
 def metric_text(value: float) -> str:
-    """A number from the output of a task. A count such as a step keeps all its digits."""
+    """Format a number parsed from a task's output. An integer such as a step count keeps all its digits."""
     return f"{value:.0f}" if value.is_integer() and abs(value) < 1e12 else f"{value:.6g}"
 
 
@@ -192,10 +192,10 @@ def print_table(
     flexible: list[str] | None = None,
     optional: Sequence[str] = (),
 ) -> list[str]:
-    """Print a table, and return the `optional` columns for which there was no room. Pipes and files get everything.
+    """Print a table, and return the `optional` columns that did not fit. Pipes and files get everything.
 
-    If the terminal is too narrow, the `flexible` columns are cut and the last column is wrapped. If that is not enough,
-    the `optional` columns are left out, in their order.
+    If the terminal is too narrow, the `flexible` columns are truncated and the last column is wrapped. If that is not
+    enough, the `optional` columns are omitted, in order.
     """
     lines, left_out = table_lines(columns, rows, flexible=flexible, optional=optional)
     print_text_lines(lines)
@@ -211,7 +211,7 @@ def print_text_lines(lines: Sequence[str]) -> None:
 def table_lines(
     columns: Sequence[str], rows: Iterable[Sequence[str]], *, flexible: list[str] | None, optional: Sequence[str]
 ) -> tuple[list[str], list[str]]:
-    """The lines that `print_table` prints, and the columns that it leaves out."""
+    """Return the lines that `print_table` prints, and the columns that it omits."""
     table = [columns, *rows]
     widths = {index: max(cells(_without_colours(row[index])) for row in table) for index in range(len(columns))}
     shown = widths
@@ -226,7 +226,7 @@ def table_lines(
 
 
 def _without_empty_columns(widths: dict[int, int], rows: Sequence[Sequence[str]]) -> dict[int, int]:
-    """The widths of the columns that have text in some row. A table without any text keeps all its columns."""
+    """Return the widths of the columns that have text in some row. An entirely empty table keeps all columns."""
     filled = {}
     for index, width in widths.items():
         if any(row[index] for row in rows):
@@ -235,7 +235,7 @@ def _without_empty_columns(widths: dict[int, int], rows: Sequence[Sequence[str]]
 
 
 def cells(text: str) -> int:
-    """The width of text in a terminal. Japanese characters and emoji take two columns each."""
+    """Return the width of text in terminal columns. CJK characters and emoji take two columns each."""
     if text.isascii():
         return len(text)
     from rich.cells import cell_len
@@ -244,7 +244,7 @@ def cells(text: str) -> int:
 
 
 def cut(text: str, width: int) -> str:
-    """Shorten uncoloured text to at most `width` terminal columns, with an ellipsis at the end."""
+    """Shorten uncolored text to at most `width` terminal columns, with an ellipsis at the end."""
     if cells(text) <= width:
         return text
     from rich.cells import set_cell_size
@@ -253,15 +253,15 @@ def cut(text: str, width: int) -> str:
 
 
 def _fitted(widths: dict[int, int], flexible: set[int], optional: list[int]) -> dict[int, int]:
-    """Fit a table into the terminal: return the width of each column that is shown, by the column's index.
+    """Fit a table to the terminal, and return the width of each visible column by column index.
 
-    The flexible columns and the last column start at their least width. While the table is too wide, optional columns
-    are left out, and then the widest column shrinks. Room that remains is shared among the columns that were cut.
+    The flexible columns and the last column start at their minimum width. While the table is too wide, optional columns
+    are dropped, and then the widest column shrinks. Any remaining space is shared among the truncated columns.
     """
     import shutil
 
     def free(widths: dict[int, int]) -> int:
-        """How many characters of the terminal's width these columns leave unused; negative if they do not fit."""
+        """Return the terminal width that these columns leave unused; negative if they do not fit."""
         return terminal_chars - sum(widths.values()) - GAP_CHARS * (len(widths) - 1)
 
     terminal_chars = shutil.get_terminal_size().columns
@@ -286,7 +286,7 @@ def _fitted(widths: dict[int, int], flexible: set[int], optional: list[int]) -> 
 
 
 def _table_line(row: Sequence[str], widths: dict[int, int]) -> str:
-    """One row. A cell that is too wide is cut; in the table's last column, it continues on further lines."""
+    """Format one row. A cell that is too wide is truncated, or wrapped if it is in the last column."""
     line = ""
     indent = 0
     for index, width in widths.items():

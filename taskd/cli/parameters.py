@@ -1,4 +1,4 @@
-"""Types of options: durations, sizes, times, key=value. Their parsers are loaded only if such an option is used."""
+"""Option types: durations, sizes, times, key=value. Their parsers are imported only if such an option is used."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import click
 
 
 class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic for the type checker, in newer versions only
-    """An option type whose text is parsed by a function. The function raises ValueError with a reason."""
+    """An option type that parses its text with a function, which raises ValueError for invalid input."""
 
     def __init__(self, name: str, read: Callable[[str], Any]) -> None:
         self.name = name  # shown in the help
@@ -91,7 +91,7 @@ def _secret(text: str) -> tuple[str, str]:
 
 
 class JsonDocument(NamedTuple):
-    """The parsed JSON of an option, and whether reading it has used up standard input."""
+    """An option's parsed JSON, and whether reading it consumed standard input."""
 
     value: object
     is_from_stdin: bool
@@ -136,21 +136,21 @@ INSTANT = Parsed("time", _instant)  # ISO 8601, "tomorrow 09:00", "+1h"; without
 QUANTITY = Parsed("number", _quantity)
 PAIR = Parsed("key=value", _pair)
 AMOUNT = Parsed("key=number", _amount)
-VARIABLE = Parsed("key[=value]", _variable)  # KEY alone copies the variable of the caller
+VARIABLE = Parsed("key[=value]", _variable)  # KEY alone copies the caller's variable
 SECRET = Parsed("[variable=]name", _secret)
 DOCUMENT = Parsed("json", _document)  # JSON, @FILE, or - for standard input
 BACKOFF = Parsed("backoff", _backoff)  # the first delay, or parts such as initial=1s,factor=2,max=5m,jitter=0.1
 
 
 def count(most: int, least: int = 0) -> Parsed:
-    """A whole number. Unlike click.IntRange, it does not show its range in the help."""
+    """Return an integer option type. Unlike click.IntRange, it does not show its range in the help."""
     return Parsed("number", partial(_count, least, most))
 
 
 def without_conflicts(
     _context: click.Context, _option: click.Parameter, pairs: tuple[tuple[str, str], ...]
 ) -> tuple[tuple[str, str], ...]:
-    """Refuse a key that has two different values. This is the callback of options that take KEY=VALUE repeatedly."""
+    """Reject a key that has two different values. Callback for repeatable KEY=VALUE options."""
     last_values = dict(pairs)
     for key, value in pairs:
         if value != last_values[key]:

@@ -1,4 +1,4 @@
-"""Forwards a port of a task while a command runs, for `--port`."""
+"""Forwards a local port to a task while a command runs, for `--port`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def forward_port(session: Session, task_id: str, port: int = 0, *, has_terminal:
     """
 
     def say(text: str) -> None:
-        warn(clean(text) + ("\r" if has_terminal else ""))  # A raw terminal needs both line ends.
+        warn(clean(text) + ("\r" if has_terminal else ""))  # A raw terminal needs CRLF.
 
     def on_listening(local_port: int, worker: str) -> None:
         address = f"http://127.0.0.1:{local_port}/"

@@ -23,14 +23,14 @@ class PreparedWork(NamedTuple):
     """One submission, ready to be sent."""
 
     tasks: Sequence[TaskDraft]
-    files: TaskFiles | None = None  # uploads the archives that the tasks name
-    destination: Destination | None = None  # for the files of --fetch
+    files: TaskFiles | None = None  # uploads the archives that the tasks reference
+    destination: Destination | None = None  # for the --fetch files
     missing: Sequence[MissingFile] = ()
     notes: Sequence[ProjectNotes] = ()
     is_list: bool = False  # The tasks come from a file.
-    json_tasks: Iterator[Json] | None = None  # of --from-json. `task` has their defaults.
-    names: Sequence[str] = ()  # of the tasks of a TOML file
-    run: str = ""  # the label of the tasks of a TOML file
+    json_tasks: Iterator[Json] | None = None  # from --from-json; `task` holds their defaults
+    names: Sequence[str] = ()  # the task names in a TOML file
+    run: str = ""  # the `run` label shared by a TOML file's tasks
 
     @property
     def task(self) -> TaskDraft:
@@ -39,25 +39,27 @@ class PreparedWork(NamedTuple):
         return task
 
     def documents(self) -> Iterator[Json]:
-        """All tasks as the API takes them. Those of --from-json can be read only once."""
+        """Iterate over all tasks in API form. Those from --from-json can be read only once."""
         if self.json_tasks is None:
             return (task.to_json() for task in self.tasks)
         defaults = self.task.to_json()
         return (_with_defaults(task, defaults) for task in self.json_tasks)
 
     def submit(self, session: Session, call: HttpRequest) -> Any:
-        """Like `Session.ask`, for a request with these tasks. Sends the files that the leader lacks."""
+        """Like `Session.call`, for a request that contains these tasks. Uploads the files that the leader is
+        missing.
+        """
         return session.ask(call) if self.files is None else json.loads(self.files.submit(call))
 
     def explain_failure(self, reason: str) -> None:
-        """Print what the tasks lack on their workers, as far as that may be the cause of this failure."""
+        """Print what the tasks are missing on their workers, if that could have caused this failure."""
         hint_at_missing(self.missing, reason)
         for of_project in self.notes:
             for note in of_project.explaining(reason):
                 warn_once(clean(note))
 
     def start_fetching(self, *, is_single: bool) -> FetchedFiles | None:
-        """A writer for the files of --fetch; None without that option."""
+        """Return a writer for the --fetch files, or None without that option."""
         if self.files is None or self.destination is None:
             return None
         from taskd.client.files.fetched_files import FetchedFiles, unwind_on_signals
@@ -67,9 +69,9 @@ class PreparedWork(NamedTuple):
 
 
 def _with_defaults(task: Json, defaults: Json) -> Json:
-    """A task of --from-json with the options of the command line.
+    """Merge the command-line options into a task from --from-json.
 
-    The task's own values win, but its variables, dependencies and the like do not remove those that were typed.
+    The task's own values win, but its variables, dependencies and so on are merged with those from the command line.
     """
     merged = defaults | task
     for field in ("env", "labels", "secrets", "resources"):

@@ -1,4 +1,4 @@
-"""The list of problems as text. Machines with the same problem share one line."""
+"""Formats cluster problems. Machines with the same problem share one line."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from taskd.schema.problems import ProblemView
 from taskd.util.formats.natural_order import natural_key
 
 NODES_NAMED_MAX = 3
-# A problem's age is shown from this age on. A lower age is not worth reading, and would change with each refresh.
+# Show a problem's age only above this. A smaller age is not interesting, and would change on every refresh.
 AGE_S_MIN = 60.0
 
 
 class ProblemText(NamedTuple):
-    """One problem of one or more machines, safe for a terminal."""
+    """A problem on one or more machines, sanitized for a terminal."""
 
     kind: str
     text: str
@@ -25,7 +25,7 @@ class ProblemText(NamedTuple):
 
 
 def problem_texts(problems: Iterable[ProblemView], now_utc: float) -> list[ProblemText]:
-    """The problems as texts, in their order. Problems that differ only in their machine are merged."""
+    """Format the problems in order, merging those that differ only in their machine."""
     groups: dict[tuple[str, ...], list[ProblemView]] = {}
     for problem in problems:
         groups.setdefault((problem.kind, problem.text, problem.detail, problem.advice), []).append(problem)
@@ -40,7 +40,7 @@ def print_problems(problems: Iterable[ProblemView], now_utc: float) -> None:
 
 
 def _text_of(group: list[ProblemView], now_utc: float) -> ProblemText:
-    """One text for a problem that several machines may share: their names, the problem, and how long it has lasted."""
+    """Format a problem that several machines may share: their names, the problem, and how long it has lasted."""
     first = group[0]
     names = sorted({problem.node for problem in group if problem.node}, key=natural_key)
     text = ": ".join(filter(None, (_names_text(names), first.text, first.detail)))

@@ -1,4 +1,4 @@
-"""Shows the progress of tasks: one line that is overwritten at a terminal, otherwise a line every ten seconds."""
+"""Shows task progress: one line that is overwritten in a terminal, otherwise a line every ten seconds."""
 
 from __future__ import annotations
 
@@ -19,34 +19,34 @@ from taskd.schema.tasks import ProgressView, TaskView
 
 ENDED = ("succeeded", "failed", "cancelled")
 LINE_S = 10.0  # The time between two progress lines in a file or pipe.
-REDRAW_S = 0.1  # The same at a terminal.
+REDRAW_S = 0.1  # The time between two redraws in a terminal.
 
 
 def count_text(count: Mapping[str, int]) -> str:
-    """How far an array is: "300 of 400  297 succeeded  3 failed  50 running"."""
+    """Format an array's progress: "300 of 400  297 succeeded  3 failed  50 running"."""
     states = [f"{count[word]:,} {word}" for word in (*ENDED, "running") if count[word]]
     return "  ".join([f"{_ended(count):,} of {count['total']:,}", *states])
 
 
 def progress_text(task: TaskView) -> str:
-    """How far an array or a running task is; empty if that is unknown."""
+    """Format the progress of an array or a running task; empty if unknown."""
     if task.count:
         return count_text(task.count)
     return "" if task.progress is None else _attempt_text(task.progress)
 
 
 def _attempt_text(progress: ProgressView) -> str:
-    """The progress of a running task: its percentage, its text, and for how long it has been stalled."""
+    """Format a running task's progress: its percentage, its text, and how long it has been stalled."""
     done = "" if progress.fraction is None else f"{progress.fraction:.0%} "
     idle = f": no progress for {progress.idle_s} s" if progress.idle_s else ""
     return (done + clean(progress.text)).rstrip() + idle
 
 
 class ProgressLine:
-    """The line that shows the combined progress of the tasks that a command waits for.
+    """The line that shows the combined progress of the tasks that a command is waiting for.
 
-    An array counts with all of its entries. A *phase* is work of a worker that holds a task up, such as moving its
-    files. An *origin* is a sentence that says what an attempt of a task with --resume has started from.
+    An array counts as all of its tasks. A phase is worker activity that delays a task, such as transferring its files.
+    An origin is a message that describes what an attempt of a --resume task resumed from.
     """
 
     def __init__(self, ids: list[str], is_quiet: bool) -> None:
@@ -56,21 +56,21 @@ class ProgressLine:
         has_array = any(map(is_array, ids))
         has_several_at_terminal = len(ids) > 1 and self._is_terminal
         self.is_shown = not is_quiet and (has_array or has_several_at_terminal)
-        self._counts: dict[str, Mapping[str, int]] = {}  # the entries of each array by state, keyed by the array's id
+        self._counts: dict[str, Mapping[str, int]] = {}  # task counts by state, keyed by array ID
         self._is_single = len(ids) == 1 and not is_array(ids[0])
-        self._warned_of_copy: set[str] = set()  # the ids of tasks whose checkpoint problem was printed
+        self._warned_of_copy: set[str] = set()  # tasks whose snapshot problem was already printed
         self._origins: dict[str, str] = {}  # the last origin that was printed, by task
-        self._phases: dict[str, str] = {}  # what the worker does for each task that is held up
+        self._phases: dict[str, str] = {}  # the current phase, by task ID
         self._has_shown_phase = False
         self._totals = Counter(total=len(ids))
-        self._ended_before_wait = 0  # the number of tasks that had run before the first count of their sweep
+        self._ended_before_wait = 0  # tasks that finished before their sweep's first report
         self._began_at = time.monotonic()
         self._shown_at = -inf if self._is_terminal else self._began_at
 
     def on_news(self, task_id: str, news: Mapping[str, Any]) -> None:
-        """Update the line with a progress report from the daemon, and print a new origin or checkpoint problem.
+        """Update the line with a progress report from the daemon, and print a new origin or snapshot problem.
 
-        A report without `fraction` has the counts of an array. Any other is about one task: it is shown in full at a
+        A report without `fraction` holds an array's counts. Any other is about one task: it is shown in full in a
         terminal if that is the only task, and otherwise only by its phase.
         """
         if news.get("snapshot_problem") and task_id not in self._warned_of_copy:
@@ -91,7 +91,7 @@ class ProgressLine:
             self._show(is_due=self._is_terminal)
 
     def on_origins(self, task_id: str, lines: Sequence[str]) -> None:
-        """Print those of a task's origins, given oldest first, that come after the last one printed."""
+        """Print a task's origins (given oldest first) that are newer than the last one printed."""
         last = self._origins.get(task_id, "")
         first_new = lines.index(last) + 1 if last in lines else 0
         for line in lines[first_new:]:
@@ -110,7 +110,7 @@ class ProgressLine:
         self._show()
 
     def on_end(self, task_id: str, state: str) -> None:
-        """Count an ended task like an array of one entry. Real arrays report through `on_count`."""
+        """Count a finished task as an array of size one. Real arrays report through `on_count`."""
         if not is_array(task_id):
             self.on_count(task_id, {"total": 1, state if state in ENDED else "failed": 1})
 
@@ -121,7 +121,7 @@ class ProgressLine:
             self._has_line = False
 
     def end(self) -> None:
-        """Show the last state, and leave it there."""
+        """Print the final state, and leave it on the screen."""
         self.clear()
         click.echo(self._text(), err=True)
 
@@ -138,14 +138,14 @@ class ProgressLine:
             self._write(text)
 
     def _write(self, text: str) -> None:
-        """Overwrite the progress line at a terminal, or append a line to a file or pipe."""
+        """Overwrite the progress line in a terminal, or append a line to a file or pipe."""
         self.clear()
         columns = shutil.get_terminal_size().columns - 1 if self._is_terminal else None
         click.echo(text[:columns], nl=not self._is_terminal, err=True)
         self._has_line = self._is_terminal
 
     def _text(self) -> str:
-        """The totals, and how many tasks per second have run to their end during this wait."""
+        """Format the totals, and the rate at which tasks completed during this wait."""
         waited_s = time.monotonic() - self._began_at
         rate = (_ended(self._totals) - self._totals["cancelled"] - self._ended_before_wait) / waited_s
         text = count_text(self._totals)

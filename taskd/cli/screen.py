@@ -1,4 +1,4 @@
-"""The whole terminal as a screen that is drawn again and again, for `--watch`."""
+"""A full-screen terminal display that is redrawn repeatedly, for `--watch`."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ def has_screen() -> bool:
 
 @contextmanager
 def open_screen() -> Iterator[Callable[[str], None]]:
-    """Yields a function that draws each frame over the previous frame."""
+    """Yield a function that draws each frame over the previous one."""
     from rich.console import Console
     from rich.live import Live as LiveDisplay
     from rich.text import Text
 
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The terminal must get its cursor back.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Unwind on SIGTERM to restore the cursor.
     console = Console(file=unescaped(sys.stdout), highlight=False)
     with LiveDisplay(console=console, screen=True, auto_refresh=False) as screen:
         yield lambda text: screen.update(Text.from_ansi(text, no_wrap=True), refresh=True)

@@ -1,4 +1,4 @@
-"""Options that select tasks: by id, the end of an id, `last`, or filters."""
+"""Options that select tasks: by ID, ID suffix, `last`, or filters."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ Function = Callable[..., Any]
 
 
 def _recent_ids(session: Session) -> Iterator[tuple[str, str]]:
-    """Candidates for the shell completion of an id, each with its description."""
+    """Yield shell completion candidates for a task ID, each with its description."""
     yield "last", "the newest"
     for task in islice(session.tasks({}, RECENT_TASKS), RECENT_TASKS):
         yield short(task.id), f"{task.state}: {task.name or task.command}"
@@ -52,9 +52,10 @@ def _complete_state(ctx: click.Context, param: click.Parameter, incomplete: str)
 
 
 def _filter_value(text: str) -> str:
-    """Return the value of a filter option, and refuse an empty one.
+    """Return a filter option's value, rejecting an empty one.
 
-    An empty value usually comes from an unset shell variable. If it were ignored, `cancel` would end unrelated tasks.
+    An empty value usually comes from an unset shell variable. If it were ignored, `cancel` would cancel unrelated
+    tasks.
     """
     if not text.strip(","):
         raise click.BadParameter("it is empty: give a value, or leave the option out")
@@ -62,11 +63,14 @@ def _filter_value(text: str) -> str:
 
 
 def filters(function: Function) -> Function:
-    """Add --state, --queue, --type, --label, --name, --owner. The command gets `filters` for `endpoints.tasks`."""
+    """Decorator that adds --state, --queue, --type, --label, --name, --owner and --in.
+
+    The command receives them as `filters`, for `endpoints.tasks`.
+    """
 
     @functools.wraps(function)
     def command(*args: Any, **options: Any) -> Any:
-        """Collect the filter options that were given into the one argument `filters`, and call the command."""
+        """Collect the given filter options into a single `filters` argument, and call the command."""
         found = {name: options.pop(name) for name in ("states", "queues", "types", "labels", "name", "owner", "array")}
         found["states"] = [word for text in found["states"] for word in text.split(",") if word]
         found["labels"] = dict(found["labels"])
@@ -105,7 +109,7 @@ def filters(function: Function) -> Function:
 
 
 def ended_within_filter(function: Function) -> Function:
-    """Add --ended-within to the `filters` of a command. Apply it below `@filters`."""
+    """Decorator that adds --ended-within to a command's `filters`. Apply it below `@filter_options`."""
 
     @click.option(
         "--ended-within", type=DURATION, metavar="TIME", help="Tasks that ended in the last TIME, such as 15m or 2h."
@@ -120,12 +124,12 @@ def ended_within_filter(function: Function) -> Function:
 
 
 def _task_id(text: str) -> str:
-    """An ID as the API takes it: Slurm's 100000420_7 for an entry of an array becomes 100000420.7."""
+    """Convert an ID to API form: Slurm's array task syntax 100000420_7 becomes 100000420.7."""
     return text.replace("_", ".") if re.fullmatch(r"\d{9,10}_\d+", text) else text
 
 
 def references(words: Iterable[str]) -> tuple[str, ...]:
-    """The arguments that name tasks, as the API takes them. Each NAME=VALUES belongs to the sweep before it."""
+    """Convert arguments to task references in API form. Each NAME=VALUES belongs to the preceding sweep."""
     found: list[str] = []
     for word in words:
         if found and CHOICE.match(word):
@@ -136,7 +140,7 @@ def references(words: Iterable[str]) -> tuple[str, ...]:
 
 
 def listed_references(text: str) -> tuple[str, ...]:
-    """The tasks in the value of an option. Commas separate tasks, except in `grid.1,3` and in `grid lr=1,2`."""
+    """Split an option value into task references. Commas separate tasks, except in `grid.1,3` and `grid lr=1,2`."""
     if NEXT_CHOICE.search(text):
         return (text,)
     found: list[str] = []
@@ -151,7 +155,7 @@ def listed_references(text: str) -> tuple[str, ...]:
 
 
 def ids_argument(function: Function) -> Function:
-    """Add ID... The command gets `ids`."""
+    """Decorator that adds the ID... argument, passed as `ids`."""
     return click.argument(
         "ids",
         nargs=-1,
@@ -162,14 +166,14 @@ def ids_argument(function: Function) -> Function:
 
 
 def id_argument(function: Function) -> Function:
-    """Add ID. The command gets `task_id`."""
+    """Decorator that adds the ID argument, passed as `task_id`."""
     return click.argument(
         "task_id", nargs=-1, metavar="ID [NAME=VALUES]...", shell_complete=complete_id, callback=_one_reference
     )(function)
 
 
 def _one_reference(ctx: click.Context, _: click.Parameter, words: tuple[str, ...]) -> str:
-    """The callback of `id_argument`: join its words into one reference, and refuse none or several."""
+    """Callback for `id_argument`: join the arguments into exactly one reference, or fail."""
     found = references(words)
     if len(found) > 1:
         ctx.fail(f"name one task or sweep: {found[1]} is another one")
@@ -177,12 +181,12 @@ def _one_reference(ctx: click.Context, _: click.Parameter, words: tuple[str, ...
 
 
 def given_id(ctx: click.Context, _: click.Parameter, text: str | None) -> str:
-    """The callback of a required argument ID: return the id as the API takes it, or fail with a hint at `last`."""
+    """Callback for a required ID argument: return the ID in API form, or fail with a hint about `last`."""
     return _task_id(text) if text else ctx.fail(f"name the task. For your newest: {ctx.command_path} last")
 
 
 def for_each(function: Function) -> Function:
-    """Decorate a command for one task, so that it runs once for each task of a choice such as `last.1-20`."""
+    """Decorate a single-task command so that it runs once per task of a selector such as `last.1-20`."""
 
     @functools.wraps(function)
     def command(session: Session, task_id: str, **options: Any) -> None:
@@ -193,7 +197,7 @@ def for_each(function: Function) -> Function:
 
 
 def selection(ids: tuple[str, ...], filters: dict[str, Any]) -> dict[str, Any]:
-    """A selection in the form of the API. Raises UsageError if it is empty, or has both ids and filters."""
+    """Return a task selector in API form. Raises UsageError if it is empty, or has both IDs and filters."""
     if ids and filters:
         raise click.UsageError("give either ids or filters such as --state, not both")
     if ids:
@@ -212,5 +216,5 @@ def selection(ids: tuple[str, ...], filters: dict[str, Any]) -> dict[str, Any]:
 
 
 def of_yours(chosen: dict[str, Any]) -> str:
-    """For a message that nothing was found: " of yours" if the selection has left out the tasks of other users."""
+    """For a "nothing found" message: return " of yours" if the selector excludes other users' tasks."""
     return "" if "ids" in chosen or "owners" in chosen else " of yours"

@@ -1,4 +1,4 @@
-"""Turns the paths of tasks into archives, and says which files go with them. Only tasks with files import this."""
+"""Packs task files into archives and reports what is sent. Imported only for tasks that have files."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ NAMED_MAX = 4
 def with_files(
     session: Session, tasks: Sequence[TaskDraft], to: str, directory: str, stdin: BinaryIO | None
 ) -> PreparedWork:
-    """Pack the files and inputs of tasks into archives, check their commands, and print what will be sent.
+    """Pack the tasks' files and inputs into archives, check their commands, and print what will be sent.
 
-    `to` is the value of --to, and `directory` is where the tasks' paths start. `stdin` is the input for all tasks; if
-    it is None, each task may name its own.
+    `to` is the value of --to, and the tasks' paths are relative to `directory`. `stdin` is the input for all tasks; if
+    it is None, each task may specify its own.
     """
     if to:
         _check_to(to, tasks)
@@ -79,7 +79,7 @@ def _check_project_command(inputs: TaskInputs, words: list[str]) -> None:
 
 
 def _check_to(to: str, tasks: Sequence[TaskDraft]) -> None:
-    """Refuse placeholders in --to that would not be filled. Only a single command has parameters for them."""
+    """Reject placeholders in --to that would not be expanded. Only a single command has parameters for them."""
     names = None
     if len(tasks) == 1 and tasks[0].words:
         array = tasks[0].array or {}
@@ -111,7 +111,7 @@ def _report(inputs: TaskInputs, task: TaskDraft) -> None:
 
 
 def _largest_top(sent: FileSet) -> str:
-    """The path of the largest file or directory at the top of the task's directory."""
+    """Return the path of the largest top-level file or directory that is sent to the task."""
     sizes = Counter[str]()
     for member in sent.files:
         sizes[member.name.partition("/")[0]] += member.size
@@ -120,7 +120,7 @@ def _largest_top(sent: FileSet) -> str:
 
 
 def summary(inputs: TaskInputs) -> str:
-    """One line, such as "sending 14 files (120 KiB); packages: 41 from uv.lock; left out 2: .env, runs/"."""
+    """Return a line such as "sending 14 files (120 KiB); packages: 41 from uv.lock; left out 2: .env, runs/"."""
     parts = []
     if "send" in inputs.fields and (inputs.sent.has_directory or inputs.sent.files):
         parts.append(_files_text(len(inputs.sent.files), size_of(inputs.sent.files)))
@@ -143,7 +143,7 @@ def _files_text(files: int, size_bytes: int) -> str:
 
 
 def _check_program(words: Sequence[str]) -> None:
-    """With --project, refuse commands such as `uv run` or .venv/bin/python, and suggest the plain command.
+    """With --project, reject commands such as `uv run` or .venv/bin/python, and suggest the plain command.
 
     They would use an environment that only this machine has.
     """
@@ -166,7 +166,7 @@ def _check_program(words: Sequence[str]) -> None:
 
 
 def _is_in_environment(program: str) -> bool:
-    """Whether a program is named by its path in a virtual or conda environment, such as .venv/bin/python."""
+    """Whether a program's path is inside a virtual or conda environment, such as .venv/bin/python."""
     if "/" not in program:
         return False
     environment = os.path.join(os.path.dirname(program), "..")

@@ -1,4 +1,4 @@
-"""The connection of a command to a daemon, and the options --socket and --access."""
+"""A command's connection to a daemon, and the --socket and --access options."""
 
 from __future__ import annotations
 
@@ -30,13 +30,14 @@ if TYPE_CHECKING:
 
 Kind = TypeVar("Kind", bound="ResponseBody")
 
-# How long commands that wait retry a request, because a scheduler may restart meanwhile. Other commands fail at once.
+# How long waiting commands retry a request, because a scheduler may restart in the meantime. Other commands fail
+# immediately.
 RETRY_TIMEOUT_S = 30.0
 _WHOLE_ID = re.compile(r"[0-9a-fA-F-]{36}")
 
 
 class Session:
-    """The connection of one command to one daemon."""
+    """One command's connection to one daemon."""
 
     def __init__(self, socket: str | None, access: str | None = None) -> None:
         if socket and access:
@@ -47,31 +48,33 @@ class Session:
         self.before_warning: Callable[[], None] = lambda: None
 
     def for_asyncio(self) -> AsyncTransport:
-        """The same daemon, for a program with an event loop. Raises NoDaemon, ConfigError."""
+        """Return an asyncio transport to the same daemon. Raises NoDaemon, ConfigError."""
         from taskd.client.async_transport import AsyncTransport
 
         is_remote = self.transport.is_remote
         return AsyncTransport(None if is_remote else self.transport.path, access=self._access)
 
     def retry_for(self, retry_timeout_s: float = RETRY_TIMEOUT_S) -> None:
-        """Repeat requests for this many seconds while the daemon restarts or the leader changes.
+        """Retry requests for this many seconds while the daemon restarts or the leader changes.
 
-        `math.inf` repeats for ever. The next failure prints a warning again.
+        `math.inf` retries forever. The next failure prints a warning again.
         """
         self.transport.retry_timeout_s = retry_timeout_s
         self._has_warned = False
 
     def ask(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> Any:
-        """Send a request and return the JSON of the answer. Raises ApiError, NoDaemon, TimeoutError."""
+        """Send a request and return the parsed JSON response. Raises ApiError, NoDaemon, TimeoutError."""
         return json.loads(self.transport.request(call, deadline))
 
     def read(self, call: HttpRequest, kind: type[Kind], deadline: Deadline = ENDLESS) -> Kind:
-        """Like `ask`, but returns a class of `taskd.schema`. `submit` and `run` use `ask`, because they start faster
-        without these classes."""
+        """Like `call`, but return a `taskd.schema` instance.
+
+        `submit` and `run` use `call`, because they start faster without importing the schema classes.
+        """
         return as_answer(self.ask(call, deadline), kind)
 
     def find(self, call: HttpRequest, kind: type[Kind]) -> Kind | None:
-        """Like `read`, but returns None if the object does not exist."""
+        """Like `read`, but return None if the object does not exist."""
         try:
             return self.read(call, kind)
         except ApiError as error:
@@ -80,17 +83,17 @@ class Session:
             return None
 
     def whole_ids(self, texts: Iterable[str], deadline: Deadline = ENDLESS) -> list[str]:
-        """Whole ids for names, ends of ids, `last`, and tasks of sweeps such as `last.1-20`, without duplicates."""
+        """Resolve names, ID suffixes, `last` and selectors such as `last.1-20` to full IDs, without duplicates."""
         return list(dict.fromkeys(task_id for text in texts for task_id in self._ids_of(text, deadline)))
 
     def _ids_of(self, text: str, deadline: Deadline) -> list[str]:
-        """Resolve one reference to whole ids. Any array of a sweep, such as a retry, resolves to the sweep itself."""
+        """Resolve one reference to full IDs. Any array of a sweep, such as a retry, resolves to the sweep itself."""
         if may_name_several(text):
             ids = [
                 json.loads(line)["id"]
                 for line in self.transport.lines(endpoints.results(text, with_array=True), deadline)
             ]
-            # If the text names a whole sweep after all, the sweep's own line comes first.
+            # If the reference turns out to be a whole sweep, the sweep's own line comes first.
             return ids[:1] if is_array(ids[0]) else ids
         if _WHOLE_ID.fullmatch(text) and not is_array(text):
             return [text]
@@ -100,7 +103,7 @@ class Session:
     def tasks(
         self, filters: dict[str, Any], page_size: int = PAGE_TASKS_MAX, deadline: Deadline = ENDLESS
     ) -> Iterator[TaskView]:
-        """All matching tasks, newest first. The next page is read when it is needed."""
+        """Yield all matching tasks, newest first, fetching pages lazily."""
         from taskd.schema.tasks import TaskPage
 
         cursor: str | None = ""
@@ -117,7 +120,7 @@ class Session:
         self.transport.close()
 
     def _on_trouble(self, error: TaskdError) -> None:
-        """Warn, only once, that a request has failed and is being repeated."""
+        """Warn once that a request failed and is being retried."""
         if not self._has_warned:
             self._has_warned = True
             self.before_warning()
@@ -127,7 +130,7 @@ class Session:
 
 
 def as_answer(document: object, kind: type[Kind]) -> Kind:
-    """The JSON of an answer as its class. Raises ProtocolError."""
+    """Convert a JSON response to its schema class. Raises ProtocolError."""
     import msgspec
 
     try:
@@ -137,9 +140,9 @@ def as_answer(document: object, kind: type[Kind]) -> Kind:
 
 
 def daemon_beside(path: str, role: str) -> Session | None:
-    """A session with the separate daemon for `role` on this machine, whose socket is next to the socket `path`.
+    """Return a session with this machine's separate daemon for `role`, whose socket is in the directory of `path`.
 
-    None if there is no such socket, or if it belongs to the same daemon.
+    Returns None if there is no such socket, or if it belongs to the same daemon.
     """
     socket = os.path.join(os.path.dirname(path), ROLE_SOCKET_NAMES[role])
     is_other = os.path.realpath(socket) != os.path.realpath(path)
@@ -147,7 +150,7 @@ def daemon_beside(path: str, role: str) -> Session | None:
 
 
 def completion(find: Callable[[Session], Iterable[tuple[str, str]]]) -> Callable[..., list[Any]]:
-    """Shell completion with the values and help texts that `find` gets from the daemon. Empty if no daemon answers."""
+    """Return a shell completer for the values and help texts that `find` fetches. Empty if no daemon responds."""
 
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[Any]:
         from click.shell_completion import CompletionItem
@@ -162,7 +165,7 @@ def completion(find: Callable[[Session], Iterable[tuple[str, str]]]) -> Callable
 
 
 def pass_session(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --socket and --access to a command. Its first argument is a Session."""
+    """Decorator that adds --socket and --access to a command, and passes a Session as its first argument."""
 
     @click.option("--socket", metavar="PATH", help="The daemon's socket. Default: $TASKD_SOCKET, or the usual places.")
     @click.option("--access", metavar="F", help="Access file of a daemon on another machine. Default: $TASKD_ACCESS.")
@@ -175,6 +178,6 @@ def pass_session(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def check_local(session: Session, what: str) -> None:
-    """Raises UsageError unless the daemon is on this machine."""
+    """Raise UsageError unless the daemon is on this machine."""
     if sys.platform != "linux" or session.transport.is_remote:
         raise click.UsageError(f"{what} works only on a machine of the cluster: log in to one with ssh")

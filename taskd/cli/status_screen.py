@@ -1,4 +1,4 @@
-"""The cluster on one screen, as lines of text: what `taskd status` prints. Pure."""
+"""Renders the one-screen cluster overview that `taskd status` prints. Does no I/O."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from taskd.util.formats.natural_order import natural_key
 BAR_CHARS = 10
 SHORT_BAR_CHARS = 5  # The width of a bar where long bars do not fit.
 GAP_CHARS = 3  # Spaces between two machines on one line.
-SPEED_MIN = 1.0  # tasks a second. Lower speeds are not shown.
+SPEED_MIN = 1.0  # Tasks per second. Lower rates are not shown.
 LISTED = 5  # How many problems, waits and failures are listed when the height is not limited.
 
 SCREEN_LINES = 24
 SCREEN_CHARS_MAX = 160
 MACHINE_LINES_MIN = 12
 
-Part = tuple[str, str | None]  # a text and its colour
+Part = tuple[str, str | None]  # a text and its color
 
 _HEALTH = {"ok": ("● healthy", "green"), "degraded": ("▲ degraded", "yellow"), "down": ("✗ down", "red")}
 
@@ -55,7 +55,7 @@ def frame(live: Live, failures: list[Failure], width: int, height: int | None) -
 
 
 def _head(live: Live, machine_count: int, width: int) -> list[str]:
-    """The first line: the health of the cluster, and its leader."""
+    """Render the first line: the cluster's health and its leader."""
     words = [""] if live.cluster == "default" else ["", f"cluster {clean(live.cluster)}"]
     if live.health != "down":
         words.append(plural(machine_count, "machine"))
@@ -72,9 +72,9 @@ def _head(live: Live, machine_count: int, width: int) -> list[str]:
 
 
 def _machines(live: Live) -> list[_Machine]:
-    """The machines to show, sorted by name. A scheduler and a worker of the same name are one machine.
+    """Return the machines to show, sorted by name. A scheduler and a worker with the same name are one machine.
 
-    A stopped worker is left out if a connected worker has its name.
+    A stopped worker is omitted if a connected worker has its name.
     """
     connected = {node.name for node in live.nodes if node.state not in ("stopped", "lost")}
     workers = [node for node in live.nodes if node.state != "stopped" or node.name not in connected]
@@ -86,7 +86,7 @@ def _machines(live: Live) -> list[_Machine]:
 
 
 def _problems(live: Live, width: int, count_max: int) -> list[str]:
-    """Each problem with its advice. They are wrapped, not cut, because the advice may be a command."""
+    """Render each problem with its advice, wrapped rather than truncated because the advice may be a command."""
     problems = problem_texts(live.problems, live.at)
     lines = []
     for problem in problems[:count_max]:
@@ -102,7 +102,7 @@ def _wrapped(text: str, width: int, indent: str) -> list[str]:
 
 
 def _load_lines(live: Live, width: int) -> list[str]:
-    """The numbers of tasks, and the resources that they use."""
+    """Render the task counts and their resource usage."""
     counts = Counter[str]()
     for state, count in live.tasks.items():
         counts["running" if state in ("running", "cancelling") else "waiting"] += count
@@ -115,7 +115,7 @@ def _load_lines(live: Live, width: int) -> list[str]:
 
 
 def _resource_lines(live: Live, width: int) -> list[str]:
-    """Two lines with a bar for each resource: what tasks have reserved, and below it what is really used."""
+    """Render two lines with a bar per resource: the reserved amount, and below it the actual usage."""
     reserved = live.reserved
     measured = [name for name in ("cpus", "memory", "gpus") if name in reserved]
     names = []
@@ -134,7 +134,7 @@ def _resource_lines(live: Live, width: int) -> list[str]:
 
 
 def _resource_gauge(name: str, amount: Sequence[float] | None, chars: int) -> Iterable[Part]:
-    """A resource's name, bar and percentage. `amount` is (taken, capacity); None gives blanks of the same width."""
+    """Render a resource's name, bar and percentage. `amount` is (used, capacity); None gives blanks of equal width."""
     label = f"  {clean(name)} "
     if amount is None:
         return [(" " * (cells(label) + chars + len(" 100%")), None)]
@@ -143,7 +143,7 @@ def _resource_gauge(name: str, amount: Sequence[float] | None, chars: int) -> It
 
 
 def _bar(taken: float, capacity: float, chars: int, signs: str) -> Iterable[Part]:
-    """A bar of `chars` characters that shows `taken` of `capacity`. `signs` has the full and the empty character.
+    """Render `used` out of `capacity` as a bar of `chars` characters. `glyphs` has the full and empty characters.
 
     Any amount above zero fills at least one character.
     """
@@ -152,7 +152,7 @@ def _bar(taken: float, capacity: float, chars: int, signs: str) -> Iterable[Part
 
 
 def _wait_lines(waits: list[LiveWait], width: int) -> list[str]:
-    """The lines about groups of waiting tasks, with their reasons. Tasks that can never start are "stuck"."""
+    """Render groups of waiting tasks, with their reasons. Tasks that can never start are "stuck"."""
     rows = []
     for wait in waits:
         word: Part = ("stuck", "red") if wait.never else ("waiting", "yellow")
@@ -161,7 +161,7 @@ def _wait_lines(waits: list[LiveWait], width: int) -> list[str]:
 
 
 def _subject(wait: LiveWait) -> str:
-    """What to call a group of waiting tasks after their number: their type, their queue, or just "tasks"."""
+    """Return the label that follows a waiting group's count: its type, its queue, or just "tasks"."""
     if wait.type not in ("", "command"):
         return wait.type
     if wait.queue not in ("", "default"):
@@ -170,7 +170,7 @@ def _subject(wait: LiveWait) -> str:
 
 
 def _failure_lines(failures: list[Failure], now_utc: float, width: int) -> list[str]:
-    """The lines about groups of failed tasks: when the newest one failed, where, and why."""
+    """Render groups of failed tasks: when the newest one failed, where, and why."""
     rows = []
     for failure in failures:
         nodes = failure.nodes
@@ -185,7 +185,7 @@ def _failure_lines(failures: list[Failure], now_utc: float, width: int) -> list[
 
 
 def _aligned_rows(rows: Sequence[tuple[Part, str, str, str]], width: int) -> list[str]:
-    """Lay out rows of a coloured state, a count, a name and a reason in columns.
+    """Lay out rows of a colored state, a count, a name and a reason in columns.
 
     A reason that does not fit moves to at most two lines below its row.
     """
@@ -207,7 +207,7 @@ def _aligned_rows(rows: Sequence[tuple[Part, str, str, str]], width: int) -> lis
 def _machine_lines(machines: list[_Machine], width: int, rows: int) -> list[str]:
     """Lay out the machines on at most `rows` lines: as a table if that fits, otherwise several on each line.
 
-    If some machines must still be left out, those with a note are shown first.
+    If some machines must still be omitted, those with a note are shown first.
     """
     nodes = [machine.node for machine in machines]
     name_chars = _widest((node.name for node in nodes), width)
@@ -232,12 +232,12 @@ def _machine_lines(machines: list[_Machine], width: int, rows: int) -> list[str]
 
 
 def _machine_table(machines: list[_Machine], name_chars: int, width: int) -> list[str]:
-    """A header, and a line for each machine with its roles, its tasks, its measured load, its notes and its users."""
+    """Render a header and one line per machine: its roles, tasks, measured load, notes and users."""
     role_chars = max(len(machine.roles) for machine in machines) + 2
     note_chars = max(sum(cells(text) + 2 for text, _ in _notes(node)) for node, _ in machines)
     number_headings = "RUNNING   CPU  MEMORY"
     if name_chars + 2 + role_chars + len(number_headings) + note_chars > width:
-        role_chars = 0  # Leave out the column ROLES to make room for the notes.
+        role_chars = 0  # Omit the ROLES column to make space for the notes.
     has_users = len({owner for node, _ in machines for owner in node.owners}) > 1
     lines = [
         _line([(f"{'MACHINE':<{name_chars}}  {_cell('ROLES', role_chars)}{number_headings}", "bright_black")], width)
@@ -261,7 +261,7 @@ def _percent(part: float | None) -> str:
 
 
 def _notes(node: LiveNode) -> list[Part]:
-    """Why a machine, or a GPU of it, takes no new tasks."""
+    """Return the reasons why a machine, or one of its GPUs, is not accepting new tasks."""
     notes: list[Part] = []
     if node.state != "up":
         text = ": ".join(filter(None, (node.state, clean(node.note))))
@@ -274,24 +274,24 @@ def _notes(node: LiveNode) -> list[Part]:
 
 
 def _compact_machine(node: LiveNode, name_chars: int, digits: int) -> Iterable[Part]:
-    """A machine in short form: its name, its number of running tasks, and its first note or else a bar of its slots."""
+    """Render a machine compactly: its name, running task count, and its first note or else a bar of its slots."""
     yield f"{_cell(node.name, name_chars)}  {node.running:>{digits}}  ", None
     yield from _notes(node)[:1] or _bar(node.running, node.slots, min(node.slots, BAR_CHARS), "■□")
 
 
 def _widest(texts: Iterable[str], width: int) -> int:
-    """The width of a column of names. It is limited, so that very long names leave space for the other columns."""
+    """Return the width of a name column, capped so that very long names leave space for the other columns."""
     return min(max((cells(clean(text)) for text in texts), default=0), width // 3)
 
 
 def _cell(text: str, width: int) -> str:
-    """Text that is escaped, and cut or padded to exactly `width` columns."""
+    """Sanitize text, and truncate or pad it to exactly `width` columns."""
     text = cut(clean(text), width)
     return text + " " * (width - cells(text))
 
 
 def _line(parts: Iterable[Part], width: int, is_padded: bool = False) -> str:
-    """Coloured parts as one text. What does not fit is cut off."""
+    """Join colored parts into one line, truncated to `width`."""
     line = ""
     for text, colour in parts:
         shown = cut(text, width)

@@ -1,4 +1,4 @@
-"""Reads a TOML file of tasks that wait for each other (--from-toml)."""
+"""Reads a TOML file of interdependent tasks (--from-toml)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from taskd.util.formats.values import in_local_zone
 # TOML also accepts these dotted names for the fields of `array`.
 ARRAY_FIELDS = {"array.numbers", "array.items", "array.max_concurrent", "array.max_failures"}
 FIELDS = OPTION_NAMES | {"argv", "shell", "type", "params", "http", "array", "each"} | ARRAY_FIELDS
-# The fields that this machine reads before the daemon can validate them.
+# The fields that the CLI reads before the daemon can validate them.
 _FIELD_TYPES: dict[str, type] = {
     "shell": str,
     **dict.fromkeys(("argv", "send", "data", "fetch", "array.items"), list),
@@ -36,7 +36,7 @@ _TYPE_NAMES: dict[type, str] = {
 
 
 class PipelineStep(NamedTuple):
-    """One table [task.NAME]."""
+    """One [task.NAME] table."""
 
     task: TaskDraft
     each: Sequence[str] | None  # as for --each; not expanded yet
@@ -45,8 +45,8 @@ class PipelineStep(NamedTuple):
 class Pipeline(NamedTuple):
     """The tasks of one file."""
 
-    steps: list[PipelineStep]  # each after the steps that it waits for
-    run: str  # a new value for the label `run`, which all these tasks have
+    steps: list[PipelineStep]  # in topological order
+    run: str  # a fresh value for the `run` label that all these tasks share
 
 
 def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
@@ -106,7 +106,7 @@ def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> 
 
 
 def _checked(table: Json, where: str) -> Json:
-    """The table, with a short `array = "1-3"` written out. Raises UsageError for a wrong name or type."""
+    """Return the table with the `array = "1-3"` shorthand expanded. Raises UsageError for a wrong name or type."""
     array = table.get("array", {})
     if not isinstance(array, dict):
         array = {"numbers": str(array)}
@@ -120,7 +120,7 @@ def _checked(table: Json, where: str) -> Json:
 
 
 def _as_texts(value: object) -> list[str]:
-    """A list of texts, for which the file may also have a single value."""
+    """Convert a list or a single value to a list of strings."""
     items = value if isinstance(value, list) else [value]
     return [str(item) for item in items]
 
@@ -144,7 +144,7 @@ def _check_references(ordered: dict[str, PipelineStep], upstreams: dict[str, lis
 
 
 def _linked(step: PipelineStep, steps: dict[str, PipelineStep], more_conditions: Sequence[str]) -> PipelineStep:
-    """The step with `after` as the API takes it, where @NAME is an earlier task of the same request."""
+    """Return the step with `after` in API form, where @NAME is an earlier task in the same request."""
     conditions = []
     for condition in step.task.after or ():
         kind, colon, table_name = condition.rpartition(":")
@@ -153,7 +153,7 @@ def _linked(step: PipelineStep, steps: dict[str, PipelineStep], more_conditions:
 
 
 def _check_names(found: Iterable[str], known: Collection[str], where: str) -> None:
-    """Raise UsageError for the first name that is not `known`, with a suggestion. `where` is its place in the file."""
+    """Raise UsageError with a suggestion for the first unknown name. `location` is its position in the file."""
     for name in found:
         if name not in known:
             close = ["argv"] if name == "command" else get_close_matches(name, known, 1, 0.5)
@@ -162,7 +162,7 @@ def _check_names(found: Iterable[str], known: Collection[str], where: str) -> No
 
 
 def _merged(*tables: Json) -> Json:
-    """One table in which later tables override earlier ones. Times become text."""
+    """Merge tables, with later ones overriding earlier ones. Dates and times become strings."""
     found: Json = {}
     for table in tables:
         for name, value in table.items():
@@ -174,7 +174,7 @@ def _merged(*tables: Json) -> Json:
 
 
 def _overridden(earlier: Any, later: Any) -> Any:
-    """The later value of a field, if it is given. Objects, such as `env`, are merged."""
+    """Return `later` unless it is None. Objects, such as `env`, are merged."""
     if later is None:
         return earlier
     if earlier is not None and isinstance(later, dict):

@@ -1,4 +1,4 @@
-"""Waits for tasks, with a progress bar at a terminal, and computes the exit code."""
+"""Waits for tasks, with a progress bar in a terminal, and computes the exit code."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ if TYPE_CHECKING:
 ORIGINS_SHOWN_MAX = 10
 FAILURES_SHOWN_MAX = 10
 CANCELLED_NAMED_MAX = 3
-BUILD_ERROR = "EnvironmentFailed"  # The type of the error of a task whose packages could not be installed.
+BUILD_ERROR = "EnvironmentFailed"  # The error type of a task whose packages could not be installed.
 MEMORY_ERROR = "OutOfMemory"
 
 
 class Waiting:
-    """Waits for the end of tasks and sweeps, given by whole ids."""
+    """Waits for tasks and sweeps, given by full ID, to finish."""
 
     def __init__(
         self,
@@ -56,9 +56,9 @@ class Waiting:
         returned: FetchedFiles | None = None,
         retried: RetriedFiles | None = None,
     ) -> None:
-        """`run` is the label of tasks that belong together. If it is given, each task is reported when it ends.
+        """`run` is the label shared by a pipeline's tasks. If it is given, each task is reported as it finishes.
 
-        `returned` or `retried` writes the files of the tasks.
+        `fetched` or `retried` writes the tasks' files.
         """
         session.retry_for()
         self._session = session
@@ -72,15 +72,15 @@ class Waiting:
         self._progress = ProgressLine(ids, is_quiet)
         session.before_warning = self._progress.clear
         self.results: dict[str, Result] = {}
-        self._sweeps: dict[str, TaskDetail] = {}  # those that have ended, by their ids in `ids`
-        self._cause_lines_by_sweep: dict[str, list[str]] = {}  # the summary's lines about the failures of each sweep
+        self._sweeps: dict[str, TaskDetail] = {}  # finished sweeps, by their ID in `ids`
+        self._cause_lines_by_sweep: dict[str, list[str]] = {}  # the summary lines for each sweep's failures
         self._advice: list[str] = []
-        self._ids_with_files: list[str] = []  # the tasks and sweeps that have returned files
+        self._ids_with_files: list[str] = []  # the tasks and sweeps that returned files
         self._fetched_files = returned
         self._retried_files = retried
 
     def run(self, deadline: Deadline = ENDLESS) -> None:
-        """Wait until all tasks have ended or the time is up, then print a summary. Raises ApiError, NoDaemon."""
+        """Wait until all tasks finish or the deadline expires, then print a summary. Raises ApiError, NoDaemon."""
         downloading_ids = self._ids_with_downloads()
         self._wait_for_results(downloading_ids, deadline)
         if downloading_ids or not self._is_quiet:
@@ -94,20 +94,20 @@ class Waiting:
             self._summarise()
 
     def _ids_with_downloads(self) -> Collection[str]:
-        """The tasks and arrays whose returned files are downloaded during the wait."""
+        """Return the tasks and arrays whose returned files are downloaded during the wait."""
         if self._fetched_files:
             return self._ids
         return self._retried_files.writers if self._retried_files else ()
 
     def _wait_for_results(self, downloading_ids: Collection[str], deadline: Deadline) -> None:
-        """Record each result and download its files, until all have arrived or the time is up."""
+        """Record each result and download its files, until all have arrived or the deadline expires."""
 
         def on_news(task_id: str, progress: Json) -> None:
             self._progress.on_news(task_id, progress)
             if task_id in downloading_ids:
                 prefetch_results(self._session.transport, progress)
 
-        # To write the files of each entry of an array when it ends, we wait for the entries too.
+        # Also wait for the individual array tasks, so that each one's files are written as soon as it finishes.
         array_ids = filter(is_array, downloading_ids)
         details = (self._session.ask(endpoints.task(array_id)) for array_id in array_ids)
         wanted = set(self._ids)
@@ -130,8 +130,10 @@ class Waiting:
 
     @property
     def exit_code(self) -> int:
-        """For one task its exit code. For several tasks 0 if all succeeded, else 1. 124 if the time was up,
-        125 if returned files were not written."""
+        """A single task's exit code; for several tasks, 0 if all succeeded, else 1.
+
+        It is 124 if the wait timed out, and 125 if returned files were not written.
+        """
         if self._is_timed_out:
             return TIMED_OUT
         code = int(bool(self._failures))
@@ -142,7 +144,7 @@ class Waiting:
         return code
 
     def print_json(self) -> None:
-        """Print one document for one task, or a line for each of several."""
+        """Print one document for a single task, or one line per task for several."""
         found = [self.results[task_id] for task_id in self._ids if task_id in self.results]
         if len(self._ids) == 1 and found:
             print_json(found[0])
@@ -155,10 +157,10 @@ class Waiting:
             if result.state == "succeeded":
                 print_json(result.result)
 
-    # -- When a task ends ----------------------------------------------------------------------------------------------
+    # -- When a task finishes ------------------------------------------------------------------------------------------
 
     def _collect_files(self, result: Result) -> None:
-        """Collect an ended task's warnings and left files for the summary, and download its --fetch files if wanted."""
+        """Collect a finished task's warnings and leftover files, and download its --fetch files if requested."""
         self._warnings.update(result.warnings)
         if has_left_files(result):
             self._results_with_left_files[result.id] = result
@@ -172,9 +174,9 @@ class Waiting:
                 self._fetched_files.compare(result)
 
     def _download_files_of_retries(self) -> None:
-        """Download the files of the entries that were retried during the wait.
+        """Download the files of array tasks that were retried during the wait.
 
-        Each retry is passed on under the id of the original entry. Otherwise the two would look like different tasks
+        Each retry is passed on under the original array task's ID. Otherwise the two would look like different tasks
         that return the same file names.
         """
         if not self._fetched_files:
@@ -197,7 +199,7 @@ class Waiting:
         self._progress.on_end(result.id, result.state)
         if may_have_results(result):
             self._ids_with_files.append(result.id)
-        # A sweep is read at once, because it may be purged before the other tasks end.
+        # Read a sweep immediately, because it may be purged before the other tasks finish.
         if is_array(result.id) and (sweep := self._session.find(endpoints.task(result.id), TaskDetail)):
             self._sweeps[result.id] = sweep
             self._progress.on_count(result.id, sweep.count or {})
@@ -208,9 +210,9 @@ class Waiting:
             click.echo(sentence(to_builtins(result)).partition("\n")[0], err=True)
 
     def _prepare_sweep_summary(self, sweep: TaskDetail) -> None:
-        """Collect an ended sweep's causes of failure, warnings and advice for the summary, and print its restarts.
+        """Collect a finished sweep's failure causes, warnings and advice for the summary, and print its restarts.
 
-        A sweep may be large, so its entries are read only if they can add something.
+        A sweep may be large, so its array tasks are read only if they can add something.
         """
         reserved_bytes = sweep.resources.get("memory")
         # If files are fetched, we have already seen each task.
@@ -226,7 +228,7 @@ class Waiting:
         self._add_sweep_advice(sweep, entries)
 
     def _add_sweep_advice(self, sweep: TaskDetail, entries: list[Result]) -> None:
-        """Add the commands that show an ended sweep's output and results, and that retry its failed entries."""
+        """Add the commands that show a finished sweep's output and results, and that retry its failed tasks."""
         name = short(sweep.sweep or sweep.id)
         if failed := [entry for entry in entries if entry.state in RETRIED_STATES]:
             self._advice.append(f"see the output: taskd logs {name}.{failed[0].index}")
@@ -237,10 +239,10 @@ class Waiting:
             self._advice.append(f"the table of results: taskd results {name}")
 
     def _print_origins(self, entries: Sequence[Result], first_array: str) -> None:
-        """With `resume`: what the tasks of a sweep have started from, if they were started more than once."""
+        """For a --resume sweep: print what each restarted task resumed from."""
 
         def was_restarted(entry: Result) -> bool:
-            """Whether an attempt of this entry followed an earlier one. `origins` has a sentence for each attempt."""
+            """Whether this array task has run before. `origins` has one message per attempt."""
             is_retry = entry.array != first_array
             return bool(entry.origins) if is_retry else len(entry.origins) > 1
 
@@ -251,7 +253,10 @@ class Waiting:
             warn(f"{len(restarted):,} tasks in all were started again. `taskd show` shows where each started from")
 
     def _read_outcomes(self, sweep: TaskDetail) -> list[Result]:
-        """The entries without their results and files, which can be large. Notes whether there were files."""
+        """Return a sweep's array tasks without their potentially large results and files.
+
+        Also records whether any of them returned files.
+        """
         entries = []
         has_files = False
         for entry in self._entries(sweep.id):
@@ -265,7 +270,7 @@ class Waiting:
         return map(decode_result, self._session.transport.lines(endpoints.results(array_id)))
 
     def _cause_lines(self, entries: Sequence[Result]) -> list[str]:
-        """The summary's lines about why entries have failed, with the details of each failed package installation."""
+        """Return the summary lines on why array tasks failed, with the details of each failed package installation."""
         lines = [f"  {wrapped(clean(line), '    ')}" for line in failure_lines(entries, FAILURES_SHOWN_MAX)]
         for entry in entries:
             if entry.error is not None and entry.error.type == BUILD_ERROR:
@@ -273,9 +278,9 @@ class Waiting:
         return lines
 
     def _take_unprinted_lines(self, details: str) -> list[str]:
-        """The lines of an error's details the first time that they are passed, and no lines after that.
+        """Return the lines of an error's details the first time they are seen, and nothing after that.
 
-        If the packages of a project cannot be installed, all its tasks have the same long message.
+        If a project's packages cannot be installed, all its tasks have the same long message.
         """
         if details in self._printed_details:
             return []
@@ -286,9 +291,9 @@ class Waiting:
 
     @cached_property
     def _failures(self) -> list[Result]:
-        """The tasks that count as failed, once the wait is over. Finding them may need requests.
+        """The tasks that count as failed once the wait is over. Computing this may send requests.
 
-        A pipeline has no failures if it has only skipped the steps that were meant for the case of a failure.
+        A pipeline has no failures if the only steps that it skipped were its failure handlers.
         """
         failures = [result for result in self.results.values() if result.state != "succeeded"]
         only_skipped_steps = self._run_label and all(result.reason_code == "dependency" for result in failures)
@@ -297,14 +302,14 @@ class Waiting:
     def _was_not_needed(self, result: Result) -> bool:
         """Whether all dependencies of a skipped task are among the awaited tasks.
 
-        The caller has checked that none of those has failed. So the task was meant to run only after a failure.
+        The caller has checked that none of those failed, so the task was meant to run only after a failure.
         """
         after = self._session.read(endpoints.task(result.id), TaskDetail).after
         known = {*self.results, *(sweep.newest_retry for sweep in self._sweeps.values())}
         return all(text.rpartition(":")[2] in known for text in after)
 
     def _summarise(self) -> None:
-        """Print the final counts, the advice, the tasks that a dependency has cancelled, and the failures.
+        """Print the final counts, the advice, the tasks cancelled by a dependency, and the failures.
 
         The failures come last, because the user looks there first.
         """
@@ -341,7 +346,7 @@ class Waiting:
             click.echo(line, err=True)
 
     def _causes_and_effects(self) -> tuple[list[Result], list[Result]]:
-        """The failures to explain, and the tasks that have ended only because of a task that they waited for."""
+        """Split the failures into root causes and tasks that finished only because of a dependency."""
         causes = [result for result in self._failures if result.reason_code != "dependency"]
         ended = (self.results[task_id] for task_id in self._ids if task_id in self.results)
         effects = [result for result in ended if result.reason_code == "dependency"]
@@ -351,7 +356,7 @@ class Waiting:
         return causes, effects
 
     def _failure_lines(self, failures: list[Result]) -> Iterator[str]:
-        """The summary's lines about failures: first of whole tasks and sweeps, then of entries awaited one by one."""
+        """Yield the summary lines for failures: first whole tasks and sweeps, then individually awaited array tasks."""
         top_level = [result for result in failures if result.index is None]
         if len(top_level) > FAILURES_SHOWN_MAX:
             yield f"taskd: {len(top_level):,} tasks have not succeeded. These are the first {FAILURES_SHOWN_MAX}:"
@@ -371,7 +376,7 @@ class Waiting:
 
 
 def _retry_options(failed: Sequence[Result]) -> str:
-    """The options without which these tasks would fail in the same way again."""
+    """Return the retry options without which these tasks would fail the same way again."""
     lacks_memory = any(entry.error is not None and entry.error.type == MEMORY_ERROR for entry in failed)
     lacks_time = any(entry.state == "timed_out" for entry in failed)
     return (" --memory SIZE" if lacks_memory else "") + (" --timeout 0" if lacks_time else "")

@@ -1,4 +1,4 @@
-"""The way from the options of submit and run to the JSON of tasks."""
+"""Converts the options of submit and run into task JSON."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ Function = Callable[..., Any]
 
 
 class WorkOptions(NamedTuple):
-    """The options that say what to run and how many times, as they were typed. `work_options` declares them."""
+    """The raw options that specify what to run and how many times. `submission_options` declares them."""
 
     command: tuple[str, ...] = ()
     shell: str | None = None
@@ -75,12 +75,12 @@ class WorkOptions(NamedTuple):
 
 
 def _option(*names: str, **settings: Any) -> Callable[[str], Callable[[Function], Function]]:
-    """Like `click.option`, for an option that gets its group later."""
+    """Like `click.option`, for an option whose help group is assigned later."""
     return lambda group: click.option(*names, cls=TaskOption, group=group, **settings)
 
 
-# The options of a task, by their groups in the help. Each sets the field of TaskDraft that has its name. None has a
-# default, because the daemon knows the defaults.
+# The task options, by help group. Each sets the TaskDraft field of the same name. None has a default, because the
+# daemon applies the defaults.
 _OPTIONS = {
     "Files and variables": (
         _option("--project", is_flag=True, default=None, help="Send this project, and install its Python packages."),
@@ -196,10 +196,10 @@ _OPTIONS = {
         ),
     ),
 }
-_PAIR_OPTIONS = ("env", "resources", "secrets", "labels")  # Each takes KEY=VALUE several times.
+_PAIR_OPTIONS = ("env", "resources", "secrets", "labels")  # Repeatable KEY=VALUE options.
 PAST_S_MIN = 60.0
 SECRET_NAME_ENDS = ("PASSWORD", "PASSWD", "SECRET", "TOKEN", "API_KEY", "ACCESS_KEY", "SECRET_KEY")
-# Fields whose option has another name. Only some commands have these options.
+# Fields whose option has a different name. Only some commands have these options.
 _FLAGS = {
     "argv": "CMD",
     "type": "--type",
@@ -218,11 +218,11 @@ _FLAGS = {
 
 
 def task_options(function: Function) -> Function:
-    """Add all options of a task. The command gets them as `options`, which is a TaskDraft."""
+    """Decorator that adds all task options. The command receives them as a TaskDraft in `options`."""
 
     @functools.wraps(function)
     def command(*args: Any, **given: Any) -> Any:
-        """Turn the options of a task into a TaskDraft, add what it inherits from this process, and call the command."""
+        """Build a TaskDraft from the task options and this process's context, and call the command."""
         task = _take_options(given)
         task = with_address(_with_worker_paths(task))
         _suggest_secrets(task.env or {})
@@ -238,7 +238,7 @@ def task_options(function: Function) -> Function:
 
 
 def _take_options(given: dict[str, Any]) -> TaskDraft:
-    """Remove the options of a task from the arguments that click passes to a command, and return them."""
+    """Remove the task options from the arguments that Click passes to a command, and return them."""
     fields: dict[str, Any] = {}
     for option in click.get_current_context().command.params:
         if isinstance(option, TaskOption) and option.name:
@@ -249,7 +249,7 @@ def _take_options(given: dict[str, Any]) -> TaskDraft:
 
 
 def _with_worker_paths(task: TaskDraft) -> TaskDraft:
-    """The task with `fetch` and `cwd` as a worker reads them. Raises UsageError for a pattern in `send`."""
+    """Return the task with `fetch` and `cwd` converted to worker paths. Raises UsageError for a pattern in `send`."""
     if task.fetch:
         task = task._replace(fetch=[worker_path(pattern, "--fetch") for pattern in task.fetch])
     for path in task.send or ():
@@ -259,7 +259,7 @@ def _with_worker_paths(task: TaskDraft) -> TaskDraft:
             )
     if task.cwd and IS_WINDOWS:
         return task._replace(cwd=worker_path(task.cwd, "--cwd"))
-    if task.cwd and not task.has_files:  # With files, it is relative to them.
+    if task.cwd and not task.has_files:  # If the task has files, `cwd` is relative to them.
         return task._replace(cwd=os.path.abspath(task.cwd))
     return task
 
@@ -275,7 +275,7 @@ def _warn_of_no_effect(task: TaskDraft, *, is_command: bool) -> None:
 
 
 def _suggest_secrets(variables: Mapping[str, str]) -> None:
-    """Recommend --secret for each variable of --env whose name or value looks like a password."""
+    """Recommend --secret for each --env variable whose name or value looks like a password."""
     if not variables:
         return
     from taskd.util.formats.urls import without_password  # Its patterns take time to compile.
@@ -286,7 +286,7 @@ def _suggest_secrets(variables: Mapping[str, str]) -> None:
 
 
 def with_address(task: TaskDraft) -> TaskDraft:
-    """The task with the user's configured notification address in place of `notify = true`. Raises UsageError."""
+    """Replace `notify = true` with the user's configured notification address. Raises UsageError."""
     if task.notify is None:
         return task
     from taskd.client.user_settings import notify_address
@@ -298,9 +298,9 @@ def with_address(task: TaskDraft) -> TaskDraft:
 
 
 def with_whole_ids(session: Session, draft: TaskDraft) -> TaskDraft:
-    """The draft, with whole ids in `after`.
+    """Return the draft with full IDs in `after`.
 
-    Whole ids are needed because `last` would mean another task when a request is sent again.
+    This is needed because `last` could refer to another task when the request is retried.
     """
     found = []
     for given in draft.after or ():
@@ -317,14 +317,14 @@ def with_whole_ids(session: Session, draft: TaskDraft) -> TaskDraft:
 def prepare(
     session: Session, tasks: Sequence[TaskDraft], *, to: str = "", directory: str = "", input_path: str | None = None
 ) -> PreparedWork:
-    """Check the commands of tasks, and replace their paths by archives. Raises UsageError, TaskdError, OSError.
+    """Check the tasks' commands, and replace their paths with archives. Raises UsageError, TaskdError, OSError.
 
     Args:
         session: The connection to the daemon.
         tasks: The tasks, with all their options.
         to: The value of --to.
-        directory: Where the paths of the tasks start.
-        input_path: The file for the standard input of all tasks, instead of their own.
+        directory: The directory that the tasks' paths are relative to.
+        input_path: The standard input file for all tasks, overriding their own.
     """
     if to and not any(task.fetch for task in tasks):
         raise click.UsageError("--to is for the files of --fetch: name them, as in --fetch '*.csv'")
@@ -338,21 +338,21 @@ def prepare(
 
 
 def to_option(function: Function) -> Function:
-    """Add --to. The command passes its value to `prepare`."""
+    """Decorator that adds --to. The command passes its value to `prepare_submission`."""
     text = "Save the --fetch files in this directory. In a sweep, DIR can contain {#} and {NAME}."
     return click.option("--to", default="", metavar="DIR", help=text)(function)
 
 
 def encode(task: Json) -> bytes:
-    """A task as JSON, with a new id if it has none."""
+    """Encode a task as JSON, generating an ID if it has none."""
     return json_of({"id": new_id(), **task})
 
 
 def json_of(document: Any, name: str = "") -> bytes:
-    """Tasks or params as JSON. Raises UsageError for NaN and infinity, with their place in the document `name`."""
+    """Encode tasks or params as JSON. Raises UsageError for NaN and infinity, giving their path within `name`."""
     try:
         text = json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-    except (TypeError, ValueError):  # NaN, or a date from TOML. Only these are worth the time to import msgspec.
+    except (TypeError, ValueError):  # NaN, or a TOML date. Only these justify the cost of importing msgspec.
         from taskd.util.formats.json_form import to_json
 
         try:
@@ -363,7 +363,7 @@ def json_of(document: Any, name: str = "") -> bytes:
 
 
 def objects_in(source: str, example: str) -> Iterator[Json]:
-    """The objects of a file: a JSON list, or one on each line. Raises UsageError."""
+    """Yield the objects in a file that holds a JSON list or JSON Lines. Raises UsageError."""
     place = "the list"
     try:
         with click.open_file(source, encoding="utf-8-sig") as file:
@@ -390,7 +390,7 @@ def objects_in(source: str, example: str) -> Iterator[Json]:
 
 
 def lists_of(tasks: Iterable[Json]) -> Iterator[bytes]:
-    """Many tasks as JSON lists of a bounded size. Raises UsageError for a task that is too large."""
+    """Encode tasks as JSON lists of bounded size. Raises UsageError for a task that is too large."""
     is_linked = False
 
     def encoded() -> Iterator[bytes]:
@@ -408,15 +408,15 @@ def lists_of(tasks: Iterable[Json]) -> Iterator[bytes]:
 
 
 def _waits_within_list(task: Json) -> bool:
-    """Whether a task depends on another task of the same request, which `after` names with @."""
+    """Whether a task depends on another task in the same request, which `after` references with @."""
     after = task.get("after")
     return isinstance(after, list | tuple) and any(str(text).startswith(("@", "any:@", "failed:@")) for text in after)
 
 
 def refusal(error: ApiError, first: int = 0, names: Sequence[str] = ()) -> Exception:
-    """The error for a rejected task, which names the option instead of the field of the API.
+    """Convert an API rejection into an error that refers to the option instead of the API field.
 
-    `first` is the number of tasks that were accepted before this list. `names` are the task names in a TOML file.
+    `accepted_count` is the number of tasks accepted before this batch. `names` are the task names in a TOML file.
     """
     if error.status != 400 or not error.field:
         return error
@@ -433,7 +433,7 @@ def refusal(error: ApiError, first: int = 0, names: Sequence[str] = ()) -> Excep
 
 
 def _flag(field: str) -> str:
-    """The option for a field of the API, or the field itself if it has no option."""
+    """Return the option for an API field, or the field itself if it has no option."""
     names = re.split(r"[.\[]", field)
     options = {param.name: max(param.opts, key=len) for param in click.get_current_context().command.params}
     known = {**options, **_FLAGS}

@@ -1,1 +1,1 @@
-"""One module for each command of `taskd`."""
+"""One module per `taskd` command."""

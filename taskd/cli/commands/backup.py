@@ -1,4 +1,4 @@
-"""taskd backup, taskd restore: save the state of a scheduler to a file, and put it back."""
+"""taskd backup, taskd restore: save a scheduler's state to a file, and restore it."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
     from taskd.util.system.private_files import sync_directory
 
     path = Path(file)
-    # The backup is checked and then renamed, which would replace a link, a pipe or a device.
+    # The backup is verified and then renamed into place, which would replace a symlink, pipe or device.
     if not _is_regular_or_new(file):
         raise ConfigError(f"{file!r} is not a regular file", advice="name the file itself, such as backup.tar")
     if path.exists() and not force:
@@ -62,7 +62,7 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
 
 
 def _is_regular_or_new(file: str) -> bool:
-    """Whether an argument names a regular file, or a file that does not exist yet."""
+    """Whether `file` is a regular file or does not exist yet."""
     if file == "-" or not os.path.basename(file):
         return False
     path = Path(file)
@@ -123,8 +123,8 @@ def restore(
 def _receive_from_scheduler(session: Session, partial: Path) -> None:
     """Download the backup to `partial` from this machine's scheduler.
 
-    If the scheduler and the worker are separate daemons, the first to start has the usual socket. A worker refuses the
-    request, which is then repeated on the scheduler's own socket.
+    If the scheduler and the worker are separate daemons, whichever started first owns the default socket. A worker
+    rejects the request, which is then retried on the scheduler's socket.
     """
     try:
         _receive(session, partial)
@@ -137,7 +137,7 @@ def _receive_from_scheduler(session: Session, partial: Path) -> None:
 
 
 def _receive(session: Session, partial: Path) -> None:
-    """Write the backup to a new file, and wait until it is on disk."""
+    """Download the backup to `partial` and fsync it."""
     try:
         with (
             session.transport.open(endpoints.backup()) as stream,

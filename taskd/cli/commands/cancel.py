@@ -1,4 +1,4 @@
-"""taskd cancel: cancel tasks, waiting or running."""
+"""taskd cancel: cancel waiting or running tasks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from taskd.client import endpoints
 from taskd.client.arrays import is_array, may_name_several
 from taskd.schema.tasks import TaskView
 
-# The default for `taskd retry`. Tasks that a user has cancelled are not retried.
+# The default for `taskd retry`. Tasks that a user cancelled are not retried.
 RETRIED_STATES = ["failed", "timed_out", "expired"]
 ENDED_STATES = [*RETRIED_STATES, "succeeded", "cancelled"]
 
@@ -33,17 +33,17 @@ Examples:
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing.")
 @pass_session
 def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool, quiet: bool) -> None:
-    """Cancel tasks. A running command receives TERM, and KILL after its grace time.
+    """Cancel tasks. A running command receives SIGTERM, then SIGKILL after its grace period.
 
     Filters select your own tasks. Administrators can select another user's tasks with --owner.
 
-    Cancelling a sweep also cancels its retries. To cancel only some of its tasks, add their numbers or values.
+    Cancelling a sweep also cancels its retries. To cancel only some of its tasks, add their indexes or values.
 
-    To send KILL at once, cancel the same ids again after 10 s or more.
+    To send SIGKILL immediately, cancel the same IDs again after 10 s or more.
 
-    The --fetch files are still returned, however long that takes. To stop the transfer, cancel the task again by id."""
+    --fetch files are still returned, however long that takes. To stop the transfer, cancel the task again by ID."""
     chosen = selection(ids, filters)
-    if "last" in ids:  # If the request is sent again, `last` may mean another task.
+    if "last" in ids:  # Resolve it now: if the request is retried, `last` may refer to another task.
         chosen["ids"][ids.index("last")] = session.whole_ids(["last"])[0]
     cancelled_ids = _cancel(session, chosen)
     if as_json:
@@ -60,7 +60,7 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
 
 
 def _describe_cancelled(task: TaskView) -> str:
-    """Name a cancelled task or sweep, with a remark if the task can still succeed."""
+    """Describe a cancelled task or sweep, noting if the task can still succeed."""
     text = "the whole sweep " if is_array(task.id) else ""
     text += f"{clean(task.name or task.command)} ({name_of(task)})"
     if task.progress is not None and task.progress.phase == "sending_results":
@@ -69,7 +69,7 @@ def _describe_cancelled(task: TaskView) -> str:
 
 
 def _cancel(session: Session, chosen: dict[str, Any]) -> list[str]:
-    """Cancel all tasks of a selection, with as many requests as needed; returns their ids."""
+    """Cancel all selected tasks, following the pagination cursor, and return their IDs."""
     cancelled_ids: list[str] = []
     while True:
         answer = session.ask(endpoints.cancel(chosen))

@@ -38,7 +38,7 @@ The exit code is 1 if a worker does not answer.""",
 @click.option("--json", "as_json", is_flag=True, help="Print what was deleted as JSON.")
 @pass_session
 def clean_tasks(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool) -> int:
-    """Delete the files of finished tasks: their directories on the workers, and what was sent and returned."""
+    """Delete the files of finished tasks: their directories on the workers, and their sent and returned files."""
     cleaned = session.read(endpoints.clean(selection(ids, filters)), Cleaned)
     if as_json:
         print_json(cleaned)
@@ -50,7 +50,7 @@ def clean_tasks(session: Session, *, ids: tuple[str, ...], filters: dict[str, An
 
 
 def _report(cleaned: Cleaned) -> list[str]:
-    """A line for what was deleted, and one for each kind of files that has stayed."""
+    """Return one line for what was deleted, and one per kind of file that was kept."""
     directories = "1 directory" if cleaned.directories == 1 else f"{cleaned.directories:,} directories"
     stored = f", and {size_text(cleaned.stored_bytes)} of files on the schedulers" if cleaned.stored_bytes else ""
     kinds = "directory or result" if cleaned.in_use == 1 else "directories or results"

@@ -1,4 +1,4 @@
-"""taskd cluster: the state of the whole cluster."""
+"""taskd cluster: cluster-wide status."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ Example:
 @click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
 @pass_session
 def status(session: Session, as_json: bool) -> int:
-    """Show the leader, the standbys, the workers and all problems. Any node can be asked."""
+    """Show the leader, the standbys, the workers and all problems. Works on any node."""
     found = session.read(endpoints.cluster(), ClusterView)
     if as_json:
         print_json(found)
@@ -63,7 +63,7 @@ Examples:
 @click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
 @pass_session
 def files(session: Session, as_json: bool) -> None:
-    """Show how much of the file store each owner uses. Only for administrators."""
+    """Show how much of the file store each owner uses. Administrators only."""
     found = session.read(endpoints.file_store(), FileStore)
     if as_json:
         print_json(found)
@@ -83,7 +83,7 @@ def files(session: Session, as_json: bool) -> None:
 
 
 def _print_status(view: ClusterView) -> None:
-    """Print the health, problems and key figures of the cluster, and then a table of its schedulers."""
+    """Print the cluster's health, problems and summary, followed by a table of its schedulers."""
     click.echo(f"cluster {click.style(clean(view.cluster), bold=True)} is {state_text(view.health)}")
     print_problems(view.problems, time.time())
     _print_key_figures(view)
@@ -96,7 +96,7 @@ def _print_key_figures(view: ClusterView) -> None:
     leader = "nobody" if view.leader is None else f"{clean(view.leader_name or '')} (id {view.leader})"
     tasks = ", ".join(f"{count:,} {state.replace('_', ' ')}" for state, count in view.tasks.items())
     nodes = [plural(view.schedulers, "scheduler")]
-    is_from_leader = view.by_leader  # Only the leader knows the numbers of workers and tasks.
+    is_from_leader = view.by_leader  # Only the leader knows the worker and task counts.
     slots = caveat = ""
     if is_from_leader:
         drained = view.workers_drained
@@ -120,7 +120,7 @@ def _print_key_figures(view: ClusterView) -> None:
 
 
 def _print_schedulers(view: ClusterView) -> None:
-    """Print a table of the schedulers. The column NOTE is left out if it is empty."""
+    """Print a table of the schedulers, omitting the NOTE column if it is empty."""
     now_utc = time.time()
     rows = [
         [
@@ -140,7 +140,7 @@ def _print_schedulers(view: ClusterView) -> None:
 
 
 def _durability_text(view: ClusterView) -> str:
-    """The cluster's durability, with an explanation of where accepted tasks are stored."""
+    """Describe the cluster's durability, including where accepted tasks are stored."""
     state = state_text(view.durability)
     if view.shares_database:
         count = "two or more servers" if view.durability == "replicated" else "one server"
@@ -155,7 +155,7 @@ def _durability_text(view: ClusterView) -> str:
 
 
 def _stage_text(replica: SchedulerView) -> str:
-    """The column STATE of a scheduler: its part in replication, such as "standby, in sync"."""
+    """Format a scheduler's STATE column: its replication state, such as "standby, in sync"."""
     stage = replica.replication
     if stage in ("in_sync", "catching_up"):
         return f"standby, {state_text(stage)}"
@@ -163,7 +163,7 @@ def _stage_text(replica: SchedulerView) -> str:
 
 
 def _lag_text(replica: SchedulerView) -> str:
-    """The column BEHIND of a scheduler: how far its copy lags behind the leader."""
+    """Format a scheduler's BEHIND column: its replication lag."""
     if replica.lag_commits is None or replica.replication == "leading":
         return "-"
     if not replica.lag_commits:
@@ -172,7 +172,7 @@ def _lag_text(replica: SchedulerView) -> str:
 
 
 def _note(replica: SchedulerView, view: ClusterView, now_utc: float) -> str:
-    """The column NOTE of a scheduler: when it was last seen, how far its copy has come, or that it will lead soon."""
+    """Format a scheduler's NOTE column: when it was last seen, its replication progress, or an imminent takeover."""
     stage = replica.replication
     if stage == "away":
         return f"last seen {duration_text(now_utc - replica.seen)} ago" if replica.seen is not None else ""

@@ -22,5 +22,5 @@ def completion(shell: str) -> None:
     kind = get_completion_class(shell)
     assert kind is not None, shell
     complete = kind(cli, {}, "taskd", "_TASKD_COMPLETE")
-    # Not source(), which for bash runs bash to get its version, and fails if bash is missing.
+    # Avoid source(): for bash it runs bash to get the version, and fails if bash is missing.
     click.echo(kind.source_template % complete.source_vars())

@@ -23,10 +23,10 @@ Examples:
   taskd config check ./taskd.toml && systemctl reload taskd@scheduler""",
 )
 @click.argument("argument", metavar="[FILE]", required=False, type=click.Path(dir_okay=False))
-@click.option("--config", "file", type=click.Path(dir_okay=False), hidden=True)  # The same as FILE.
+@click.option("--config", "file", type=click.Path(dir_okay=False), hidden=True)  # Alias for FILE.
 @click.option("--json", "as_json", is_flag=True, help="Print the settings that differ from their defaults as JSON.")
 def check(argument: str | None, file: str | None, as_json: bool) -> None:
-    """Find mistakes in the configuration before a daemon reads it."""
+    """Validate the configuration before a daemon reads it."""
     from taskd.config import settings
     from taskd.util.system import paths
 
@@ -63,7 +63,7 @@ def show(file: str | None, as_json: bool) -> None:
 
 
 def _load(file: str | None) -> dict[str, Any]:
-    """All settings by key, without passwords. Raises ConfigError."""
+    """Return all settings by key, with passwords removed. Raises ConfigError."""
     from taskd.config import settings
     from taskd.util.formats.urls import without_password
 
@@ -74,7 +74,7 @@ def _load(file: str | None) -> dict[str, Any]:
 
 
 def _setting_text(key: str, value: object) -> str:
-    """The value of a setting on one line, for people."""
+    """Format a setting's value as one human-readable line."""
     if key == "api.socket_mode":
         return f"{value:04o}"
     if isinstance(value, bool):

@@ -1,4 +1,4 @@
-"""taskd dashboard: the cluster in the browser."""
+"""taskd dashboard: view the cluster in a browser."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from taskd.client import endpoints
 from taskd.errors import TaskdError
 
 BY_SSH = "ssh -L 7799:127.0.0.1:7799 lab1 taskd dashboard --port 7799 --no-open"
-READER_CHECK_S = 1.0  # How often to check whether the output still has a reader.
+READER_CHECK_S = 1.0  # How often to check whether stdout still has a reader.
 
 
 @click.command(
@@ -37,9 +37,9 @@ def dashboard(session: Session, port: int | None, no_open: bool) -> None:
 
     Only your own browser on this machine can connect. The dashboard acts with your permissions.
     """
-    if sys.platform != "linux":  # Only Linux says which user connects to a port.
+    if sys.platform != "linux":  # Only Linux reports which user owns a TCP connection.
         raise TaskdError(f"the dashboard runs on Linux only. On another computer:\n  {BY_SSH}")
-    session.ask(endpoints.cluster())  # A missing daemon or a wrong token is an error of this command, not of the page.
+    session.ask(endpoints.cluster())  # Report a missing daemon or a bad token here, not in the browser.
     asyncio.run(_serve(session, port or 0, may_open=not no_open))
 
 
@@ -77,8 +77,8 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
 async def _open_browser(address: str, files: ExitStack) -> bool:
     """Open the address in a browser, and return whether that worked.
 
-    The address contains a login code, and all users can read the arguments of a process. So the browser receives a
-    private file that redirects to the address. Closing `files` deletes that file.
+    The address contains a login code, and any user can read a process's arguments, so the browser is given a private
+    file that redirects to the address. Closing `cleanup` deletes that file.
     """
     from taskd.dashboard.session import CODE_S
 
@@ -93,7 +93,7 @@ async def _open_browser(address: str, files: ExitStack) -> bool:
 
 @contextmanager
 def _redirecting_page(address: str) -> Iterator[Path]:
-    """A temporary HTML file that redirects to the address, and that only this user can read. Raises OSError."""
+    """Create a temporary HTML file, readable only by this user, that redirects to the address. Raises OSError."""
     # Browsers from Snap packages can read neither /tmp nor hidden directories.
     home = os.path.expanduser("~")
     directory = home if os.access(home, os.W_OK) else None
@@ -107,22 +107,22 @@ def _redirecting_page(address: str) -> Iterator[Path]:
 
 
 def _has_screen() -> bool:
-    """Whether the user would see a browser that starts here."""
+    """Whether the user would see a browser started on this machine."""
     return "SSH_CONNECTION" not in os.environ and any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))
 
 
 def _ssh_command(port: int) -> str:
-    """The ssh command that forwards the port to the user's computer."""
+    """Return the ssh command that forwards the port to the user's computer."""
     from taskd.dashboard.socket_owner import user_name
 
-    # ssh sets the address and port of the client, then the address and port of this machine.
+    # SSH_CONNECTION is "client_address client_port server_address server_port".
     *_, host, ssh_port = os.environ.get("SSH_CONNECTION", f"{socket.gethostname()} 22").split()
     option = "" if ssh_port == "22" else f"-p {ssh_port} "
     return f"ssh -N {option}-L {port}:127.0.0.1:{port} {user_name(os.geteuid())}@{host}"
 
 
 def _is_stdout_reader_gone() -> bool:
-    """Whether the other end of stdout is closed. When `ssh HOST taskd dashboard` ends, no signal arrives here."""
+    """Whether the other end of stdout is closed. No signal arrives when `ssh HOST taskd dashboard` exits."""
     output = select.poll()
-    output.register(sys.stdout.fileno(), 0)  # Even with no events chosen, poll reports errors and hang-ups.
+    output.register(sys.stdout.fileno(), 0)  # poll reports errors and hang-ups even with an empty event mask.
     return bool(output.poll(0))

@@ -1,4 +1,4 @@
-"""taskd doctor: problems of this machine, its daemon and the cluster, and what to do about them."""
+"""taskd doctor: diagnose problems with this machine, its daemon and the cluster, and suggest fixes."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
         )
     cluster, why_no_answer = _read_cluster(session)
     findings: list[Finding] = []
-    # A laptop that uses the daemon of another machine need not be a node.
+    # A laptop that uses a remote daemon need not be a node.
     if not is_remote and sys.platform == "linux":
         known_state_dir = state_dir or (cluster.state_dir if cluster else "")
         if config or state_dir:
@@ -77,7 +77,7 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
 
 
 def _print(findings: list[Finding]) -> None:
-    """Print all notes, warnings, failures and GPU findings. The other checks that have passed are only counted."""
+    """Print all notes, warnings, failures and GPU findings, and a count of the other checks that passed."""
     shown = [finding for finding in findings if finding.level != OK or finding.what == doctor_gpus.WHAT]
     width = max((len(finding.what) for finding in shown), default=0)
     for finding in shown:
@@ -95,7 +95,7 @@ def _print(findings: list[Finding]) -> None:
 
 
 def _read_cluster(session: Session) -> tuple[ClusterView | None, str]:
-    """The state of the cluster, or why the daemon does not answer."""
+    """Return (cluster state, ""), or (None, error message) if the daemon does not respond."""
     try:
         return session.read(endpoints.cluster(), ClusterView), ""
     except TaskdError as error:
@@ -103,7 +103,7 @@ def _read_cluster(session: Session) -> tuple[ClusterView | None, str]:
 
 
 def _check_cluster(session: Session, cluster: ClusterView) -> Iterator[Finding]:
-    """Check the daemon that has answered, and then, if there is a leader, all nodes. This runs test tasks."""
+    """Check the responding daemon and then, if there is a leader, all nodes. Runs test tasks."""
     path = session.transport.path
     yield Finding(OK, "daemon", f"{cluster.name} ({'+'.join(cluster.roles)}) answers on {path}")
     if not session.transport.is_remote:
@@ -146,7 +146,7 @@ def _check_local_worker(cluster: ClusterView, path: str) -> Iterator[Finding]:
 
 
 def _check_supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Finding]:
-    """Check the process that runs this machine's tasks: its version, and whether it isolates users and sets limits."""
+    """Check the supervisor's version, and whether it isolates users and enforces resource limits."""
     if supervisor.version not in ("", worker.version):
         text = f"version {supervisor.version} still runs tasks. It is replaced when they have ended"
         drain = f"so that no new ones start: taskd node drain {worker.name}"
@@ -167,9 +167,9 @@ def _check_supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterat
 
 
 def _check_workers(nodes: list[NodeView]) -> Iterator[Finding]:
-    """Report how many workers are up and which take no tasks, with a warning if none takes tasks.
+    """Report how many workers are up and which are unavailable, with a warning if none is available.
 
-    Yields nothing if no worker is up. Faults are reported with the problems of the cluster.
+    Yields nothing if no worker is up. Worker faults are reported with the cluster's problems.
     """
     workers = [node for node in nodes if "worker" in node.roles]
     up = [node for node in workers if node.state == "up"]
@@ -197,7 +197,7 @@ def _check_task_users(nodes: list[NodeView]) -> Iterator[Finding]:
 
 
 def _check_keys(nodes: list[NodeView]) -> Finding:
-    """Check that all connected nodes have the same newest cluster key. They differ during a key rotation."""
+    """Check that all connected nodes agree on the newest cluster key. They differ during a key rotation."""
     names_by_key: dict[str, set[str]] = {}
     for node in nodes:
         if node.fingerprint:
@@ -213,7 +213,7 @@ def _check_keys(nodes: list[NodeView]) -> Finding:
 
 
 def _check_socket(path: str) -> Finding:
-    """Warn if every user of this machine may connect to the daemon's socket."""
+    """Warn if every local user can connect to the daemon's socket."""
     mode = os.stat(path).st_mode
     if mode & stat.S_IWOTH:
         advice = "every user may submit: see [api] socket_mode and socket_group"

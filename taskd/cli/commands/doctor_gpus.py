@@ -1,4 +1,4 @@
-"""The part of `taskd doctor` that initialises the CUDA driver in a real task, on each worker with GPUs."""
+"""The `taskd doctor` check that initializes the CUDA driver in a real task on each worker with GPUs."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from taskd.schema.cluster import NodeView
 
 WHAT = "GPU"
 
-# The steps with which each CUDA program begins (NVIDIA's CUDA Driver API). They need no toolkit, and Python 3.6 is
-# enough. The result is a _CudaResult.
+# The first steps of every CUDA program (NVIDIA's CUDA Driver API). They need no toolkit, and run on Python 3.6. The
+# result is a _CudaResult.
 _PROGRAM = """
 import ctypes, json, os, sys
 
@@ -56,21 +56,21 @@ class _CudaResult(Struct, frozen=True):
     is_nvidia: bool = True
     error: str = ""
     model: str = ""
-    version: str = ""  # the newest CUDA that the driver supports
+    version: str = ""  # the newest CUDA version that the driver supports
 
 
 def run_gpu_tasks(session: Session, nodes: list[NodeView]) -> list[Finding]:
-    """Run a task with one GPU as the caller on each open worker among `nodes` that has GPUs."""
+    """Run a one-GPU test task as the caller on each available worker that has GPUs."""
     return run_trial(session, [worker for worker in open_workers(nodes) if worker.capacity.get("gpus")], _CudaCheck())
 
 
 class _CudaCheck:
-    """The TrialCheck for GPUs: its task starts the CUDA driver, and returns the GPU's model or the error."""
+    """The SmokeTest for GPUs: its task initializes the CUDA driver and returns the GPU model or an error."""
 
     what = WHAT
 
     def tasks(self, workers: list[NodeView]) -> list[Json]:
-        """A task for each worker that runs `_PROGRAM` with one GPU, or with the fraction that the worker offers."""
+        """Return one task per worker that runs `_PROGRAM` on one GPU, or on the fraction that the worker offers."""
         argv = ["sh", "-c", _SCRIPT, "sh", _PROGRAM]
         return [{"argv": argv, "gpus": min(1, worker.capacity["gpus"])} for worker in workers]
 

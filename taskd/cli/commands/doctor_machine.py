@@ -1,4 +1,4 @@
-"""The checks of `taskd doctor` on this machine: settings, key, disk, permissions, network."""
+"""The `taskd doctor` checks for this machine: settings, key, disk, permissions, network."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ from taskd.util.system.paths import is_in_memory
 if TYPE_CHECKING:
     from taskd.config.settings import Config
 
-# Warn when free space is below this multiple of the limit at which a scheduler stops taking tasks.
+# Warn when free space is below this multiple of the threshold at which a scheduler stops accepting tasks.
 DISK_WARN_FACTOR = 4
 SYNCS = 9  # The result is the median of this many writes.
-SYNC_WARN_S = 0.05  # A slower write to disk causes a warning, because each submission waits for one write.
+SYNC_WARN_S = 0.05  # Warn if an fsync is slower than this, because each submission waits for one.
 SYNC_FAIL_S = 1.0
 PORT_WAIT_S = 1.0
-# How long to listen for mDNS answers. If a daemon on this machine uses mDNS too, the first answer takes 1.2 s.
+# How long to listen for mDNS responses. If a local daemon uses mDNS too, the first response takes 1.2 s.
 LISTEN_S = 2.5
 
 SUDO_ADVICE = "type: sudo taskd doctor"
 
 OK = "ok"
-NOTE = "note"  # Something is missing, although nothing is wrong.
+NOTE = "note"  # Informational: something is missing, but nothing is wrong.
 WARN = "warn"
 FAIL = "fail"
 
 
 class Finding(NamedTuple):
-    """The level, what was checked, what was found, and what to do about it."""
+    """The result of one check: its severity, subject, description and suggested fix."""
 
     level: str
     what: str
@@ -49,21 +49,21 @@ class Finding(NamedTuple):
 
 
 class Installation(NamedTuple):
-    """The default directories and the environment of the daemon that is checked."""
+    """The default directories and environment of the daemon being checked."""
 
     places: paths.Places
     environ: Mapping[str, str]
-    key_file: str = ""  # the key that the settings usually name, for the case that they have a mistake
-    needs_sudo: bool = False  # The key, the secrets and the state are closed to this user.
+    key_file: str = ""  # the default key file, used if the settings are invalid
+    needs_sudo: bool = False  # This user cannot read the key, the secrets or the state.
 
 
 def look_at_machine(
     file: str | None, state_dir: str, installation: Installation, *, has_daemon: bool
 ) -> Iterator[Finding]:
-    """All findings about this machine.
+    """Run all checks for this machine.
 
     `file` is the settings file, or None for the default. An empty `state_dir` means the directory in the settings.
-    `has_daemon` is whether the daemon of this machine answers.
+    `has_daemon` is whether the local daemon responds.
     """
     settings, finding = _load_settings(file, state_dir, installation)
     yield finding
@@ -78,14 +78,14 @@ def look_at_machine(
         yield check(settings)
     if settings.worker.task_user == "@submitter":
         yield from shared_memory()
-    if not has_daemon:  # Otherwise taskd itself uses the port, and would log the probe as a refused peer.
+    if not has_daemon:  # Otherwise taskd itself uses the port, and would log the probe as a rejected peer.
         yield _port(settings)
 
 
 def _load_settings(file: str | None, state_dir: str, installation: Installation) -> tuple[Config, Finding]:
-    """Return the settings with all paths filled in, and a finding about their file.
+    """Return the settings with all paths filled in, and a finding about the settings file.
 
-    If the file cannot be read or has a mistake, the defaults are returned, so that the other checks can still run.
+    If the file is unreadable or invalid, the defaults are returned so that the other checks can still run.
     """
     from msgspec.structs import replace
 
@@ -137,7 +137,7 @@ def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Find
 def shared_memory(root: Path = Path("/")) -> Iterator[Finding]:
     """Warn if systemd-logind deletes the shared memory of a user's tasks when that user logs out.
 
-    That is its setting RemoveIPC, which is on by default. Tests pass another `root` of the file system.
+    This is logind's RemoveIPC setting, which is on by default. Tests override `root`.
     """
     if not (root / "run/systemd/users").exists():
         return  # systemd-logind is not running.
@@ -156,7 +156,7 @@ def _state_dir(settings: Config) -> Path:
 
 
 def _nearest_existing(path: Path) -> Path:
-    """The path, or its nearest parent that exists and that this user can reach."""
+    """Return `path`, or its nearest ancestor that exists and is accessible to this user."""
     return next(there for there in (path, *path.parents) if os.path.exists(there))
 
 
@@ -180,7 +180,8 @@ def _state(settings: Config) -> Finding:
     for path in (directory, *(directory / role for role in ("scheduler", "worker"))):
         try:
             mode = path.stat().st_mode
-        except (FileNotFoundError, PermissionError):  # The service's directory is closed to users, as it should be.
+        # The service's directory is inaccessible to users, as it should be.
+        except (FileNotFoundError, PermissionError):
             continue
         if mode & (stat.S_IWGRP | stat.S_IWOTH):
             return Finding(FAIL, "state", f"{path} can be changed by other users", f"chmod 700 {path}")
@@ -203,7 +204,7 @@ def _state(settings: Config) -> Finding:
 
 
 def _secrets(settings: Config) -> Finding:
-    """Whether only the user of the worker can read its secrets. Otherwise tasks do not get them."""
+    """Check that only the worker's user can read its secrets. Otherwise tasks do not receive them."""
     directory = Path(settings.worker.secrets_dir)
     try:
         owner = directory.stat().st_uid
@@ -225,7 +226,7 @@ def _secrets(settings: Config) -> Finding:
 
 
 def _sync(settings: Config) -> Finding:
-    """How long a small write to disk takes in the state directory."""
+    """Measure the fsync latency of the state directory."""
     directory = _nearest_existing(_state_dir(settings))
     took_s = []
     try:
@@ -247,7 +248,7 @@ def _sync(settings: Config) -> Finding:
 
 
 def _disk(settings: Config) -> Finding:
-    """Check the free space of the state directory against the limit below which a scheduler refuses tasks."""
+    """Check the state directory's free space against the threshold below which a scheduler rejects tasks."""
     directory = _state_dir(settings)
     disk = os.statvfs(_nearest_existing(directory))
     free_bytes = disk.f_bavail * disk.f_frsize
@@ -281,7 +282,7 @@ def _interfaces(settings: Config) -> Finding:
 
 
 def _discovery(settings: Config) -> Finding:
-    """Whether mDNS finds schedulers on the LAN. A scheduler on this machine must be among them."""
+    """Check that mDNS finds schedulers on the LAN. A scheduler on this machine must be among them."""
     if not settings.network.mdns:
         return Finding(OK, "discovery", "mDNS is off; schedulers are found by [network] join only")
     from taskd.discovery import hears_schedulers, lan_addresses
@@ -303,7 +304,7 @@ def _discovery(settings: Config) -> Finding:
 
 
 def _port(settings: Config) -> Finding:
-    """Check that the port on which a scheduler accepts nodes is free, or is used by taskd itself."""
+    """Check that the scheduler's listen port is free, or is used by taskd itself."""
     import socket
 
     from taskd.config.settings import PORT_DEFAULT

@@ -1,4 +1,4 @@
-"""Chooses the installation that `taskd doctor` looks at: a service, or a daemon that is started by hand."""
+"""Selects the installation that `taskd doctor` checks: a service or a manually started daemon."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from taskd.util.system.subprograms import own_command
 
 
 def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path = Path("/")) -> Iterator[Finding]:
-    """All findings about the installation on this machine, if the user has not named one.
+    """Detect and check the installation on this machine, for when the user did not specify one.
 
     Args:
-        state_dir: The state directory of the daemon that answers; empty if none does.
-        is_system: Whether that daemon answers on a socket of the system. None if no daemon answers.
-        root: Tests pass another root of the file system.
+        state_dir: The state directory of the responding daemon; empty if none responds.
+        is_system: Whether that daemon responds on a system-wide socket. None if no daemon responds.
+        root: The file system root, overridden by tests.
     """
     from taskd.install import installed, unit_files
 
@@ -54,7 +54,7 @@ def _check_imports(program: list[str]) -> Iterator[Finding]:
 
 
 def _check_shell_command(program: list[str], roles: list[str], *, is_system: bool) -> Finding:
-    """Check that typing `taskd` after a new login starts the same taskd as the service, which runs `program`."""
+    """Check that `taskd` in a fresh login shell starts the same taskd as the service, which runs `program`."""
     from taskd.install.command_check import fault_of_command, installed_command, repair_of_system_command, version_of
 
     sudo = "sudo " if is_system else ""
@@ -77,7 +77,7 @@ def _check_shell_command(program: list[str], roles: list[str], *, is_system: boo
 
 
 def _sudo_user_with_service() -> str:
-    """The name of the user who has typed sudo, if that user has a service."""
+    """Return the name of the user who ran sudo if that user has a service, else ""."""
     import pwd
 
     from taskd.install import installed, takeover

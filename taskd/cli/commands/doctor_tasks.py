@@ -1,4 +1,4 @@
-"""The part of `taskd doctor` that runs a real task with a file on each worker that takes tasks."""
+"""The `taskd doctor` check that round-trips a file through a real task on each available worker."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from taskd.client.request import Json
 from taskd.errors import TaskdError
 from taskd.schema.cluster import NodeView
 
-# The size of the test file. A smaller file would return in the task's report, not through the file store.
+# The size of the test file. A smaller file would be inlined in the task's report and bypass the file store.
 FILE_BYTES = 16 << 10
 SENT = "sent.bin"
 RETURNED = "returned.bin"
 
 
 def run_tasks(session: Session, nodes: list[NodeView]) -> list[Finding]:
-    """Run a task with a file as the caller on each open worker among `nodes`."""
+    """Run a file round-trip test task as the caller on each available worker."""
     with tempfile.TemporaryDirectory(prefix="taskd-doctor-", ignore_cleanup_errors=True) as directory:
         return run_trial(session, open_workers(nodes), _FileCheck(session, Path(directory)))
 
 
 class _FileCheck:
-    """Sends a file, and expects it back. See TrialCheck."""
+    """The SmokeTest that sends a file and expects it back."""
 
     what = "tasks"
 
@@ -41,7 +41,7 @@ class _FileCheck:
         self._content = os.urandom(FILE_BYTES)
 
     def tasks(self, workers: list[NodeView]) -> list[Json]:
-        """Upload the test file, and return a task for each worker that copies the file and returns the copy."""
+        """Upload the test file, and return one task per worker that copies the file and returns the copy."""
         (self._directory / SENT).write_bytes(self._content)
         (archive,) = self._files.named({"send": [self._directory / SENT]})["send"]
         self._files.upload(archive)
@@ -49,7 +49,7 @@ class _FileCheck:
         return [task] * len(workers)
 
     def judge(self, result: Result, worker: NodeView) -> TaskVerdict:
-        """Download the file that the task has returned, and compare it with the file that was sent."""
+        """Download the file that the task returned, and compare it with the one that was sent."""
         directory = self._directory / result.id
         try:
             FetchedFiles(self._files, Destination([RETURNED], str(directory)), is_single=True).take(result)

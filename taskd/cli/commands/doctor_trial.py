@@ -1,4 +1,4 @@
-"""Runs one test task of `taskd doctor` on each of several workers, and sums up their outcomes."""
+"""Runs one `taskd doctor` test task on each of several workers, and summarizes the outcomes."""
 
 from __future__ import annotations
 
@@ -23,47 +23,46 @@ from taskd.schema.cluster import Nodes, NodeView
 from taskd.schema.tasks import Explanation
 from taskd.util.formats.natural_order import natural_key
 
-# The time limit for the test tasks. It is longer than a worker needs to find out that it is out of order.
+# The timeout for the test tasks. It is longer than a worker takes to detect that it is out of order.
 TIME_S_MAX = 30.0
-WAIT_S = 2.0  # The interval at which the tasks of busy workers are given up.
+WAIT_S = 2.0  # How often to check for test tasks that are stuck behind a busy worker.
 CANCEL_S_MAX = 5.0
 NAMES_SHOWN_MAX = 10
 ID_START = "00000000-d0c7"  # Sorts test tasks as the oldest. See DOCTOR_ID_START in store/base.py.
 
 
 class TaskVerdict(NamedTuple):
-    """The level of a finding about one worker, and its reason."""
+    """The finding level for one worker, and the reason for it."""
 
     level: str
     reason: str
 
 
 class TrialCheck(Protocol):
-    """What one kind of test task does, and what its result means."""
+    """One kind of test task, and how to interpret its result."""
 
     what: str  # see Finding
 
     def tasks(self, workers: list[NodeView]) -> list[Json]:
-        """A task for each worker, without its id, constraints and time limits. Raises TaskdError, OSError."""
+        """Return one task per worker, without an ID, constraints or timeouts. Raises TaskdError, OSError."""
 
     def judge(self, result: Result, worker: NodeView) -> TaskVerdict:
-        """The verdict on a task that has succeeded."""
+        """Return the verdict for a task that succeeded."""
 
     def success_text(self, names: list[str], reason: str) -> str:
-        """The finding about the workers that have passed with this reason."""
+        """Return the message for the workers that passed with this reason."""
 
     def advice(self, name: str) -> str:
-        """What to do if this worker has failed."""
+        """Return the advice to show if this worker failed."""
 
 
 def open_workers(nodes: list[NodeView]) -> list[NodeView]:
-    """The workers that take tasks."""
     workers = [node for node in nodes if "worker" in node.roles]
     return [worker for worker in workers if worker.state == "up" and not worker.unavailable_reason]
 
 
 def run_trial(session: Session, workers: list[NodeView], check: TrialCheck) -> list[Finding]:
-    """Run a task as the caller on each worker, all at once. Takes at most about TIME_S_MAX."""
+    """Run a test task as the caller on all workers concurrently. Takes at most about TIME_S_MAX."""
     if not workers:
         return []
     trial = _Trial(session, check)
@@ -81,15 +80,15 @@ def run_trial(session: Session, workers: list[NodeView], check: TrialCheck) -> l
 
 
 class _Trial:
-    """One test task for each worker, and their outcomes."""
+    """One test task per worker, and the outcomes."""
 
     def __init__(self, session: Session, check: TrialCheck) -> None:
         self._session = session
         self._check = check
         self._submitted: list[str] = []
-        self._undecided: dict[str, NodeView] = {}  # workers without a verdict, by the id of their task
-        self._why_undecided: dict[str, str] = {}  # the last explanation, by the id of the task
-        # The names of workers, by level and reason.
+        self._undecided: dict[str, NodeView] = {}  # workers without a verdict, by task ID
+        self._why_undecided: dict[str, str] = {}  # the latest explanation, by task ID
+        # Worker names, by level and reason.
         self._verdicts: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
         self._is_over = False
 
@@ -105,7 +104,7 @@ class _Trial:
             else:
                 done.set_result(None)
 
-        # In a thread, because requests for files have no time limit, and the file process may hang.
+        # Use a thread, because file requests have no timeout and the file server may hang.
         threading.Thread(target=work, daemon=True).start()
         try:
             done.result(TIME_S_MAX)
@@ -119,13 +118,13 @@ class _Trial:
             self._record_verdict(task_id, FAIL, f"it was not complete after {TIME_S_MAX:g} s: {why}")
 
     def cancel(self) -> None:
-        """Cancel the tasks that have not ended. If that fails, their deadline ends them."""
+        """Cancel the unfinished tasks. Best effort: their deadline stops them otherwise."""
         if self._submitted:
             with contextlib.suppress(TaskdError, TimeoutError):
                 self._session.ask(endpoints.cancel({"ids": self._submitted}), Deadline(CANCEL_S_MAX))
 
     def findings(self) -> list[Finding]:
-        """The verdicts as findings. Workers with the same verdict share one finding."""
+        """Convert the verdicts to findings, grouping workers that have the same verdict."""
         what = self._check.what
         found = []
         for (level, reason), names in sorted(self._verdicts.items()):
@@ -142,7 +141,7 @@ class _Trial:
         return found
 
     def _submit_and_wait(self, workers: list[NodeView]) -> None:
-        """Submit the tasks, and wait until each worker has a verdict or `run` has given up. Runs in a thread."""
+        """Submit the tasks, and wait until each worker has a verdict or `run` times out. Runs in a thread."""
         self._submit(workers)
         while self._undecided and not self._is_over:
             for line in self._session.transport.lines(endpoints.wait(list(self._undecided), WAIT_S)):
@@ -156,12 +155,12 @@ class _Trial:
             self._undecided[ID_START + new_id()[len(ID_START) :]] = worker
         works = zip(self._undecided.items(), self._check.tasks(workers), strict=True)
         tasks = [_task(task_id, worker, work) for (task_id, worker), work in works]
-        # Record the ids first, because an interrupted request may still reach the daemon.
+        # Record the IDs first, because an interrupted request may still reach the daemon.
         self._submitted = list(self._undecided)
         self._session.ask(endpoints.submit(endpoints.encode(tasks)))
 
     def _take_result(self, line: bytes) -> None:
-        """Judge a worker by the result of its test task, which is one line of the answer to a wait."""
+        """Record a worker's verdict from its test task's result, which is one line of a wait response."""
         result = decode_wait_line(line)
         worker = self._undecided.get(result.id)
         if worker is None:
@@ -169,7 +168,7 @@ class _Trial:
         if not result.is_success:
             self._record_verdict(result.id, FAIL, text_of(json.loads(line)))
             return
-        # `judge` may hang in a download. This is the reason that `run` then reports.
+        # `evaluate` may hang in a download, in which case `run` reports this reason.
         self._why_undecided[result.id] = "its file has not arrived here"
         self._record_verdict(result.id, *self._check.judge(result, worker))
 
@@ -184,30 +183,30 @@ class _Trial:
                 self._record_verdict(task_id, *verdict)
 
     def _record_verdict(self, task_id: str, level: str, reason: str) -> None:
-        """Record the verdict on the worker of a test task. Only the first verdict counts."""
+        """Record the verdict for a test task's worker. Only the first verdict counts."""
         if (worker := self._undecided.pop(task_id, None)) is not None:
             self._verdicts[level, reason].append(worker.name)
 
 
 def _task(task_id: str, worker: NodeView, work: Json) -> Json:
-    """The complete test task: `work` with an id and time limits, pinned to one worker."""
+    """Add an ID and timeouts to `fields`, and pin the task to one worker."""
     return {
         "id": task_id,
         "name": "taskd doctor",
         **work,
         "constraints": [f"node={worker.labels['node']}"],
-        # The task ends even if this command is killed.
+        # Ensure that the task finishes even if this command is killed.
         "deadline": 2 * TIME_S_MAX,
         "timeout": 2 * TIME_S_MAX,
     }
 
 
 def _verdict_of_waiting(explanation: Explanation, node: NodeView) -> TaskVerdict | None:
-    """The verdict on a worker whose task has not ended. None if waiting can still help."""
+    """Return the verdict for a worker whose test task is unfinished, or None if it is worth waiting longer."""
     reason = explanation.reason
     if closed := node.unavailable_reason:
         return TaskVerdict(FAIL if node.unavailable_code in ("fault", "disk") else NOTE, f"the worker is {closed}")
-    if reason == "Resources" and not node.running:  # Its GPUs are withheld.
+    if reason == "Resources" and not node.running:  # Its GPUs are unavailable.
         return TaskVerdict(NOTE, explanation.text)
     if reason in ("Resources", "Share", "Priority") or (reason == "Assigned" and node.running >= node.slots):
         return TaskVerdict(NOTE, "busy with other tasks")
@@ -220,6 +219,6 @@ def _verdict_of_waiting(explanation: Explanation, node: NodeView) -> TaskVerdict
 
 
 def listed_workers(names: list[str]) -> str:
-    """The first names, and the number of the others."""
+    """Join the first NAMES_SHOWN_MAX names, followed by a count of the rest."""
     more = len(names) - NAMES_SHOWN_MAX
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -1,4 +1,4 @@
-"""taskd events: a line for each event in the cluster."""
+"""taskd events: print one line per cluster event."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ SUBJECT_CHARS = len("durability")
 WORD_CHARS = len("replicated")  # the length of the longest state
 # The timeout for looking up a node's name. An event without the name is better than a late event.
 NAMES_TIMEOUT_S = 2.0
-# The pause before a new stream is opened. A daemon that stops ends its streams before it removes its socket.
+# The delay before reconnecting. A stopping daemon closes its streams before it removes its socket.
 REOPEN_S = 0.2
-# {} is the node. Other events have a detail from the daemon.
+# {} is the node. Other events use the detail text from the daemon.
 SENTENCES = {
     "leader.changed": "{} is the leader now",
     "standby.in_sync": "{} has a copy of everything",
@@ -62,11 +62,11 @@ Shows only new events, until you press Ctrl-C. If whatever reads them is too slo
 def events(
     session: Session, *, follow: bool, kind: tuple[str, ...], task: tuple[str, ...], count: int | None, as_json: bool
 ) -> None:
-    """Print what happens: tasks begin and end, nodes come and go, a leader takes over, copies are lost or complete."""
+    """Print events: tasks starting and finishing, nodes joining and leaving, leader changes and replication changes."""
     names: dict[int, str] = {}
     ids: list[str] = []
     for text in (text for given in task for text in listed_references(given)):
-        # In the query of a URL, each comma would begin another task.
+        # In a URL query, a comma would be read as a separator between tasks.
         ids += session.whole_ids([text]) if "," in text else [text]
     with closing(_read(session, endpoints.events(kinds=kind, tasks=ids), follow)) as found:
         for number, event in enumerate(found, 1):
@@ -79,7 +79,7 @@ def events(
 
 
 def _read(session: Session, call: HttpRequest, follow: bool) -> Generator[EventView]:
-    """Events as they arrive. With `follow`, a new stream is opened whenever one ends."""
+    """Yield events as they arrive. With `follow`, reconnect whenever the stream closes."""
     is_first = True
     while True:
         lines = LineSplitter()
@@ -103,7 +103,7 @@ def _read(session: Session, call: HttpRequest, follow: bool) -> Generator[EventV
 
 
 def _leader_text(session: Session) -> str:
-    """Name the current leader, for the warning after a reconnect: a change of leader may have been missed."""
+    """Describe the current leader for the warning after a reconnect, since a leader change may have been missed."""
     try:
         found = session.read(endpoints.cluster(), ClusterView)
     except TaskdError:
@@ -112,9 +112,9 @@ def _leader_text(session: Session) -> str:
 
 
 def _node_text(session: Session, event: EventView, names: dict[int, str]) -> str:
-    """The node of an event for people, such as "lab2 (id 7)"; only its id if the name is unknown.
+    """Format an event's node, such as "lab2 (id 7)", or only its ID if the name is unknown.
 
-    `names` caches the names by id, and is filled here: from events that carry a name, or by asking the daemon once.
+    `names` caches names by ID. It is filled from events that carry a name, or by querying the daemon once.
     """
     node_id = event.node_id
     if node_id is None:

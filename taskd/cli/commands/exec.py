@@ -1,4 +1,4 @@
-"""taskd exec: start a shell or a command inside a running task, or among the files of an ended one."""
+"""taskd exec: start a shell or command inside a running task, or in the directory of a finished one."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...], port:
 
 
 def _only_forward(session: Session, task: Json, port: int) -> int:
-    """Forward a local port to the task's machine until the task ends. This is --port without a command."""
+    """Forward a local port to the task's machine until the task finishes (--port without a command)."""
     from taskd.cli.ports import forward_port
     from taskd.client.interactive.opening import open_stream
     from taskd.client.result_stream import wait_for_result
@@ -100,7 +100,7 @@ def _uses_terminal(command: tuple[str, ...]) -> bool:
 
 
 def _exec_in_ended_task(session: Session, ended: Json, command: tuple[str, ...], port: int | None) -> int:
-    """Run the command as a new task in the directory that an ended task has left. Returns the exit code."""
+    """Run the command as a new task in a finished task's directory, and return the exit code."""
     from taskd.cli.commands.run import Run
     from taskd.cli.files import is_input
     from taskd.cli.ports import forward_port
@@ -123,7 +123,7 @@ def _exec_in_ended_task(session: Session, ended: Json, command: tuple[str, ...],
         if not command:
             note(clean(f"the task ran on {answer['worker_name']}: {ended['shell'] or shlex.join(ended['argv'])}"))
 
-    # The command is added afterwards, because its words name files on the worker, and not here.
+    # Add the command afterwards, because its arguments refer to files on the worker, not to local files.
     task = TaskDraft(id=new_id(), terminal=_uses_terminal(command))
     work = prepare(session, [task], input_path="-" if is_input(sys.stdin) else None)
     session.retry_for()
@@ -138,7 +138,8 @@ def _exec_in_running_task(session: Session, whole_id: str, command: tuple[str, .
     from taskd.client.interactive.terminal import is_in_background, use_terminal
     from taskd.util.ipc.stream_frames import FrameKind
 
-    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):  # An exception lets the terminal be restored.
+    # Exit via an exception so that the terminal is restored.
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, lambda number, frame: sys.exit(128 + number))
     printer = Printer(is_kept=False)
     try:

@@ -1,4 +1,4 @@
-"""taskd explain: why a task is waiting, or how it ended."""
+"""taskd explain: why a task is waiting, or how it finished."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from taskd.client.arrays import is_array
 from taskd.schema.tasks import Explanation, NodeFit
 from taskd.util.formats.natural_order import natural_key
 
-WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # The text of these reasons says how many tasks come first.
+WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # Their text already includes the queue position.
 
 
 @click.command("explain", epilog="\b\nExample:\n  taskd explain last")
@@ -24,7 +24,7 @@ WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # The text of these re
 @pass_session
 @for_each
 def explain(session: Session, task_id: str, as_json: bool) -> None:
-    """Explain why a task is waiting, and what each machine lacks to run it."""
+    """Explain why a task is waiting, and what each machine is missing to run it."""
     why = session.read(endpoints.explain(task_id), Explanation)
     if as_json:
         print_json(why)
@@ -65,7 +65,7 @@ def _print_machines(why: Explanation) -> None:
 
 
 def _fit_text(fit: NodeFit, reason: str) -> str:
-    """The column COULD RUN IT: whether and when a machine could run the task that waits for this `reason`."""
+    """Format the COULD RUN IT column: whether and when a machine could run a task that is waiting for `reason`."""
     if fit.fits:
         return click.style("now", fg="green")
     if fit.ever is None:

@@ -1,4 +1,4 @@
-"""taskd fetch: the files that tasks have returned, or have left on their workers."""
+"""taskd fetch: download the files that tasks returned or left on their workers."""
 
 from __future__ import annotations
 
@@ -88,9 +88,9 @@ def fetch(
 
 
 def _with_choices(session: Session, task: str, words: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
-    """Move leading words such as lr=0.1 into the reference `task`. Returns that reference and the remaining patterns.
+    """Append leading selectors such as lr=0.1 to `reference`, and return it with the remaining patterns.
 
-    A word such as epoch=3.ckpt is a pattern, unless the sweep has that parameter.
+    An argument such as epoch=3.ckpt is a pattern, unless the sweep has that parameter.
     """
     starts_with_choice = bool(words and CHOICE.match(words[0]))
     if not starts_with_choice or may_name_several(task):

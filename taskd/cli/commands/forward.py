@@ -1,4 +1,4 @@
-"""taskd forward: submit the tasks that applications have put into their PostgreSQL database."""
+"""taskd forward: submit the tasks that applications have queued in their PostgreSQL database."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from taskd.client.request import RETRY_TIMEOUT_S
 from taskd.errors import ConfigError
 from taskd.util.formats.urls import FORWARD_URL_EXAMPLE, check_database_url
 
-ROLE = "taskd-forward"  # The user of the systemd unit. PostgreSQL lets it in without a password, on the same machine.
+ROLE = "taskd-forward"  # The systemd unit's user. PostgreSQL accepts it locally without a password.
 
 
 @click.command(
@@ -59,7 +59,7 @@ def forward(
     socket: str | None,
     access: str | None,
 ) -> None:
-    """Submit the tasks that applications have put into the PostgreSQL database at URL."""
+    """Submit the tasks that applications have queued in the PostgreSQL database at URL."""
     if as_json and (sql is not None or not is_status):
         raise click.UsageError("--json goes with --status")
     if sql is not None:
@@ -89,7 +89,7 @@ def forward(
 
 
 def _print_status(rows: Sequence[Mapping[str, Any]], *, as_json: bool) -> None:
-    """Print how many tasks wait in the database, and how many were refused for each reason."""
+    """Print how many tasks are waiting in the database, and how many were rejected for each reason."""
     if as_json:
         print_lines(map(dict, rows))
         return

@@ -81,7 +81,7 @@ def install(
 
     given = {"network.join": list(join), "node.cluster": cluster, "worker.task_user": task_user}
     values = {key: value for key, value in given.items() if value}
-    settings.load(os.devnull, {}, values)  # Raises the error for a wrong value before anything is changed.
+    settings.load(os.devnull, {}, values)  # Validate the values before changing anything.
     keys = parse_keys(sys.stdin.read(1 << 16)) if reads_key else None
     steps = Steps(Path(root), is_dry, click.echo, is_verbose=is_verbose or is_dry)
     installed = _service_for(steps)
@@ -120,15 +120,15 @@ def uninstall(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) 
 
 
 def _is_for_system(steps: Steps) -> bool:
-    """Whether the command is about the system service, not a user service: it runs as root, or with --root."""
+    """Whether the command targets the system service: it runs as root, or with --root."""
     return os.geteuid() == 0 or steps.is_image
 
 
 def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | UserService:
-    """The service to install or remove: the system service for root or with --root, otherwise this user's service.
+    """Return the service to install or remove: the system service for root or with --root, else the user's service.
 
-    Raises ConfigError for a user on a machine that has the system service. Such a user may only remove a user service
-    that is left over.
+    Raises ConfigError for a non-root user on a machine that has the system service, unless the user is removing a
+    leftover user service.
     """
     import pwd
 
@@ -151,10 +151,11 @@ def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | U
 
 
 def _program_for(steps: Steps, programs: Path, given: str | None, roles: tuple[Role, ...]) -> list[str]:
-    """Return the command with which the service starts taskd, after copying taskd if necessary.
+    """Return the command that the service uses to start taskd, copying taskd first if necessary.
 
-    `given` is the value of --program. Without it, the running taskd is used in place if only root can change it, or if
-    it already is a user service's copy in `programs`. Otherwise it is copied, because a user could change or move it.
+    `program_path` is the value of --program. Without it, the running taskd is used in place if only root can modify it,
+    or if it is already a user service's installation in `programs`. Otherwise it is copied, because a user could modify
+    or move it.
     """
     from taskd.install.linked_code import check_linked_code
     from taskd.install.own_program import own_program
@@ -178,7 +179,7 @@ def _program_for(steps: Steps, programs: Path, given: str | None, roles: tuple[R
 
 
 def _checked_program(steps: Steps, programs: Path, given: str) -> str:
-    """The path that the service uses for the value of --program. Raises ConfigError if it is missing or unsafe."""
+    """Return the path that the service uses for --program. Raises ConfigError if it is missing or unsafe."""
     from taskd.install.linked_code import check_linked_code
     from taskd.install.own_program import given_program
 
@@ -195,7 +196,7 @@ def _checked_program(steps: Steps, programs: Path, given: str) -> str:
 
 
 def _copy_running_program(steps: Steps, roles: tuple[Role, ...]) -> str:
-    """Copy the running taskd to the service's directory of programs, and return the command of the copy."""
+    """Copy the running taskd to the service's programs directory, and return the new installation's command."""
     from taskd.install.deploy.machine import ManagedMachine
     from taskd.install.deploy.program import Program
     from taskd.install.deploy.shell import MachineShell
@@ -215,7 +216,7 @@ def _copy_running_program(steps: Steps, roles: tuple[Role, ...]) -> str:
 
 
 def _check_handlers(steps: Steps, program: Program, roles: tuple[Role, ...]) -> None:
-    """Raises ConfigError if the configured handlers need packages of this environment, which a copy does not have."""
+    """Raise ConfigError if the configured handlers need packages from this environment that a copy would not have."""
     import shlex
 
     from taskd.config import settings
@@ -243,7 +244,7 @@ def _check_handlers(steps: Steps, program: Program, roles: tuple[Role, ...]) -> 
 
 
 def _check_for_system(paths: list[str]) -> None:
-    """Raises ConfigError unless the system service can reach these files, and only root can change them."""
+    """Raise ConfigError unless the system service can access these files and only root can modify them."""
     from taskd.install.unit_files import check_reachable, check_trusted
 
     check_reachable(paths)

@@ -1,4 +1,4 @@
-"""taskd key: the secret that makes machines one cluster."""
+"""taskd key: manage the shared secret that joins machines into one cluster."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from taskd.transport.keyring import Keys
 
 _RELOAD = "let the daemons of this machine read the key: taskd reload"
-_RESTART = "if taskd runs on this machine, restart it"  # A reload refuses the key of another cluster.
+_RESTART = "if taskd runs on this machine, restart it"  # A reload rejects another cluster's key.
 
 
 def _key_path(given: str | None) -> Path:
-    """The path of the key: as given, from the settings, or the default. Raises ConfigError."""
+    """Return the key path: `key_file` if given, else from the settings or the default. Raises ConfigError."""
     from taskd.config import settings
 
     return Path(given) if given else settings.key_path(settings.load())
@@ -44,8 +44,8 @@ _key_file = click.option(
 def key() -> None:
     """Create, show, import or replace the cluster key.
 
-    The first scheduler creates the key. A machine without a scheduler needs only the worker key: a thief of that key
-    cannot pose as a scheduler.
+    The first scheduler creates the key. A machine without a scheduler needs only the worker key: a stolen worker key
+    cannot be used to impersonate a scheduler.
     """
 
 
@@ -116,7 +116,7 @@ Examples:
 def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]) -> None:
     """Store a key from another machine, read from standard input.
 
-    The next key of the same cluster, which `taskd key rotate` has made there, replaces the current one.
+    A newer key for the same cluster, created there by `taskd key rotate`, replaces the current one.
     """
     from taskd.install.key_file import store_key
     from taskd.transport.keyring import parse_keys
@@ -163,13 +163,13 @@ For each machine that was added by hand:
 @click.option("--only-here", "is_only_here", is_flag=True, help="Do not copy the new key to other machines.")
 @click.option("--key-file", "given", metavar="F", type=click.Path(dir_okay=False), help="Change only this file.")
 def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
-    """Create a new cluster key, and accept the current one for a while.
+    """Create a new cluster key, and keep accepting the current one for a grace period.
 
-    The machines that you have added with `taskd node add` get the new key through ssh. When all have it, the grace ends
-    at once. If one is off, type the command again later.
+    Machines added with `taskd node add` receive the new key over ssh. Once all have it, the grace period ends
+    immediately. If one is offline, run the command again later.
 
-    During the grace period, machines with the new key and machines with the old one can still connect. Machines
-    without the new key are refused afterwards. With --grace 0, the old key stops working at the reload.
+    During the grace period, machines with either key can connect. Afterwards, machines without the new key are
+    rejected. With --grace 0, the old key stops working on reload.
     """
     from taskd.install.deploy.inventory import inventory_path
 
@@ -185,7 +185,7 @@ def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
 
 
 def _rotate_file(path: Path, grace: float | None) -> None:
-    """Put a new cluster key into this machine's key file, and print what to do next.
+    """Write a new cluster key to this machine's key file, and print what to do next.
 
     The old key stays valid for `grace` seconds. None means the setting [node] key_grace.
     """
@@ -214,7 +214,7 @@ def _rotate_file(path: Path, grace: float | None) -> None:
 @key.command("end-grace")
 @_key_file
 def end_grace(path: Path) -> None:
-    """Stop accepting the previous key now. If it may have been stolen, do this on every machine at once."""
+    """Stop accepting the previous key now. If it may have been stolen, do this on every machine immediately."""
     found = _load(path)
     if found.previous is None:
         click.echo(f"{path} has no previous key")

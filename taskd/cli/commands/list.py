@@ -27,7 +27,7 @@ COUNT = 30
 EXPLAINED_MAX = 10
 EXPLAIN_S = 1.0
 PROBE_NAMES = ("taskd doctor", "taskd node add")
-REASON_CHARS_MAX = 80  # A longer reason is cut off. `taskd show` prints the whole reason.
+REASON_CHARS_MAX = 80  # Longer reasons are truncated. `taskd show` prints them in full.
 
 
 @click.command(
@@ -60,7 +60,7 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
     if "ended_within" in filters:
         filters.setdefault("states", ["finished"])
     shown_max = None if is_all else count
-    # One more task than is shown reveals whether the list is complete.
+    # Fetch one extra task to detect whether the list is complete.
     found = session.tasks(filters, PAGE_TASKS_MAX if is_all else count + 1)
     if as_json:
         print_lines(islice(found, shown_max))
@@ -90,15 +90,15 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
 
 
 def _is_listed(task: TaskView, filters: dict[str, Any]) -> bool:
-    """Whether a task appears in the table. Finished test tasks of taskd itself appear only with --name."""
+    """Whether a task appears in the table. taskd's own finished test tasks appear only with --name."""
     return not (task.name in PROBE_NAMES and task.is_finished) or "name" in filters
 
 
 def _never_queued_text(session: Session, filters: dict[str, Any], tasks: list[TaskView], *, is_all: bool) -> str:
-    """For --in: a line such as "500 to come", which counts the sweep's tasks that the table cannot show.
+    """For --in: return a line such as "500 to come" that counts the sweep's unmaterialized tasks.
 
-    A large sweep queues its tasks gradually, and a search finds only those that were queued. The line is empty with any
-    other filter than --state. `is_all` is whether `tasks` has all matches.
+    A large sweep materializes its tasks gradually, and a search finds only the materialized ones. The line is empty
+    with any filter other than --state. `is_complete` is whether `tasks` contains all matches.
     """
     if filters.keys() - {"states"} != {"array"}:
         return ""
@@ -116,7 +116,7 @@ def _never_queued_text(session: Session, filters: dict[str, Any], tasks: list[Ta
 
 
 def _without_common_words(tasks: list[TaskView]) -> list[TaskView]:
-    """The tasks of a sweep, named by what tells them apart. A narrow terminal would show only what they share."""
+    """Strip the words that all task names share, because a narrow terminal would otherwise show only those."""
     if not sys.stdout.isatty():
         return tasks
     common = set.intersection(*(set(task.name.split()) for task in tasks))
@@ -125,12 +125,12 @@ def _without_common_words(tasks: list[TaskView]) -> list[TaskView]:
 
 
 def _why_stuck(session: Session, tasks: list[TaskView]) -> dict[str, str]:
-    """The reason for each queued task that no machine can run, by id.
+    """Return the reason for each queued task that no machine can run, by ID.
 
     Each task costs a request, so only the first EXPLAINED_MAX queued tasks are checked.
     """
     found = {}
-    with suppress(TaskdError, TimeoutError):  # Only a leader can answer, and a list needs none.
+    with suppress(TaskdError, TimeoutError):  # Explaining needs a leader, but listing must work without one.
         deadline = Deadline(EXPLAIN_S)
         for task in islice((task for task in tasks if task.state == "queued" and task.type), EXPLAINED_MAX):
             why = session.read(endpoints.explain(task.id), Explanation, deadline)
@@ -140,7 +140,7 @@ def _why_stuck(session: Session, tasks: list[TaskView]) -> dict[str, str]:
 
 
 def _print(tasks: list[TaskView], stuck: dict[str, str], user: str) -> None:
-    """Print the table of tasks. The column OWNER is left out if all tasks belong to `user`, the caller."""
+    """Print the task table, omitting the OWNER column if all tasks belong to `user`, the caller."""
     now_utc = time.time()
     rows = [_row(task, now_utc, stuck.get(task.id, "")) for task in tasks]
     columns = list(rows[0])
@@ -164,7 +164,7 @@ def _row(task: TaskView, now_utc: float, stuck: str) -> dict[str, str]:
 
 
 def took_s(task: TaskView, now_utc: float) -> float | None:
-    """How long a task has run: its newest attempt, plus the earlier attempts that it continues with --resume."""
+    """Return how long a task has run: its latest attempt, plus the earlier attempts that it continues with --resume."""
     end_utc = now_utc if task.state in ("running", "cancelling") else task.finished
     if task.started is None or end_utc is None:
         return None
@@ -172,7 +172,7 @@ def took_s(task: TaskView, now_utc: float) -> float | None:
 
 
 def reason_text(task: TaskView) -> str:
-    """Why a task ended, in one or two lines: "exit 3: no such file"."""
+    """Format why a task finished, such as "exit 3: no such file"."""
     reason = clean(" ".join(task.reason.splitlines()))
     if len(reason) > REASON_CHARS_MAX:
         reason = reason[: REASON_CHARS_MAX - 1] + "…"
@@ -181,7 +181,7 @@ def reason_text(task: TaskView) -> str:
 
 
 def _note(task: TaskView, now_utc: float) -> str:
-    """The column NOTE of a task: its attempts, retry, progress, checkpoint, and why it ended."""
+    """Format a task's NOTE column: attempts, retry, progress, checkpoint and finish reason."""
     if is_array(task.id):
         return reason_text(task) or _progress_note(task)
     retried = task.retried_as
@@ -196,14 +196,14 @@ def _note(task: TaskView, now_utc: float) -> str:
 
 
 def _checkpoint_note(task: TaskView, now_utc: float) -> str:
-    """For a task with --resume: the age of the newest copy of its files, or a note that copying fails."""
+    """For a task with --resume: return the age of its latest snapshot, or a note that snapshots are failing."""
     if task.snapshotted is not None and not task.is_finished:
         return f"checkpoint {duration_text(max(0, round(now_utc - task.snapshotted)))} old"
     return "checkpoint not copied" if task.progress is not None and task.progress.snapshot_problem else ""
 
 
 def _progress_note(task: TaskView) -> str:
-    """The counts of a sweep's tasks by state, or the progress that an unfinished task has reported."""
+    """Format a sweep's task counts by state, or the progress that an unfinished task reported."""
     count = task.count
     if not count:
         return progress_text(task) if task.finished is None else ""

@@ -99,10 +99,10 @@ def logs(
 
 
 def _follow_logs(session: Session, task_id: str, streams: tuple[str, ...], attempt: int | None, *, is_raw: bool) -> int:
-    """For -f: print the output of a task, or of several entries, until they have ended. Returns the exit code."""
+    """For -f: print the output of one or more tasks until they finish, and return the exit code."""
     printer = Printer(is_raw=is_raw)
     session.retry_for()
-    whole_id, *others = session.whole_ids([task_id])  # `last` may mean another task later.
+    whole_id, *others = session.whole_ids([task_id])  # `last` may refer to another task later.
     if others or is_array(whole_id):
         rounds = [_entries(session, task_id)] if others else _entries_and_retries(session, whole_id)
         is_complete = True
@@ -115,19 +115,19 @@ def _follow_logs(session: Session, task_id: str, streams: tuple[str, ...], attem
 
 
 def _chosen_streams(*, stdout: bool, stderr: bool) -> tuple[str, ...]:
-    """The streams that the flags --stdout and --stderr select. Without either flag, both streams are printed."""
+    """Return the streams that --stdout and --stderr select. Without either flag, both are printed."""
     if stdout == stderr:
         return BOTH
     return ("stdout",) if stdout else ("stderr",)
 
 
 def _entries(session: Session, task_id: str) -> list[Result]:
-    """The entries of a sweep or of a choice such as `last.1-20`, or the task itself."""
+    """Return the array tasks of a sweep or of a selector such as `last.1-20`, or the task itself."""
     return list(map(decode_result, session.transport.lines(endpoints.results(task_id))))
 
 
 def _entries_and_retries(session: Session, sweep_id: str) -> Iterator[list[Result]]:
-    """Yield the entries of a sweep, and then those that were retried meanwhile, until no entry is new."""
+    """Yield a sweep's tasks, then those retried in the meantime, until no new task appears."""
     seen: set[str] = set()
     while True:
         new = [entry for entry in _entries(session, sweep_id) if entry.id not in seen]
@@ -138,7 +138,7 @@ def _entries_and_retries(session: Session, sweep_id: str) -> Iterator[list[Resul
 
 
 def _names_one_task(reference: str, entries: list[Result]) -> bool:
-    """Whether the user has asked for one task, and not for a sweep that happens to have only one."""
+    """Whether the user requested a single task, as opposed to a sweep that happens to have only one."""
     if len(entries) != 1:
         return False
     has_number_or_parameter = re.search(r"\.\d+$|=", reference) is not None
@@ -146,7 +146,7 @@ def _names_one_task(reference: str, entries: list[Result]) -> bool:
 
 
 def _number_or_id(entry: Result) -> int | str:
-    """How file names and warnings name a task: by its number in its sweep, or else by its short id."""
+    """Return a task's label for file names and warnings: its index in its sweep, or else its short ID."""
     return short(entry.id) if entry.index is None else entry.index
 
 
@@ -167,7 +167,7 @@ def _explain_silence(session: Session, task_id: str, printer: Printer) -> None:
 
 
 def _may_share_processes(session: Session, task: TaskView) -> bool:
-    """Whether the task calls a handler that runs several calls in one process, so that it has no output of its own."""
+    """Whether the task's handler runs several calls in one process, so that the task has no separate output."""
     if task.type == "command":
         return False
     handlers = session.read(endpoints.handlers(), Handlers).handlers

@@ -1,4 +1,4 @@
-"""taskd node: the machines of the cluster."""
+"""taskd node: manage the cluster's machines."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from taskd.client.arrays import short_id
 from taskd.schema.cluster import GpuView, Nodes, NodeView
 from taskd.util.formats.natural_order import natural_key
 
-CLOCK_OFFSET_S_MAX = 1.0  # Larger differences between clocks are shown.
+CLOCK_OFFSET_S_MAX = 1.0  # Larger clock offsets are shown.
 DRAIN_POLL_S = 0.5
 USED_OUTSIDE = "in use outside taskd"
 
 
 def _node_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the argument NODE, the option --json and the session to a command for one node."""
+    """Decorator that adds the NODE argument, the --json option and the session to a single-node command."""
     complete = completion(
         lambda session: ((node.name, node.state) for node in session.read(endpoints.nodes(), Nodes).nodes)
     )
@@ -70,9 +70,9 @@ def list_nodes(session: Session, as_json: bool) -> None:
 
 
 def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
-    """Group the nodes by machine: a worker, followed by the separate scheduler of the same name if there is one.
+    """Group nodes by machine: a worker, followed by the separate scheduler of the same name, if any.
 
-    Two workers of the same name count as two machines.
+    Two workers with the same name count as two machines.
     """
     machines = [[node] for node in nodes if "worker" in node.roles]
     without_scheduler = {machine[0].name: machine for machine in machines if machine[0].roles == ["worker"]}
@@ -85,7 +85,7 @@ def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
 
 
 def _row(machine: list[NodeView], now_utc: float) -> list[str]:
-    """The row of `taskd node list` for the nodes of one machine. The figures are those of its first node."""
+    """Return the `taskd node list` row for one machine's nodes. The figures come from its first node."""
     first, *others = machine
     usage = first.usage
     notes = ["leader"] if any(node.is_leader for node in machine) else []
@@ -100,17 +100,17 @@ def _row(machine: list[NodeView], now_utc: float) -> list[str]:
         str(first.running) if "worker" in first.roles else "-",
         f"{usage.cpu_load:.0%}" if usage else "-",
         f"{1 - usage.memory_available / usage.memory:.0%}" if usage and usage.memory else "-",
-        # Only `taskd node show` prints the limit on processes.
+        # Only `taskd node show` prints the process limit.
         amounts_text({name: amount for name, amount in first.capacity.items() if name != "pids"}) or "-",
         ", ".join(filter(None, notes)),
     ]
 
 
 def present(nodes: list[NodeView]) -> list[NodeView]:
-    """The nodes without the leftovers of earlier daemons of the same machine.
+    """Filter out the stale nodes left by earlier daemons on the same machine.
 
-    A change of roles can give a machine a new node id, while the old id stays listed as stopped. So a stopped node
-    loses each role that a connected node of the same name has, and is left out if no role remains.
+    Changing roles can give a machine a new node ID, while the old ID stays listed as stopped. So a stopped node loses
+    each role that a connected node of the same name has, and is omitted if no role remains.
     """
     taken = {(node.name, role) for node in nodes if node.state not in ("stopped", "lost") for role in node.roles}
     shown = []
@@ -122,12 +122,12 @@ def present(nodes: list[NodeView]) -> list[NodeView]:
 
 
 def outside_text(gpus: list[str]) -> str:
-    """A text that names the GPUs that other programs hold."""
+    """List the GPUs that programs outside taskd are using."""
     return f"GPU {clean(', '.join(gpus))}: {USED_OUTSIDE}"
 
 
 def _note_text(found: NodeView, now_utc: float) -> str:
-    """Why a node is not up, or takes no new tasks."""
+    """Explain why a node is not up or is not accepting new tasks."""
     is_away = found.state in ("lost", "stopped") and found.seen
     parts = [f"last seen {duration_text(now_utc - found.seen)} ago" if is_away else "", clean(found.drain_reason)]
     parts.append(clean(found.unavailable_reason))
@@ -139,7 +139,7 @@ def _note_text(found: NodeView, now_utc: float) -> str:
 @node.command("show", epilog="\b\nExample:\n  taskd node show worker-7")
 @_node_options
 def show(session: Session, node_id: str, as_json: bool) -> None:
-    """Show the reserved and used resources, GPUs and tasks of a node, by its id or name."""
+    """Show the reserved and used resources, GPUs and tasks of a node, by ID or name."""
     found = session.read(endpoints.node(node_id), NodeView)
     if as_json:
         print_json(found)
@@ -164,7 +164,7 @@ task has ended.""",
 def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool) -> int:
     """Stop sending new tasks to a node, for example before maintenance.
 
-    Running tasks continue. To stop them, type `taskd pause --stop` on that machine. The node stays drained until
+    Running tasks continue. To stop them, run `taskd pause --stop` on that machine. The node stays drained until
     `node resume`, even after a restart.
     """
     found = session.read(endpoints.drain(node_id, reason), NodeView)
@@ -182,7 +182,7 @@ def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool
     _print_outcome(found, as_json, f"is {state_text(found.state)}{running}")
     if not as_json:
         note(f"use it again: taskd node resume {found.name}")
-    # A script reboots the machine next, but tasks may continue on a node that is lost or was resumed.
+    # A script may reboot the machine next, but tasks may still be running on a node that is lost or was resumed.
     return 1 if wait and found.state not in ("drained", "stopped") else 0
 
 
@@ -199,7 +199,7 @@ def resume(session: Session, node_id: str, as_json: bool) -> None:
 def forget(session: Session, node_id: str, as_json: bool) -> None:
     """Forget a node that will not return.
 
-    A name selects all offline nodes of that machine, both scheduler and worker. An id selects one node.
+    A name selects all offline nodes of that machine, both scheduler and worker. An ID selects one node.
     Workers are forgotten automatically after a week, unless they are drained or are also schedulers.
     """
     found = session.read(endpoints.forget(node_id), NodeView)
@@ -207,7 +207,7 @@ def forget(session: Session, node_id: str, as_json: bool) -> None:
 
 
 def _print_outcome(found: NodeView, as_json: bool, what: str) -> None:
-    """Print the node as JSON, or a sentence of its name and `what`, such as "lab2 is drained"."""
+    """Print the node as JSON, or its name followed by `predicate`, such as "lab2 is drained"."""
     if as_json:
         print_json(found)
     else:
@@ -215,7 +215,7 @@ def _print_outcome(found: NodeView, as_json: bool, what: str) -> None:
 
 
 def _clock_text(found: NodeView) -> str:
-    """The offset of a node's clock, in red; "ok" if the offset is small, and a hyphen if it is unknown."""
+    """Format a node's clock offset in red; "ok" if it is small, and a hyphen if it is unknown."""
     offset_s = found.clock_offset_s
     if offset_s is None:
         return "-"
@@ -251,7 +251,7 @@ def _print_node(found: NodeView) -> None:
 
 
 def _resource_fields(found: NodeView) -> list[tuple[str, str]]:
-    """What tasks have reserved of each resource, and what is really used of the machine."""
+    """Return the reserved amount of each resource, alongside the machine's actual usage."""
     reserved = found.reserved
     texts = {
         name: [f"{amount_text(name, reserved.get(name, 0))} of {amount_text(name, has)} reserved"]
@@ -287,7 +287,7 @@ def _gpu_text(gpu: GpuView) -> str:
 
 
 def _tasks_text(found: NodeView) -> str:
-    """A line for each running task that the daemon lists."""
+    """Format one line per running task that the daemon lists."""
     tasks = found.tasks
     lines = [f"{short_id(task.id)}  {clean(task.owner)}  {clean(task.name or task.command)}".rstrip() for task in tasks]
     if tasks and found.running > len(tasks):

@@ -1,4 +1,4 @@
-"""taskd node add, upgrade and remove: manage other machines through ssh."""
+"""taskd node add, upgrade and remove: manage other machines over ssh."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def upgrade() -> None:
 def remove(hosts: tuple[str, ...], is_forced: bool) -> None:
     """Remove machines: wait for their tasks, then delete taskd with its key and data from them.
 
-    The directories of their tasks are deleted, and only the last 64 KiB of output are kept. Save what you need first,
+    Their task directories are deleted, and only the last 64 KiB of output are kept. Save what you need first,
     with `taskd fetch` and `taskd logs`.
     """
     with fleet_at_terminal() as fleet:

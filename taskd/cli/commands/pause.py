@@ -1,4 +1,4 @@
-"""taskd pause and taskd resume: keep this machine for the person who works at it."""
+"""taskd pause and taskd resume: reserve this machine for the person using it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from taskd.schema.cluster import OwnWorker
 def pause(session: Session, duration_s: float, stop: bool) -> None:
     """Start no new tasks on this machine for a few hours. Running tasks continue.
 
-    For administrators, and for members of the group in the setting [worker] pause_group.
+    For administrators, and for members of the group in the [worker] pause_group setting.
     """
     found = _ask_worker(session, endpoints.pause(duration_s, stop))
     count = found.running
@@ -33,12 +33,12 @@ def pause(session: Session, duration_s: float, stop: bool) -> None:
 @click.command("resume", epilog="\b\nExample:\n  taskd resume")
 @pass_session
 def resume(session: Session) -> None:
-    """End a pause of this machine: it takes new tasks again."""
+    """End a pause, so that this machine accepts new tasks again."""
     click.echo(_state_sentence(_ask_worker(session, endpoints.end_pause())))
 
 
 def _ask_worker(session: Session, call: HttpRequest) -> OwnWorker:
-    """Send a request to this machine's worker, which may be a second daemon next to a scheduler."""
+    """Send a request to this machine's worker, which may be a separate daemon alongside a scheduler."""
     if session.transport.is_remote:
         raise click.UsageError("this command affects only the local machine; for another one: taskd node drain NAME")
     try:
@@ -52,7 +52,7 @@ def _ask_worker(session: Session, call: HttpRequest) -> OwnWorker:
 
 
 def _state_sentence(found: OwnWorker) -> str:
-    """A sentence that says whether this machine's worker takes new tasks, and if not, why."""
+    """Describe whether this machine's worker accepts new tasks, and if not, why."""
     closed = (
         f"is {clean(found.unavailable_reason)}: no new task starts here."
         if found.unavailable_reason

@@ -1,4 +1,4 @@
-"""taskd queue: which tasks go first, and how many run at the same time."""
+"""taskd queue: queue priorities and concurrency limits."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from taskd.util.formats.values import format_rate, rate_per_s
 
 
 def _queue_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the argument NAME and the option --json to a command for one queue."""
+    """Decorator that adds the NAME argument and the --json option to a single-queue command."""
     as_json = click.option("--json", "as_json", is_flag=True, help="Print the queue as JSON.")
     return click.argument("name")(as_json(pass_session(function)))
 
 
 @click.group("queue")
 def queue() -> None:
-    """List, limit, pause and resume queues. A queue exists as soon as a task names it: taskd submit --queue NAME"""
+    """List, limit, pause and resume queues. A queue exists as soon as a task uses it: taskd submit --queue NAME"""
 
 
 @queue.command("list")
 @click.option("--json", "as_json", is_flag=True, help="Print queues and limits as JSON.")
 @pass_session
 def list_queues(session: Session, as_json: bool) -> None:
-    """List queues that have settings or unfinished tasks, and the limits that tasks name."""
+    """List queues that have settings or unfinished tasks, and the limits that tasks use."""
     queues = session.read(endpoints.queues(), Queues).queues
     limits = session.read(endpoints.limits(), Limits).limits
     if as_json:
@@ -59,7 +59,7 @@ def _row(found: QueueView) -> list[str]:
 
 
 def _rate(text: str) -> float:
-    """Parse the value of --rate into starts per second. A plain 0, which removes the limit, needs no unit."""
+    """Parse --rate into starts per second. A bare 0, which removes the limit, needs no unit."""
     return 0.0 if text == "0" else rate_per_s(text)
 
 
@@ -81,7 +81,7 @@ def _rate(text: str) -> float:
 def set_queue(
     session: Session, name: str, *, max_concurrent: int | None, rate: float | None, priority: int | None, as_json: bool
 ) -> None:
-    """Change settings of a queue. Only for administrators."""
+    """Change a queue's settings. Administrators only."""
     changes: Json = {"max_concurrent": max_concurrent or None} if max_concurrent is not None else {}
     if rate is not None:
         changes["rate"] = rate or None
@@ -95,21 +95,21 @@ def set_queue(
 @queue.command("pause")
 @_queue_options
 def pause(session: Session, name: str, as_json: bool) -> None:
-    """Start no more tasks of a queue. Running tasks continue. Only for administrators."""
+    """Stop starting tasks from a queue. Running tasks continue. Administrators only."""
     _change(session, name, {"paused": True}, as_json)
 
 
 @queue.command("resume")
 @_queue_options
 def resume(session: Session, name: str, as_json: bool) -> None:
-    """Start tasks of a paused queue again. Only for administrators."""
+    """Resume starting tasks from a paused queue. Administrators only."""
     _change(session, name, {"paused": False}, as_json)
 
 
 @queue.command("remove")
 @_queue_options
 def remove(session: Session, name: str, as_json: bool) -> None:
-    """Forget the settings of a queue. Its tasks stay. Only for administrators."""
+    """Remove a queue's settings. Its tasks remain. Administrators only."""
     found = session.read(endpoints.remove_queue(name), QueueView)
     if as_json:
         print_json(found)
@@ -119,12 +119,12 @@ def remove(session: Session, name: str, as_json: bool) -> None:
 
 
 def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
-    """Change settings of a queue, and print its new state.
+    """Change a queue's settings, and print its new state.
 
-    Pausing or resuming an unknown queue is probably a typing error, so a similar name is suggested.
+    Pausing or resuming an unknown queue is probably a typo, so a similar name is suggested.
     """
     before = session.find(endpoints.queue(name), QueueView)
-    is_pause_of_new = before is None and "paused" in changes  # Other settings are often made before the first task.
+    is_pause_of_new = before is None and "paused" in changes  # Other settings often precede the first task.
     names = [queue.name for queue in session.read(endpoints.queues(), Queues).queues] if is_pause_of_new else []
     after = session.read(endpoints.set_queue(name, changes), QueueView)
     if as_json:

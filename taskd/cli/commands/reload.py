@@ -1,4 +1,4 @@
-"""taskd reload: make the daemons of this machine read their settings and handlers again."""
+"""taskd reload: make this machine's daemons reload their settings and handlers."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from taskd.util.system.paths import ROLE_SOCKET_NAMES, answers
 @click.command("reload")
 @pass_session
 def reload(session: Session) -> None:
-    """Reload the settings, the key, the certificate and the Python handlers of this machine's daemons.
+    """Reload the settings, key, certificate and Python handlers of this machine's daemons.
 
-    Only for administrators. It lists the changed settings that need a restart.
+    Administrators only. Lists the changed settings that need a restart.
 
-    It returns when the new code takes calls. Calls that are running finish with the old code. If the new code cannot be
-    imported, the old code stays, and the exit code is 1.
+    Returns once the new code is accepting calls. Running calls finish with the old code. If the new code cannot be
+    imported, the old code stays in use, and the exit code is 1.
     """
     answers_by_daemon = [session.ask(endpoints.reload())]
     for role in () if session.transport.is_remote else ROLE_SOCKET_NAMES:
@@ -29,7 +29,7 @@ def reload(session: Session) -> None:
     errors = [error for answer in answers_by_daemon for error in answer["errors"]]
     keys = dict.fromkeys(key for answer in answers_by_daemon for key in answer.get("needs_restart", ()))
     if keys:
-        # Only a warning: an error would stop each deployment of handlers, and each rotation of the key.
+        # Only a warning: an error would abort every handler deployment and key rotation.
         warn(clean(f"these changed settings need a restart: {', '.join(keys)}"))
     if errors:
         raise click.ClickException("\n".join(map(clean, dict.fromkeys(errors))))

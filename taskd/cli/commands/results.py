@@ -1,4 +1,4 @@
-"""taskd results: the entries of an array as a table, with their parameters and results."""
+"""taskd results: an array's tasks as a table, with their parameters and results."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ from taskd.errors import TaskdError
 from taskd.schema.tasks import UNFINISHED
 
 CELL_CHARS_MAX = 60
-HEADINGS = {"index": "#", "seconds": "time", "memory_peak": "memory", "worker_name": "machine"}  # for people
-MARK = "*"  # after a number that was read from the output
+HEADINGS = {"index": "#", "seconds": "time", "memory_peak": "memory", "worker_name": "machine"}  # for display
+MARK = "*"  # suffix for a number that was parsed from the output
 AGAIN_S = 1.0
 PIPE_AGAIN_S = 10.0
-NOTE_LINES = 4  # the heading and the usual notes
-REST_FACTOR = 4  # --watch rests so many times as long as it has read, which limits the load on the leader.
+NOTE_LINES = 4  # the heading and the typical notes
+REST_FACTOR = 4  # --watch sleeps this many times as long as the last read took, to limit the load on the leader.
 
 
 @click.command(
@@ -120,7 +120,7 @@ def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as
 
 
 def _print_task_warnings(found: Sequence[Result]) -> None:
-    """Print the warnings of the tasks, and warn if only some of the successful tasks have a result."""
+    """Print the tasks' warnings, and warn if only some of the successful tasks have a result."""
     print_warnings(Counter(warning for result in found if result.state != "cancelled" for warning in result.warnings))
     succeeded = [result for result in found if result.is_success]
     without_result_count = sum(result.result is None for result in succeeded)
@@ -133,9 +133,9 @@ def _read(session: Session, task_id: str) -> list[Result]:
 
 
 def _watch(session: Session, task_id: str, sort: str | None) -> list[Result]:
-    """Show the table again and again, and return the results when all tasks have ended."""
+    """Redraw the table periodically, and return the results when all tasks have finished."""
     found = _read(session, task_id)
-    # A name, or `last`, may soon mean another sweep.
+    # A name, or `last`, may soon refer to another sweep.
     whole_id = found[0].array or found[0].id
     numbers = {result.index for result in found}
     staleness_note = ""
@@ -166,7 +166,7 @@ def _watch(session: Session, task_id: str, sort: str | None) -> list[Result]:
 
 
 def _frame(lines: Sequence[str], notes: Sequence[str]) -> str:
-    """As much of the table as fits on the screen above the notes."""
+    """Return as much of the table as fits on the screen, followed by the notes."""
     shown = "\n".join(lines).split("\n")
     room = max(2, get_terminal_size().lines - len(notes))
     if len(shown) > room:
@@ -175,9 +175,9 @@ def _frame(lines: Sequence[str], notes: Sequence[str]) -> str:
 
 
 def _sort_column(columns: Sequence[str], sort: str) -> str | None:
-    """The column that the value of --sort names, or None if no column or several columns match.
+    """Return the column that --sort specifies, or None if no column or several columns match.
 
-    The name may be a heading, and may have or lack the prefix of metrics. Without such a match, differences in case and
+    The name may be a heading, and the metric prefix is optional. If there is no exact match, case and the difference
     between spaces and underscores are ignored.
     """
     name = sort.removeprefix("-")
@@ -190,7 +190,7 @@ def _sort_column(columns: Sequence[str], sort: str) -> str | None:
 
 
 def _plain_name(column: str) -> str:
-    """Normalise a column's name for comparison, so that "Test accuracy" equals "test_accuracy"."""
+    """Normalize a column name for comparison, so that "Test accuracy" equals "test_accuracy"."""
     return column.removeprefix(FROM_OUTPUT).lower().replace(" ", "_")
 
 
@@ -200,33 +200,33 @@ def _no_such_column(columns: Sequence[str], sort: str) -> str:
 
 
 def _sorted(rows: list[Row], columns: Sequence[str], sort: str | None) -> list[Row]:
-    """The rows in the order that --sort asks for; unchanged without --sort, or if its column is unknown."""
+    """Sort the rows as --sort specifies. They are unchanged without --sort, or if its column is unknown."""
     if sort is None or (column := _sort_column(columns, sort)) is None:
         return rows
     return sorted_by(rows, column, is_descending=sort.startswith("-"))
 
 
 def _for_json(value: object) -> object:
-    """A value for --json. NaN and infinity become strings, as in the API, because JSON has no such numbers."""
+    """Convert a value for --json. NaN and infinity become strings, as in the API, because JSON cannot encode them."""
     if isinstance(value, float) and not math.isfinite(value):
         return json.dumps(value)
     return value
 
 
 def _csv_value(value: object) -> object:
-    """A value for CSV: objects, lists and booleans become JSON text, and other values stay as they are."""
+    """Convert a value for CSV: objects, lists and booleans become JSON text, and other values are unchanged."""
     return json.dumps(value, ensure_ascii=False) if isinstance(value, dict | list | bool) else value
 
 
 def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[list[str], list[str]]:
-    """The lines of the table for people, and the notes below it.
+    """Return the lines of the human-readable table, and the notes below it.
 
-    A metric, which is a number read from a task's output, is shown in the column of the result of the same name, with
-    MARK. At a terminal, values that are equal in all rows are printed once above the table.
+    A metric (a number parsed from a task's output) is shown with METRIC_MARK in the result column of the same name. In
+    a terminal, values that are equal in all rows are printed once above the table.
     """
     columns = columns_of(rows)
     sort_column = None if sort is None else _sort_column(columns, sort)
-    # In a pipe, the place of a column must not depend on its values.
+    # In a pipe, a column's position must not depend on its values.
     constant_columns = []
     if sys.stdout.isatty():
         constant_columns = [column for column in equal_columns(rows) if column != sort_column]
@@ -241,7 +241,7 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
     }
 
     def cells(row: Row, wanted: Iterable[str]) -> list[str]:
-        """The texts of a row's `wanted` columns, each in the format of its column."""
+        """Format the selected columns of a row."""
         default_format = _metric_cell if row["index"] in with_metrics else _cell
         texts = []
         for column in wanted:
@@ -280,9 +280,9 @@ def _has_values(rows: Sequence[Row], column: str) -> bool:
 
 
 def _optional_columns(rows: Sequence[Row], columns: Sequence[str]) -> list[str]:
-    """The columns that a narrow terminal may leave out, the least important first.
+    """Return the columns that a narrow terminal may omit, least important first.
 
-    The number, the state, the reason and the first two parameters that vary are always shown.
+    The index, the state, the reason and the first two varying parameters are always shown.
     """
     parameters = columns[1 : columns.index("state")]
     result_columns = [column for column in columns if column not in (*OWN_COLUMNS, *parameters)]
@@ -302,12 +302,12 @@ def _optional_columns(rows: Sequence[Row], columns: Sequence[str]) -> list[str]:
 
 
 def _metric_cell(value: object) -> str:
-    """Like `_cell`, for a task whose numbers were read from its output. They get MARK."""
+    """Like `_format_cell`, but append METRIC_MARK to numbers, which were parsed from the task's output."""
     return metric_text(value) + MARK if isinstance(value, float) else _cell(value)
 
 
 def _heading(column: str, columns: Sequence[str]) -> str:
-    """The heading of a column, such as "time" for `seconds`; its own name if another column is called like that."""
+    """Return a column's heading, such as "time" for `seconds`, or its name if the heading clashes with a column."""
     heading = HEADINGS.get(column, column)
     return column if heading in columns else heading
 

@@ -1,4 +1,4 @@
-"""taskd retry: run ended tasks again, as new tasks."""
+"""taskd retry: rerun finished tasks as new tasks."""
 
 from __future__ import annotations
 
@@ -70,10 +70,10 @@ def retry(
     quiet: bool,
     **options: Any,
 ) -> int:
-    """Run finished tasks again as new tasks, and print the new ids.
+    """Rerun finished tasks as new tasks, and print the new IDs.
 
-    Failed prerequisites are retried too. So are the dependents that these failures have cancelled, with their own
-    options and start times. A warning names all other dependents, such as finished ones that are now stale.
+    Failed prerequisites are retried too, as are the dependents that these failures cancelled, with their own options
+    and start times. A warning lists all other dependents, such as finished ones that are now stale.
 
     You can fix your code first: if you submitted the task on this machine, the current files of --send, --data and
     --project are sent.
@@ -81,8 +81,9 @@ def retry(
     --wait waits only for the new tasks, even if the rest of their sweep is still running. It saves files where
     `submit --wait` would, but rejects a directory whose owner has changed.
 
-    The exit code is 1 if the given ids leave nothing to retry. With --wait, it is the exit code of `taskd wait`, or
-    125 if a returned file cannot be put in place."""
+    The exit code is 1 if the given IDs leave nothing to retry. With --wait, it is the exit code of `taskd wait`, or 125
+    if a returned file cannot be written to its destination.
+    """
     chosen = selection(ids, filters)
     if not ids:
         chosen.setdefault("states", RETRIED_STATES)
@@ -112,15 +113,16 @@ def retry(
 
 
 def _count_retried(session: Session, new_ids: list[str], named: list[str]) -> int:
-    """How many tasks were retried, for comparison with the number of tasks that the user has `named`.
+    """Count the retried tasks, for comparison with the number of `requested_ids`.
 
-    Entries of one sweep are retried together as one new array. So if the user has named entries, they are counted.
+    Array tasks of one sweep are retried together as one new array, so if the user specified array tasks, the new arrays
+    are expanded before counting.
     """
     return len(_new_tasks(session, new_ids) if any(map(is_entry, named)) else new_ids)
 
 
 def _new_tasks(session: Session, new_ids: list[str]) -> list[str]:
-    """These ids, with each array replaced by its entries."""
+    """Return `new_ids` with each array replaced by its array tasks."""
     task_ids: list[str] = []
     for new_id in new_ids:
         if is_array(new_id):
@@ -133,7 +135,7 @@ def _new_tasks(session: Session, new_ids: list[str]) -> list[str]:
 def _wait(session: Session, ids: list[str], *, is_partial: bool, as_json: bool, quiet: bool) -> int:
     """Wait for the retries, download their files, and return the exit code.
 
-    With `is_partial`, or while other parts of a sweep are unfinished, only the retried entries are awaited instead of
+    With `is_partial`, or while other arrays of a sweep are unfinished, wait only for the retried array tasks instead of
     the whole sweep.
     """
     from taskd.cli.commands.submit import wait_and_print
@@ -163,7 +165,7 @@ def _wait(session: Session, ids: list[str], *, is_partial: bool, as_json: bool, 
 def _retry(
     session: Session, chosen: dict[str, Any], options: dict[str, Any], *, same_files: bool, quiet: bool
 ) -> Retry:
-    """Retry all tasks of a selection, and report changed files, added tasks and skipped dependents."""
+    """Retry all selected tasks, and report changed files, added tasks and skipped dependents."""
     from taskd.cli.files import show_bytes
     from taskd.cli.work import refusal
     from taskd.client.files.retry import Retry

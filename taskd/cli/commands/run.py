@@ -1,4 +1,4 @@
-"""taskd run: run a command on the cluster as if it ran here, with its output, its exit code, and Ctrl-C."""
+"""taskd run: run a command on the cluster as if it were local, with its output, exit code and Ctrl-C."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def run(
 
 
 def _check_interactive(session: Session, task: TaskDraft, *, has_terminal: bool) -> None:
-    """Refuse -t or --port where it cannot work."""
+    """Reject -t or --port where it cannot work."""
     check_local(session, "-t" if has_terminal else "--port")
     from taskd.client.interactive import terminal
 
@@ -109,14 +109,14 @@ def _check_interactive(session: Session, task: TaskDraft, *, has_terminal: bool)
 
 
 def _wants_terminal(command: tuple[str, ...]) -> bool:
-    """Whether the user is at a terminal, and starts a shell or an interpreter without arguments, to get its prompt."""
+    """Whether the user is at a terminal and starts a shell or interpreter without arguments, expecting a prompt."""
     if len(command) != 1 or os.path.basename(command[0]) not in PROMPTS:
         return False
     return sys.stdin is not None and sys.stdin.isatty()
 
 
 class Run:
-    """One task, from its submission to its end."""
+    """Runs one task in the foreground, from submission to completion."""
 
     def __init__(self, session: Session, work: PreparedWork, printer: Printer) -> None:
         self._session = session
@@ -131,7 +131,7 @@ class Run:
     def run(self, call: HttpRequest, on_accepted: Callable[[Json], object] = lambda answer: None) -> int:
         """Submit the task with this request, print its output, and return its exit code. Raises ApiError, NoDaemon.
 
-        `on_accepted` gets the answer to the request.
+        `on_accepted` is called with the response.
         """
         before = {number: signal.signal(number, self._on_signal) for number in _cancelling_signals()}
         try:
@@ -144,7 +144,9 @@ class Run:
                 signal.signal(number, handler)
 
     def _submit_and_follow(self, call: HttpRequest, on_accepted: Callable[[Json], object]) -> int:
-        """Submit the task, relay its output or terminal until it ends, fetch its files, and return the exit code."""
+        """Submit the task, relay its output or terminal until it finishes, fetch its files, and return the exit
+        code.
+        """
         try:
             on_accepted(self._work.submit(self._session, call))
         except ApiError as error:
@@ -170,7 +172,7 @@ class Run:
         return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
 
     def _relay_until_end(self) -> Json:
-        """Relay the task's output or terminal, and its port, until the task ends. Returns its result."""
+        """Relay the task's output or terminal, and its port, until the task finishes, and return its result."""
         forwarder = None
         if self._task.port:
             from taskd.cli.ports import forward_port
@@ -189,19 +191,19 @@ class Run:
         return result
 
     def _report_failure(self, result: Json) -> None:
-        """If the task has not succeeded, print why."""
+        """Print the reason if the task did not succeed."""
         if result["state"] == "failed":
             self._work.explain_failure(result["reason"])
-        # A command that has failed by itself has printed its own message, as in a shell.
+        # A command that exited with an error has printed its own message, as in a shell.
         has_failed_by_itself = result["state"] == "failed" and result["exit_code"] and not result["error"]
         if result["state"] != "succeeded" and not has_failed_by_itself:
             verb = "failed: " if result["state"] == "failed" else ""
             warn(f"task {short(self._id)} {verb}{text_of(result)}")
 
     def _fetch(self, result: Json) -> bool:
-        """Write the files of --fetch. Returns False if a file is not where the user expects it.
+        """Write the --fetch files. Returns False if a file is not where the user expects it.
 
-        A task with --resume that has returned no files may still have a `copy` of its directory, which is used instead.
+        If a --resume task returned no files, its snapshot is used instead, if it has one.
         """
         returned = self._work.start_fetching(is_single=True)
         is_returned = result.get("files") or result["state"] == "succeeded"
@@ -218,9 +220,9 @@ class Run:
         return not returned.problem
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        """The first signal cancels the task, and the command waits for its end.
+        """Cancel the task on the first signal, and keep waiting for it to finish.
 
-        A second signal, or a signal while files are being uploaded, ends this command at once.
+        A second signal, or a signal during a file upload, exits this command immediately.
         """
         if sys.platform != "win32" and self._signal and number == signal.SIGHUP:
             return  # The shell and the terminal each send a SIGHUP.
@@ -230,7 +232,7 @@ class Run:
         if self._is_submitted:
             # Do not use sys.stderr here, because the signal may have interrupted a write to that stream.
             text = f"taskd: cancelling task {short(self._id)}; press Ctrl-C again to leave it running\n"
-            with contextlib.suppress(OSError):  # After HUP, the terminal is gone.
+            with contextlib.suppress(OSError):  # After SIGHUP, the terminal is gone.
                 os.write(2, text.encode())
             self._cancel()
 
@@ -239,7 +241,6 @@ class Run:
 
 
 def _cancelling_signals() -> list[signal.Signals]:
-    """The signals on which `taskd run` cancels its task."""
     if sys.platform == "win32":
         return [signal.SIGINT, signal.SIGBREAK]
     numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT]

@@ -1,4 +1,4 @@
-"""taskd schedule: tasks that start again and again, at times that a cron pattern or an interval names."""
+"""taskd schedule: recurring tasks, on a cron pattern or at an interval."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ _json = click.option("--json", "as_json", is_flag=True, help="Print the answer a
 
 
 def _schedule_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the argument NAME, the option --owner and the session to a command for one schedule."""
+    """Decorator that adds the NAME argument, the --owner option and the session to a single-schedule command."""
     return click.argument("name")(_owner(pass_session(function)))
 
 
@@ -65,7 +65,7 @@ def schedule() -> None:
 
 
 class AddCommand(GroupedCommand):
-    """The name comes first. What follows the options is the command, as for `taskd submit`."""
+    """Parses `schedule add`: the name comes first, and the command follows the options, as in `taskd submit`."""
 
     COMMON = ("cron", "every", "zone", "missed", "overlap", "send", "fetch", "shell", "env")
     GROUPS: ClassVar = {"Its times": ("cron", "every", "zone", "missed", "overlap"), **GroupedCommand.GROUPS}
@@ -138,7 +138,7 @@ def add(
     prepared = PreparedWork(())
     has_files = False
     if existing is not None and not has_work:
-        body = _request_of(existing)  # The schedule keeps its tasks, and only its times change.
+        body = _request_of(existing)  # Keep the schedule's tasks, and change only its timing.
     else:
         when = ["--cron", cron] if cron is not None else ["--every", f"{every:.15g}s"]
         when += ["--zone", zone] if zone else []
@@ -169,7 +169,7 @@ def add(
 
 
 def _check_times(cron: str | None, every: float | None, zone: str | None) -> None:
-    """Raise UsageError unless --cron, --every and --zone fit together."""
+    """Raise UsageError unless --cron, --every and --zone are consistent."""
     if (cron is None) == (every is None):
         raise click.UsageError(f"say when: either --cron or --every. Example: {EXAMPLE}")
     if every is not None and every < 1:
@@ -179,7 +179,7 @@ def _check_times(cron: str | None, every: float | None, zone: str | None) -> Non
 
 
 def _print_added(called: str, owner: str, view: ScheduleView, before: ScheduleView | None) -> None:
-    """Print the times of the new schedule, those that it replaces, and its next run."""
+    """Print the new schedule's timing, the timing that it replaces, and its next run."""
     replaced = f" (replaces {_timing_text(before)})" if before else ""
     which = shlex.join([called, "--owner", owner]) if owner else called
     then = f"still paused: taskd schedule resume {which}" if view.paused else f"next run {_next_run_text(view)}"
@@ -187,9 +187,10 @@ def _print_added(called: str, owner: str, view: ScheduleView, before: ScheduleVi
 
 
 def _guess_expanded_glob(words: Sequence[str]) -> str:
-    """A pattern such as in/*.csv that the user's shell seems to have expanded into these words, or an empty string.
+    """Return a glob such as in/*.csv that the user's shell appears to have expanded into these arguments, or "".
 
-    The sign is that the words name all files of one directory and suffix. The schedule would never see new files.
+    The heuristic is that the arguments list every file with one directory and suffix. The schedule would never see new
+    files.
     """
     kinds = Counter((os.path.dirname(word), os.path.splitext(word)[1]) for word in words[1:] if os.path.isfile(word))
     for (directory, suffix), count in kinds.items():
@@ -261,7 +262,7 @@ def show(session: Session, *, name: str, owner: str, as_json: bool) -> None:
 @schedule.command("pause")
 @_schedule_options
 def pause(session: Session, *, name: str, owner: str) -> None:
-    """Start no more runs, until `taskd schedule resume`."""
+    """Stop starting runs until `taskd schedule resume`."""
     _set_paused(session, name, owner, is_paused=True)
     click.echo(f"{name} is paused")
 
@@ -269,12 +270,12 @@ def pause(session: Session, *, name: str, owner: str) -> None:
 @schedule.command("resume")
 @_schedule_options
 def resume(session: Session, *, name: str, owner: str) -> None:
-    """Start runs again. Runs missed during the pause are skipped."""
+    """Resume starting runs. Runs missed during the pause are skipped."""
     click.echo(f"{name}: next run {_next_run_text(_set_paused(session, name, owner, is_paused=False))}")
 
 
 def _set_paused(session: Session, name: str, owner: str, *, is_paused: bool) -> ScheduleView:
-    """Pause or resume a schedule, and return it as changed. Warns when resuming a schedule that taskd had paused."""
+    """Pause or resume a schedule, and return the updated view. Warns when resuming a schedule that taskd paused."""
     schedule = session.read(endpoints.schedule("GET", name, owner), ScheduleView)
     body = json.dumps({**_request_of(schedule), "paused": is_paused}).encode()
     changed = session.read(endpoints.schedule("PUT", name, schedule.owner, body), ScheduleView)
@@ -286,13 +287,13 @@ def _set_paused(session: Session, name: str, owner: str, *, is_paused: bool) -> 
 
 
 def _request_of(schedule: ScheduleView) -> Json:
-    """The body of a PUT request that would leave this schedule unchanged."""
+    """Return a PUT request body that would leave this schedule unchanged."""
     fields = msgspec.structs.asdict(schedule)
     return {name: fields[name] for name in ScheduleRequest.__struct_fields__}
 
 
 def _warn_of_origin(before: ScheduleView | None, after: ScheduleView) -> None:
-    """Warn if saving a schedule from a worker's machine has changed its origin.
+    """Warn if saving a schedule from a worker's machine changed its origin.
 
     The origin is the kind of machine that tasks come from. Some workers run only tasks from a scheduler's machine.
     """
@@ -306,7 +307,7 @@ def _warn_of_origin(before: ScheduleView | None, after: ScheduleView) -> None:
 @schedule.command("remove")
 @_schedule_options
 def remove(session: Session, *, name: str, owner: str) -> None:
-    """Remove a schedule. Tasks that it has started continue."""
+    """Remove a schedule. Tasks that it already started continue."""
     session.ask(endpoints.schedule("DELETE", name, owner))
     click.echo(f"removed {name}")
 
@@ -315,7 +316,7 @@ def remove(session: Session, *, name: str, owner: str) -> None:
 @_json
 @_schedule_options
 def run(session: Session, *, name: str, owner: str, as_json: bool) -> None:
-    """Start a run now, and print the ids of its tasks."""
+    """Start a run now, and print its task IDs."""
     ids = session.read(endpoints.run_schedule(name, owner), Accepted).ids
     if as_json:
         print_json({"ids": ids})
@@ -325,14 +326,14 @@ def run(session: Session, *, name: str, owner: str, as_json: bool) -> None:
 
 
 def _timing_text(schedule: ScheduleView) -> str:
-    """A schedule's interval or cron pattern, with its time zone unless that is the local one."""
+    """Format a schedule's interval or cron pattern, with its time zone unless that is the local one."""
     if not schedule.cron:
         return f"every {duration_text(schedule.every)}"
     return schedule.cron if schedule.zone == _local_zone() else f"{schedule.cron}, {schedule.zone}"
 
 
 def _next_run_briefly(schedule: ScheduleView) -> str:
-    """The next run in local time, such as "in 12m" or "tomorrow 02:30"."""
+    """Format the next run in local time, such as "in 12m" or "tomorrow 02:30"."""
     if schedule.next is None:
         return _next_run_text(schedule)
     if (away_s := schedule.next - time.time()) < 3600:
@@ -343,7 +344,7 @@ def _next_run_briefly(schedule: ScheduleView) -> str:
 
 
 def _next_run_text(schedule: ScheduleView) -> str:
-    """The full time of the next run in the schedule's time zone, or "paused" or "never"."""
+    """Format the full time of the next run in the schedule's time zone, or return "paused" or "never"."""
     from zoneinfo import ZoneInfo
 
     if schedule.next is None:
@@ -353,7 +354,7 @@ def _next_run_text(schedule: ScheduleView) -> str:
 
 
 def _warn_if_stalled(schedule: ScheduleView) -> None:
-    """Warn about a schedule that does not run although no user has paused it."""
+    """Warn about a schedule that is not running even though no user paused it."""
     if reason := schedule.paused_reason:
         show = f"taskd schedule show {schedule.name} --owner {schedule.owner}"
         warn(clean(f"{schedule.name} was paused, because {reason}. Check it before you resume it: {show}"))

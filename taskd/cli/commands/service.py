@@ -53,7 +53,7 @@ Examples:
 @click.option("--json", "as_json", is_flag=True, help="Print the registration as JSON.")
 @pass_session
 def register(session: Session, name: str, *, types: tuple[str, ...], as_json: bool, **fields: object) -> None:
-    """Register a service at this machine's worker, or replace its declaration. This survives reboots.
+    """Register a service with this machine's worker, or replace its declaration. This survives reboots.
 
     The service need not be listening yet, so this command suits a unit's ExecStartPost. With a new URL, new calls go
     there, and open calls finish at the old one.
@@ -79,7 +79,7 @@ def register(session: Session, name: str, *, types: tuple[str, ...], as_json: bo
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @pass_session
 def deregister(session: Session, name: str, url: str | None, as_json: bool) -> None:
-    """Send a service on this machine no new calls, and wait until its open calls have finished.
+    """Stop sending calls to a service on this machine, and wait until its open calls have finished.
 
     Then you can stop it without failing a task, so this command suits a unit's ExecStop. It is safe to repeat.
     It fails for a name or a URL that the worker does not know.
@@ -115,7 +115,7 @@ def _wait_until_drained(session: Session, name: str, url: str | None) -> Deregis
 @click.option("--json", "as_json", is_flag=True, help="Print types and instances as JSON.")
 @pass_session
 def list_services(session: Session, as_json: bool) -> None:
-    """List the types and instances of services and Python handlers, with their calls of the last 15 minutes."""
+    """List the types and instances of services and Python handlers, with their calls in the last 15 minutes."""
     found = session.read(endpoints.services(), ServiceList)
     if as_json:
         print_json(found)

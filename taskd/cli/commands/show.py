@@ -41,8 +41,8 @@ from taskd.util.formats.deletions import deletion_text
 
 TAIL_LINES = 10
 FILES_SHOWN_MAX = 20
-WORKER_S = 5.0  # The timeout for the list of files.
-LEADER_S = 1.0  # The timeout for asking the leader about a running task.
+WORKER_S = 5.0  # The timeout for listing the task's files.
+LEADER_S = 1.0  # The timeout for querying the leader about a running task.
 TAB = "\t"
 VALUE_CHARS_MAX = 2000  # The limit for params and results; --json prints everything.
 PROVISIONAL = "it ended while a scheduler was offline; that scheduler may have a different result"
@@ -60,7 +60,7 @@ UNCOUNTED = (None, "lost", "preempted", "returned", "unavailable")  # These outc
 @pass_session
 @for_each
 def show(session: Session, task_id: str, as_json: bool) -> None:
-    """Show a task: its definition, state, attempts and error, and the end of its output."""
+    """Show a task: its definition, state, attempts and error, and the tail of its output."""
     task = session.read(endpoints.task_with_stored(task_id), TaskDetail)
     if as_json:
         print_json(task)
@@ -83,7 +83,7 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
     if task.attempts:
         _show_tails(task)
         _show_files(session, task)
-    if not task.type:  # The setting [api] read hides the details.
+    if not task.type:  # The [api] read setting hides the details.
         note("only its owner and administrators see more")
     elif task.state == "waiting" and task.attempts:
         _show_absent_worker(session, task, now_utc)
@@ -94,8 +94,8 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
 
 
 def _show_absent_worker(session: Session, task: TaskDetail, now_utc: float) -> None:
-    """If the worker of a started task is away, print what happens to the task, and when."""
-    # Only the leader can answer, and the cluster may have no leader at the moment.
+    """If a started task's worker is offline, print what will happen to the task, and when."""
+    # Only the leader can explain a task, and the cluster may currently have none.
     with suppress(TaskdError, TimeoutError):
         why = session.read(endpoints.explain(task.id), Explanation, Deadline(LEADER_S))
         if why.reason == "MayStillRun":
@@ -108,7 +108,7 @@ def _show_absent_worker(session: Session, task: TaskDetail, now_utc: float) -> N
 
 
 def _notification_text(session: Session, notify_task: str | None) -> str:
-    """The state of the task that sends the message of --notify, with the reason if an attempt has failed."""
+    """Describe the state of the task that sends the --notify message, with the reason if an attempt failed."""
     found = session.find(endpoints.task(notify_task), TaskDetail) if notify_task else None
     if found is None:
         return ""
@@ -120,8 +120,8 @@ def _notification_text(session: Session, notify_task: str | None) -> str:
 
 
 def _definition_fields(task: TaskDetail) -> list[tuple[str, str]]:
-    """The labels and texts that describe what a task runs and needs. Fields with an empty text are not printed."""
-    is_hidden = not task.type  # The setting [api] read hides what tasks of other users do.
+    """Return (label, text) pairs for what a task runs and needs. Fields with empty text are not printed."""
+    is_hidden = not task.type  # The [api] read setting hides the details of other users' tasks.
     work_label = {"command": "command", "http": "calls", "notify": "built in", "": "command"}.get(task.type, "handler")
     work_text = task.shell or shlex.join(task.argv).replace("'{}'", "{}") or task.type or task.command
     if task.http:
@@ -170,7 +170,7 @@ def _definition_fields(task: TaskDetail) -> list[tuple[str, str]]:
 
 
 def _project_text(project: Json | None) -> str:
-    """Describe the --project of a task: where in the project the command starts, and which packages it gets."""
+    """Describe a task's --project: the directory where the command starts, and which packages it gets."""
     if project is None:
         return ""
     text = f"starts in {project.get('directory') or 'its root'}"
@@ -184,7 +184,7 @@ def _project_text(project: Json | None) -> str:
 
 
 def _timing_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
-    """The labels and texts about a task's times, its retries and its end."""
+    """Return (label, text) pairs for a task's timestamps, retries and outcome."""
     again = f"up to {plural(task.retries, 'time')}" if task.retries else ""
     return [
         ("submitted", instant_text(task.submitted, now_utc)),
@@ -205,7 +205,7 @@ def _timing_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
 
 
 def _retention_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
-    """How long a finished task stays listed, and what has become of its files."""
+    """Return (label, text) pairs for how long a finished task stays listed, and the status of its stored files."""
     listed = ""
     if task.safe_until is not None and task.retained:
         listed = "for up to a year"
@@ -216,10 +216,10 @@ def _retention_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]
 
 
 def _stored_text(files: StoredFiles, task: TaskDetail, now_utc: float) -> str:
-    """Say until when one kind of a task's files stays on the schedulers, or why the files are gone.
+    """Describe how long one kind of a task's files remains on the schedulers, or why the files are gone.
 
-    Files stay at least until the task's `safe_until`. A `notable` task stays listed for longer, and the files that it
-    has produced then stay until their space is needed.
+    Files are stored at least until the task's `safe_until`. A retained task stays listed longer, and the files that it
+    produced are then stored until their space is needed.
     """
     is_past_retention = task.safe_until is not None and task.safe_until < now_utc
     is_kept_longer = task.retained and files.kind != "sent"
@@ -239,7 +239,7 @@ def _stored_text(files: StoredFiles, task: TaskDetail, now_utc: float) -> str:
 
 
 def _checkpoint_text(task: TaskDetail, now_utc: float) -> str:
-    """For a task with --resume: when its files were last copied from its worker."""
+    """For a task with --resume: describe when its last snapshot was taken."""
     if task.snapshotted is not None:
         return f"copied {instant_text(task.snapshotted, now_utc)}"
     if task.resume and task.attempts and not task.is_finished:
@@ -267,7 +267,7 @@ def _irregular_attempts_text(task: TaskDetail) -> str:
 
 
 def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) -> None:
-    """Print where and how one attempt ran. `with_leader` adds the leader that started it, as its fence records."""
+    """Print where and how one attempt ran. `with_leader` adds the leader that started it, taken from its fence."""
     outcome = attempt.outcome or ("running" if attempt.started else "waiting at the worker")
     colour = {"ok": "green", "running": "cyan"}.get(outcome, None if outcome.startswith("waiting") else "red")
     where = clean(attempt.worker_name or str(attempt.worker))
@@ -296,14 +296,14 @@ def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) ->
 
 
 def _left_text(left: LeftoverFilesView | None) -> str:
-    """The number and size of the files that an attempt has left on its worker."""
+    """Format the number and size of an attempt's leftover files."""
     if left is None or not left.count:
         return ""
     return f"{plural(left.count, 'file')} ({size_text(left.bytes)})" + (", lost for lack of room" if left.lost else "")
 
 
 def _show_files(session: Session, task: TaskDetail) -> None:
-    """List the largest files that the command has on its worker, or say why that is not possible."""
+    """List the command's largest files on its worker, or print why they cannot be listed."""
     last = task.attempts[-1]
     if task.type != "command" or (last.leftover is None and last.outcome == "ok"):
         return

@@ -1,4 +1,4 @@
-"""taskd slurm install: Slurm's commands, for scripts and programs that use them."""
+"""taskd slurm install: Slurm-compatible commands for existing scripts and programs."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from taskd.integrations.slurm.installation import COMMANDS, write_commands
 
 @click.group("slurm")
 def slurm() -> None:
-    """Use taskd with the commands of Slurm: sbatch, srun, squeue, sacct, scancel, scontrol, sinfo."""
+    """Use taskd with Slurm's commands: sbatch, srun, squeue, sacct, scancel, scontrol, sinfo."""
 
 
 @slurm.command("install")
 @click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, resolve_path=True, path_type=Path))
 def install(directory: Path) -> None:
-    """Put the commands into DIR. It should come first in your PATH."""
+    """Install the commands in DIR, which should come first in your PATH."""
     for path in (directory / name for name in COMMANDS):
         if path.exists() and b"taskd" not in path.read_bytes():
             raise click.UsageError(f"{path} is another program: choose a directory of your own")

@@ -21,7 +21,7 @@ def _parse_roles(text: str) -> tuple[Role, ...]:
     return tuple(role for role in ROLES if role in words)
 
 
-ROLE = Parsed("role", _parse_roles)  # one role, or both with a comma
+ROLE = Parsed("role", _parse_roles)  # one role, or both separated by a comma
 
 
 @click.command(
@@ -84,9 +84,9 @@ def start(roles: tuple[Role, ...] | None, config: str | None, handlers: tuple[st
 
 
 def _working_directory() -> str:
-    """The current directory with its symbolic links unresolved, as in $PWD.
+    """Return the current directory with its symlinks unresolved, as in $PWD.
 
-    A deployment may point such a link at a new release. A reload then finds the new handlers.
+    A deployment may point such a symlink at a new release. A reload then finds the new handlers.
     """
     logical = Path(os.environ.get("PWD", ""))
     if logical.is_absolute() and logical.exists() and logical.samefile("."):

@@ -23,9 +23,9 @@ from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Failure, Failures, Live
 from taskd.schema.problems import NO_LEADER, ProblemView
 
-QUIET_S = 2.0  # After this time without data, ask whether the cluster has a leader.
-AGAIN_S = 0.5  # The delay before the next attempt, while no daemon answers.
-FAILURES_S = 5.0  # The interval for requesting failures, which cost more than a summary.
+QUIET_S = 2.0  # After this long without data, check whether the cluster has a leader.
+AGAIN_S = 0.5  # The delay between retries while no daemon responds.
+FAILURES_S = 5.0  # How often to request the failures, which cost more than a summary.
 
 
 @click.command(
@@ -44,7 +44,7 @@ Exit codes: 0 if a leader answers, 1 if none does, 3 if no daemon answers.""",
 def status(session: Session, watch: bool, as_json: bool) -> int:
     """Show the state of the cluster: problems, load, waiting tasks and recent failures.
 
-    "Reserved" is what tasks have asked for. "Used" is measured, and includes programs outside taskd.
+    "Reserved" is what tasks requested. "Used" is measured, and includes programs outside taskd.
     """
     is_screen = watch and not as_json and has_screen()
     with closing(_snapshots(session)) as snapshots, open_screen() if is_screen else nullcontext() as draw:
@@ -67,9 +67,9 @@ def status(session: Session, watch: bool, as_json: bool) -> int:
 
 
 def _note_moved_ports(session: Session) -> None:
-    """Print a hint for each scheduler that listens on another port, because its usual port was taken.
+    """Print a hint for each scheduler that listens on another port because its default port was taken.
 
-    This does not count as a problem of the cluster: two schedulers may share a machine, and mDNS finds any port.
+    This is not a cluster problem: two schedulers may share a machine, and mDNS finds any port.
     """
     with suppress(TaskdError):
         for moved in session.read(endpoints.cluster(), ClusterView).moved_ports:
@@ -101,12 +101,12 @@ def _snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:
 
 
 def _down_summary(cluster: ClusterView, problems: tuple[ProblemView, ...]) -> Live:
-    """The summary of a cluster about which only its problems are known."""
+    """Return the summary for a cluster that is down, where only its problems are known."""
     return Live(at=time.time(), cluster=cluster.cluster, health="down", problems=problems)
 
 
 def _no_answer(error: TaskdError) -> ProblemView:
-    """A failed request, as a problem of the cluster."""
+    """Present a failed request as a cluster problem."""
     return ProblemView(NO_LEADER, node_id=None, node="", since=time.time(), text=error.message, advice="")
 
 
@@ -115,7 +115,7 @@ def _has_leader(cluster: ClusterView) -> bool:
 
 
 def _live_snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:
-    """Yield the summary and the failures until the stream ends or the cluster has no leader."""
+    """Yield the summary and the failures until the stream closes or the cluster has no leader."""
     failures: list[Failure] = []
     asked_at = -inf
     for line in session.transport.lines_or_silence(endpoints.live(), QUIET_S):
@@ -125,7 +125,7 @@ def _live_snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:
             continue
         event = json.loads(line.removeprefix(b"data:"))
         if "health" not in event:
-            continue  # Another kind of event: the leader has changed.
+            continue  # A different kind of event: a leader change.
         if time.monotonic() - asked_at >= FAILURES_S:
             with suppress(TaskdError):  # The rest is worth showing without the failures.
                 failures = session.read(endpoints.failures(), Failures).failures

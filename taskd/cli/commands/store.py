@@ -49,7 +49,7 @@ and start them. Workers keep running meanwhile.""",
 @click.option("--back", is_flag=True, help="Move the tasks from URL into the scheduler's own database again.")
 @click.option("--state-dir", metavar="D", type=click.Path(file_okay=False), help="Where the scheduler keeps its state.")
 def move(url: str, state_dir: str | None, *, back: bool) -> None:
-    """Move the tasks of this scheduler into the database at URL."""
+    """Move this scheduler's tasks into the database at URL."""
     from taskd.config import settings as config
     from taskd.util.system import paths
 

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from taskd.client.files.fetched_files import FetchedFiles
     from taskd.client.files.retried_files import RetriedFiles
 
-# How long a failed submission is retried. A retry is safe, because the submission contains the task ids.
+# How long to retry a failed submission. Retrying is idempotent, because the submission contains the task IDs.
 RETRY_TIMEOUT_S = 10.0
 
 
@@ -86,7 +86,7 @@ _WORK = (
 
 
 def work_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add everything that says what to submit. The command gets `work` and `options`, for `read_work`."""
+    """Decorator that adds the submission options to a Click command, in the form that `read_submission` takes."""
 
     @functools.wraps(function)
     def command(*args: Any, **given: Any) -> Any:
@@ -108,7 +108,7 @@ def read_work(
     verb: str = "submit",
     is_scheduled: bool = False,
 ) -> PreparedWork:
-    """The submission that the command line asks for. Raises UsageError."""
+    """Build the submission that the command line specifies. Raises UsageError."""
     task = with_work(options, work, verb=verb)
     array = array_of(task, work, is_scheduled=is_scheduled)
     task = task._replace(array=array, input=None)  # `prepare` reads --input once for all tasks.
@@ -126,19 +126,19 @@ def read_work(
 
 
 def _tasks_of_toml(toml: str, options: TaskDraft, *, is_scheduled: bool) -> tuple[list[TaskDraft], str]:
-    """Read the tasks of a TOML file, and return them with the value of the label `run` that they share.
+    """Read the tasks of a TOML file, and return them with the value of their shared `run` label.
 
-    `options` come from the command line. Their paths of --send and --data are added to those of each task.
+    `options` comes from the command line. Its --send and --data paths are added to those of each task.
     """
     from taskd.cli.task_file import read_pipeline
 
     directory = os.path.dirname(toml)
-    # Relative paths would start at the file's directory, so those of the command line are made absolute. The part
-    # after `/./` is the name on the worker, which therefore stays as it was typed.
+    # Relative paths would resolve against the file's directory, so make the command-line paths absolute. The part after
+    # `/./` is the name on the worker, which therefore stays as the user wrote it.
     here = os.path.join(os.getcwd(), ".") if directory else ""
 
     def joined(own: Sequence[str] | None, typed: Sequence[str] | None) -> Sequence[str] | None:
-        """The paths of a task in the file, followed by those that were `typed` on the command line."""
+        """Return a task's paths from the file, followed by those from the command line."""
         if typed is None:
             return own
         added = [os.path.join(here, path) for path in typed]
@@ -207,7 +207,7 @@ def submit(
     work: WorkOptions,
     options: TaskDraft,
 ) -> int:
-    """Submit tasks to run in the background, and print their ids."""
+    """Submit tasks to run in the background, and print their IDs."""
     if to and not wait:
         raise click.UsageError(f"--to needs --wait. Or get the files later: taskd fetch ID --to {shlex.quote(to)}")
     prepared = read_work(session, work, options, to=to)
@@ -240,9 +240,9 @@ def submit(
 def with_work(
     task: TaskDraft, work: WorkOptions, *, verb: str, ways: str = "--shell, --type, --http, --from-json"
 ) -> TaskDraft:
-    """The task with the fields that say what it runs. Raises UsageError unless exactly one way is used.
+    """Return `task` with the fields that define what it runs. Raises UsageError unless exactly one source is given.
 
-    `verb` is the calling command, and `ways` names its options, for messages.
+    `verb` is the calling command and `alternatives` lists its options; both are used in error messages.
     """
     _check_one_way(work, verb, ways)
     _check_words(work.command, verb)
@@ -264,11 +264,11 @@ def with_work(
         if work.http_header:
             target["headers"] = dict(work.http_header)
         return task._replace(type="http", http=target, params=params)
-    return task  # A file says what its tasks run.
+    return task  # A file defines what its tasks run.
 
 
 def _check_one_way(work: WorkOptions, verb: str, ways: str) -> None:
-    """Raise UsageError unless exactly one option, or a command, says what to run."""
+    """Raise UsageError unless exactly one option, or a command, specifies what to run."""
     values = {
         "a command": work.command,
         "--shell": work.shell,
@@ -285,7 +285,7 @@ def _check_one_way(work: WorkOptions, verb: str, ways: str) -> None:
 
 
 def _check_words(command: Sequence[str], verb: str) -> None:
-    """Refuse a shell line or a TOML file in place of a program, and hint at options of taskd after the program."""
+    """Reject a shell line or TOML file given as the program, and warn about taskd options placed after it."""
     if len(command) == 1 and _is_shell_line(command[0]):
         raise click.UsageError(
             f"{command[0]!r} would be treated as a program name. "
@@ -301,7 +301,7 @@ def _check_words(command: Sequence[str], verb: str) -> None:
 
 
 def _is_shell_line(word: str) -> bool:
-    """Whether one argument is a whole line in quotes, and not the path of a program with spaces in its name."""
+    """Whether an argument is a quoted shell line, as opposed to a program path that contains spaces."""
     if len(word.split()) <= 1:
         return False
     return "/" not in word and not os.path.isfile(word)
@@ -320,9 +320,9 @@ def _warn_of_unread_input(work: WorkOptions, options: TaskDraft) -> None:
 
 
 def _submit(session: Session, work: PreparedWork, key: str | None) -> Json:
-    """Submit all tasks in as few requests as possible. If one is refused, say how many were submitted before it."""
+    """Submit all tasks in as few requests as possible. If one is rejected, report how many were already submitted."""
     accepted: Json = {"ids": [], "durability": "replicated", "existing": 0}
-    encode_one = encode if key is None else json_of  # The daemon makes the id for a key.
+    encode_one = encode if key is None else json_of  # With an idempotency key, the daemon generates the ID.
     bodies = lists_of(work.documents()) if work.is_list else [encode_one(work.task.to_json())]
     try:
         for body in bodies:
@@ -344,9 +344,9 @@ def _submit(session: Session, work: PreparedWork, key: str | None) -> Json:
 
 
 def _warn_of_cluster(session: Session, accepted: Json) -> None:
-    """Warn if a second scheduler should keep a copy and does not, or if no connected worker can ever run the tasks."""
+    """Warn if the tasks should be replicated but are not, or if no connected worker can ever run them."""
     task_id = accepted["ids"][0]
-    with suppress(TaskdError):  # The tasks are accepted in any case.
+    with suppress(TaskdError):  # Best effort: the tasks are already accepted.
         standbys = session.ask(endpoints.cluster())["replicas"][1:] if accepted["durability"] == "local" else []
         if standbys and all(standby["replication"] != "in_sync" for standby in standbys):
             warn("accepted, but on one disk only, because no standby is in sync: see `taskd cluster status`")
@@ -356,7 +356,7 @@ def _warn_of_cluster(session: Session, accepted: Json) -> None:
 
 
 def _show_plan(session: Session, work: PreparedWork, *, as_json: bool) -> int:
-    """For --dry-run: let the daemon check the tasks, and print what they would run. Returns the exit code."""
+    """For --dry-run: have the daemon validate the tasks, print what they would run, and return the exit code."""
     tasks = list(work.documents())
     try:
         plan = session.ask(endpoints.plan(json_of(tasks, "tasks")))
@@ -380,7 +380,7 @@ def _show_plan(session: Session, work: PreparedWork, *, as_json: bool) -> int:
 
 
 def _print_ids(ids: list[str], quiet: bool, run: str) -> None:
-    """Print the ids of the new tasks, and a hint at the next command. At a terminal, several tasks are only counted."""
+    """Print the new task IDs and a hint for the next command. In a terminal, several tasks are only counted."""
     if len(ids) > 1 and not quiet and sys.stdout.isatty():
         click.echo(f"submitted {plural(len(ids), 'task')}")
         tasks = "them" if run else "all your tasks"
@@ -393,7 +393,7 @@ def _print_ids(ids: list[str], quiet: bool, run: str) -> None:
 
 
 def _filter(run: str) -> str:
-    """The option that selects the submitted tasks in a hint: by the label `run` of a TOML file, or else by owner."""
+    """Return the option that selects the submitted tasks in a hint: a TOML file's `run` label, or else the owner."""
     return f"--label run={run}" if run else "--owner me"
 
 
@@ -410,7 +410,7 @@ def wait_and_print(
     """Wait for all tasks, download their files, and return the exit code.
 
     For a single task, print its result if `has_result`, and otherwise its output. After Ctrl-C the tasks continue, and
-    a hint says how to wait again or to cancel them.
+    a hint explains how to wait again or cancel them.
     """
     from taskd.cli.waiting import Waiting
 

@@ -1,4 +1,4 @@
-"""taskd token: access to the daemon of this machine from other machines, over HTTPS."""
+"""taskd token: remote HTTPS access to this machine's daemon."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 
 
 def _load_settings(ctx: click.Context, param: click.Parameter, given: str | None) -> Config:
-    """The callback of --config: load the settings from the given file, or from the default one."""
+    """Callback for --config: load the settings from the given file, or from the default one."""
     from taskd.config.settings import load
 
     return load(given)
@@ -41,7 +41,7 @@ _config = click.option(
 def token() -> None:
     """Create, list and revoke tokens for HTTPS.
 
-    Where `[api] listen` is set, the daemon of this machine serves HTTPS, to holders of a token only. Creating and
+    If `[api] listen` is set, this machine's daemon serves HTTPS, and requires a token. Creating and
     revoking tokens takes effect immediately: no restart is needed.
     """
 
@@ -80,7 +80,7 @@ def create(
 ) -> None:
     """Create a token, and the file that clients need to use it: URL, fingerprint and token.
 
-    The token is shown only once: this machine keeps a digest of it. Anyone who can read the file acts as that user.
+    The token is shown only once: this machine stores only its digest. Anyone who can read the file acts as that user.
     """
     from taskd.util.system.private_files import save_private
 
@@ -176,7 +176,7 @@ def _tokens(settings: Config) -> TokenFile:
 
 
 def _url(settings: Config) -> str:
-    """The URL of the daemon for other machines, as far as the settings determine it."""
+    """Return the daemon's URL for other machines, as far as the settings determine it."""
     import socket
 
     from taskd.config.settings import API_PORT_DEFAULT
@@ -186,9 +186,9 @@ def _url(settings: Config) -> str:
 
 
 def _fingerprint(settings: Config) -> str:
-    """The fingerprint by which clients recognise this node's self-signed certificate, which is created if missing.
+    """Return the fingerprint that clients use to pin this node's self-signed certificate, creating it if missing.
 
-    Empty if the settings name a certificate: clients then verify it with their certificate authorities.
+    Empty if the settings specify a certificate: clients then verify it against their certificate authorities.
     """
     from taskd.api.server.https import fingerprint_of, own_certificate
     from taskd.config.settings import key_path

@@ -72,7 +72,7 @@ def usage(session: Session, *, since: str, until: str | None, by: str, as_csv: b
 
 
 def _print_csv(report: UsageReport) -> None:
-    """Print the report as CSV. The first column, `name`, is headed by what the rows are: user, queue or machine."""
+    """Print the report as CSV. The first column, `name`, is titled after the grouping: user, queue or machine."""
     print_csv([[report.by, *UsageRow.__struct_fields__[1:]]])
     print_csv([clean(row.name), *astuple(row)[1:]] for row in report.rows)
 
@@ -116,6 +116,6 @@ def _hours(hours: float) -> str:
 
 
 def _measured_hours(hours: float | None, unknown_attempts: int) -> str:
-    """Hours as text, with a footnote mark if some attempts were not measured."""
+    """Format hours, with a footnote mark if some attempts were not measured."""
     text = "unknown" if hours is None else _hours(hours)
     return f"{text}*" if unknown_attempts else text

@@ -1,4 +1,4 @@
-"""taskd wait: wait until tasks have ended."""
+"""taskd wait: wait for tasks to finish."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def wait(
     as_json: bool,
     quiet: bool,
 ) -> int:
-    """Wait until tasks have ended. Filters select unfinished tasks; --label also selects finished ones."""
+    """Wait for tasks to finish. Filters select unfinished tasks; --label also selects finished ones."""
     from taskd.cli.waiting import Waiting
 
-    selection(ids, filters)  # Only validates: either ids or filters must be given.
+    selection(ids, filters)  # Only validates that either IDs or filters are given.
     deadline = Deadline(timeout)
     try:
-        if ids or filters.keys() == {"array"}:  # A search would miss the tasks that are not queued yet.
+        if ids or filters.keys() == {"array"}:  # A search would miss unmaterialized array tasks.
             wanted = session.whole_ids(ids or [_sweep_of(session, filters, deadline)], deadline)
         else:
             wanted = _find_ids(session, filters, deadline)
@@ -69,10 +69,10 @@ def wait(
 
 
 def _find_ids(session: Session, filters: dict[str, Any], deadline: Deadline) -> list[str]:
-    """The ids of the tasks that the filters select, oldest first. Raises TimeoutError."""
+    """Return the IDs of the tasks that the filters select, oldest first. Raises TimeoutError."""
     states = ["unfinished"]
     if "labels" in filters:
-        # The states are listed, because "finished" would also find failed tasks that have been retried.
+        # List the states explicitly, because "finished" would also match failed tasks that were retried.
         states += ENDED_STATES
     found = session.tasks({"states": states, **filters}, deadline=deadline)
     ids = [task.id for task in found if task.type != "notify" or "types" in filters]
@@ -81,9 +81,9 @@ def _find_ids(session: Session, filters: dict[str, Any], deadline: Deadline) -> 
 
 
 def _sweep_of(session: Session, filters: dict[str, Any], deadline: Deadline) -> str:
-    """The id of the sweep that --in names, found through one of its tasks; the value of --in if no task is found.
+    """Return the ID of the sweep that --in specifies, via one of its tasks, or the --in value if none is found.
 
-    A search is needed because in --in, `last` or a name means the newest sweep, even if a single task is newer.
+    A search is needed because for --in, `last` or a name means the newest sweep, even if a single task is newer.
     """
     entry = next(session.tasks(filters, 1, deadline), None)
     return entry.sweep if entry is not None and entry.sweep else str(filters["array"])
