@@ -28,7 +28,7 @@ from taskd.client.futures.executor import Executor
 
 # Options that joblib passes to every backend. They matter only on a single machine.
 FOR_ONE_MACHINE = ("prefer", "require", "max_nbytes", "temp_folder", "mmap_mode", "verbose", "context")
-# An Executor with one of these options is not reused, because their effect depends on when it is made.
+# An Executor with one of these options is not reused, because their effect depends on when it is created.
 FOR_ONE_USE = ("initializer", "send", "after")
 
 _reusable: dict[str, Executor] = {}  # the last Executor, by its arguments
@@ -57,7 +57,7 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
 
         Raises:
             ValueError: `n_jobs` is 0.
-            TaskdError: `n_jobs` is negative, and no Executor can be made. See `taskd.Executor`.
+            TaskdError: `n_jobs` is negative, and no Executor can be created. See `taskd.Executor`.
         """
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
@@ -81,7 +81,7 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         Raises:
             FallbackToBackend: joblib should use threads because this code runs in a task, or run sequentially because
                 only one call runs at a time.
-            TaskdError: No Executor can be made. See `taskd.Executor`, also for TypeError and ValueError.
+            TaskdError: No Executor can be created. See `taskd.Executor`, also for TypeError and ValueError.
         """
         if "TASKD_TASK_ID" in os.environ:
             raise FallbackToBackend(ThreadingBackend(nesting_level=self.nesting_level))
@@ -102,13 +102,13 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
 
         Args:
             func: joblib's batch.
-            callback: Called with the future when the batch has ended.
+            callback: Called with the future when the batch has finished.
 
         Returns:
             The future of the batch.
 
         Raises:
-            BrokenProcessPool: The initializer has raised an error.
+            BrokenProcessPool: The initializer raised an exception.
         """
         assert self._executor is not None
         future = self._executor.submit(type(func).__call__, func)  # Calls of one function can share a task.
@@ -118,16 +118,16 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         return future
 
     def retrieve_result_callback(self, future: Future[Any]) -> Any:
-        """Get the results of a batch that has ended.
+        """Get the results of a batch that has finished.
 
         Args:
-            future: The future that `submit` has returned.
+            future: The future that `submit` returned.
 
         Returns:
             The results of its calls.
 
         Raises:
-            Exception: Whatever a call has raised.
+            Exception: Whatever a call raised.
         """
         return future.result()
 
@@ -141,7 +141,7 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
             future.cancel()
 
     def terminate(self) -> None:
-        """End one call of Parallel. An Executor shuts down when the last reference to it is gone."""
+        """Finish one call of Parallel. An Executor shuts down when the last reference to it is gone."""
         self._executor = None
         self.reset_batch_stats()
 

@@ -1,4 +1,4 @@
-"""For tests of applications and handlers. They need no daemon."""
+"""Helpers for testing applications and handlers without a daemon."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class TaskInTest(Current, frozen=True):
         """Add a progress report to `reported`.
 
         Args:
-            fraction: The part that is done, from 0 to 1. None if that is unknown.
+            fraction: The fraction completed, from 0 to 1. None if that is unknown.
             text: A description.
 
         Raises:
@@ -66,11 +66,11 @@ def as_task(
             assert resize("a.jpg") == {"width": 640}
 
     Args:
-        task_id: The id of the task.
-        attempt: The number of the attempt, counted from 1.
-        fence: The token of the attempt.
+        task_id: The task ID.
+        attempt: The attempt number, starting at 1.
+        fence: The attempt's fencing token.
         secrets: The values that `current().secret` returns, by name.
-        index: The number of the entry in an array.
+        index: The task's index in an array.
         item: In an array of numbers, the number as text.
         inputs: What `current().inputs()` yields: for each earlier task, a dict with fields of
             `taskd.client.handler.Input`.
@@ -79,7 +79,7 @@ def as_task(
         The object that `current()` returns. Its attribute `reported` collects the progress reports.
 
     Raises:
-        TypeError: A value in `inputs` has no JSON form.
+        TypeError: A value in `inputs` is not JSON-serializable.
         ValueError: JSON would change a value in `inputs`, for example NaN.
     """
     # Not a NamedTemporaryFile, which cannot be opened a second time on Windows.
@@ -99,9 +99,9 @@ class RecordedTask:
     """A task that was submitted inside `recorded_tasks`. `submit` returns it in place of a handle.
 
     Attributes:
-        id: The id of the task.
+        id: The task ID.
         type: The name of its handler.
-        params: The arguments by name, as JSON has made them.
+        params: The arguments by name, after a JSON round trip.
         options: The options of the task, with the defaults of its handler.
         has_run: Whether the handler has been called.
     """
@@ -129,10 +129,10 @@ class RecordedTask:
             timeout: Has no effect.
 
         Returns:
-            What the handler has returned, as JSON has made it.
+            The handler's return value, after a JSON round trip.
 
         Raises:
-            Exception: Whatever the handler has raised.
+            Exception: Whatever the handler raised.
         """
         if not self.has_run:
             self.has_run = True
@@ -179,7 +179,7 @@ class TaskRecorder:
             Their results.
 
         Raises:
-            Exception: Whatever a handler has raised. The later tasks have not run then.
+            Exception: Whatever a handler raised. Later tasks are then not run.
         """
         return [task.result() for task in self.submitted if not task.has_run]
 
@@ -198,7 +198,7 @@ def recorded_tasks() -> Iterator[TaskRecorder]:
     """Record what `function.submit` and `function.asubmit` submit within the block, in any thread, and send nothing.
 
     Arguments pass through JSON and the handler's type hints, as in a worker. Options and sizes are checked as in a
-    cluster. A `Client` that you make is not affected.
+    cluster. A `Client` that you create is not affected.
 
     Example:
         with recorded_tasks() as tasks:
@@ -215,8 +215,8 @@ def recorded_tasks() -> Iterator[TaskRecorder]:
 
 
 def _check_as_a_cluster(task: bytes) -> None:
-    """Validate the JSON of a task, and raise the ApiError that a cluster would answer with."""
-    from taskd.api.submit.validate import check_alone  # noqa: PLC0415  # `as_task` needs no code of the daemon.
+    """Validate the JSON of a task, and raise the ApiError that a cluster would respond with."""
+    from taskd.api.submit.validate import check_alone  # noqa: PLC0415 # `as_task` needs no daemon code.
 
     try:
         check_alone(task, time.time())
@@ -225,7 +225,7 @@ def _check_as_a_cluster(task: bytes) -> None:
 
 
 def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine in a thread of its own, because the test itself may be running an event loop."""
+    """Run a coroutine in a separate thread, because the test itself may be running an event loop."""
     if django_support.is_in_use() and not _has_running_loop():
         return django_support.run_in_test(coroutine)
     with ThreadPoolExecutor(1) as thread:

@@ -1,6 +1,6 @@
 """The Python client: Client, AsyncClient, their options, and the errors that they raise.
 
-Each name is imported when it is first used, so that the command line starts quickly.
+Each name is imported lazily, so that the CLI starts quickly.
 """
 
 from __future__ import annotations

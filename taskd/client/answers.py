@@ -1,4 +1,4 @@
-"""Decodes the answers of a daemon into the classes of `taskd.schema`. A result also knows how to raise its error."""
+"""Decodes daemon responses into `taskd.schema` classes, and defines Result, which can raise a task's error."""
 
 from __future__ import annotations
 
@@ -20,36 +20,36 @@ from taskd.schema.usage import UsageReport
 
 
 class Result(TaskResult, frozen=True):
-    """How a task ended.
+    """The outcome of a task.
 
     Attributes:
-        id: The id of the task.
-        state: "succeeded", "failed", "cancelled", "timed_out" or "expired". `Handle.results` also lists entries that
-            have not ended, with their current state.
+        id: The task ID.
+        state: "succeeded", "failed", "cancelled", "timed_out" or "expired". `Handle.results` also lists unfinished
+            array tasks, with their current state.
         result: The value that the handler or the HTTP service returned.
         exit_code: The exit code of a command.
-        signal: The number of the signal that ended the process.
+        signal: The number of the signal that killed the process.
         error: The type, message and traceback of the exception.
-        reason: Why the task ended like this. For a failed command, its last line on stderr.
-        attempts: The number of the last attempt. Attempts that never began have numbers too.
-        provisional: A scheduler is not known to have this result, and may bring another result.
+        reason: Why the task finished in this state. For a failed command, its last line on stderr.
+        attempts: The number of the last attempt. Attempts that never launched are numbered too.
+        provisional: Whether some scheduler is not known to have this result, and may bring a different one.
         name: The name of the task.
-        index: For an entry of an array, its number.
-        array: For an entry of an array, the id of the array.
+        index: For an array task, its index.
+        array: For an array task, the array's ID.
         files: The archive of the files that a command returned: `name`, `bytes`, `count` and `data`.
-        retried_as: The id of the newest task that repeats this task.
-        warnings: The warnings of the last attempt.
-        parameters: For an entry of an array: its named parameters, its line as "item", or the params of its handler.
-            All values are text.
-        seconds: How long the last attempt ran, with those that it resumes; None if that is not known.
-        reason_code: Why the task ended, for programs: "dependency", "broken_workers", "administrator" (it was
-            cancelled, but not by its owner), or empty.
-        memory_peak: The most memory that the last attempt used, in bytes; None if that is not known.
-        metrics: Only from `Handle.results`, and only for a command without a result: the newest numbers in its output.
-            "NaN", "Infinity" and "-Infinity" are text.
+        retried_as: The ID of this task's newest retry.
+        warnings: The last attempt's warnings.
+        parameters: For an array task: its named parameters, its line as "item", or its handler's params. All values are
+            strings.
+        seconds: How long the last attempt ran, including the attempts that it resumed; None if unknown.
+        reason_code: A machine-readable reason: "dependency", "broken_workers", "administrator" (cancelled by someone
+            other than its owner), or empty.
+        memory_peak: The last attempt's peak memory usage in bytes; None if unknown.
+        metrics: Only from `Handle.results`, and only for a command without a result: the latest numbers in its output.
+            "NaN", "Infinity" and "-Infinity" are strings.
         worker_name: The machine of the last attempt. From `Handle.results`, only while the task is running.
-        origins: With `resume`: a line for each attempt, which says what it has started from.
-        snapshot: With `resume`, unless the task has succeeded: the newest copy of its directory, and when it was
+        origins: With `resume`: one line per attempt, describing what it resumed from.
+        snapshot: With `resume`, unless the task succeeded: the newest snapshot of its directory, and when it was
             `taken`.
     """
 
@@ -67,7 +67,7 @@ class Result(TaskResult, frozen=True):
         Raises:
             TaskFailed: The task failed. For a handler, `traceback` has the traceback from the worker.
             TaskCancelled: The task was cancelled.
-            TaskTimedOut: The task ran longer than its option `timeout`.
+            TaskTimedOut: The task ran longer than its `timeout` option.
             TaskExpired: The task had not started by its `deadline`.
         """
         error = self.exception()
@@ -82,7 +82,7 @@ class Result(TaskResult, frozen=True):
             count: The number of calls in the task.
 
         Returns:
-            One result for each call. If the task failed as a whole, each call has that failure.
+            One result per call. If the task failed as a whole, each call has that failure.
         """
         if self.result is None:
             return [self] * count
@@ -94,7 +94,7 @@ class Result(TaskResult, frozen=True):
         ]
 
     def exception(self) -> TaskError | None:
-        """Build the error of the task, without raising it.
+        """Build the task's error without raising it.
 
         Returns:
             The error that `value` raises. None if the task succeeded.
@@ -133,7 +133,7 @@ class Result(TaskResult, frozen=True):
 
 
 def decode_wait_line(line: bytes) -> Result:
-    """Decode one line of a stream of results. A line that is not a result, such as progress, gets an empty `state`."""
+    """Decode one line of a result stream. A line that is not a result, such as progress, gets an empty `state`."""
     try:
         return decode_result(line)
     except msgspec.ValidationError:

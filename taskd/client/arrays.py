@@ -1,7 +1,7 @@
-"""Arrays: their ids, and their items as they are sent. The command line loads this, so it imports little.
+"""Array IDs, and the wire encoding of array items. The CLI imports this module, so it keeps its imports light.
 
-The id of an array or an entry is a UUID of version 8, so its character 14 is "8". The top bit of the next hexadecimal
-digit is set only for an entry, whose last six digits are its number.
+The ID of an array or array task is a version 8 UUID, so its character 14 is "8". The top bit of the next hex digit is
+set only for an array task, whose last six digits are its index.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ Item = TypeVar("Item")
 
 
 def is_array(task_id: str) -> bool:
-    """Whether a whole id is that of an array."""
+    """Whether a full ID belongs to an array."""
     return task_id[14] == "8" and task_id[15] < "8"
 
 
 def is_entry(task_id: str) -> bool:
-    """Whether a whole id is that of an entry of an array."""
+    """Whether a full ID belongs to an array task."""
     return "88" <= task_id[14:16] <= "8f"
 
 
 def short_id(task_id: str, array: str | None = None, index: int | None = None) -> str:
-    """The end of an id, which is enough to find a task.
+    """Return an ID's suffix, which is enough to find the task.
 
-    An entry of an array is written as the short id of the array and its number: 5b3f2a1b.17. If `array` is not given,
-    an entry keeps its whole id.
+    An array task is written as the array's short ID plus its index: 5b3f2a1b.17. If `array` is not given, it keeps its
+    full ID.
     """
     if not is_entry(task_id):
         return task_id[-SHORT_ID_CHARS:]
@@ -43,29 +43,29 @@ def short_id(task_id: str, array: str | None = None, index: int | None = None) -
 
 
 def entry_id(array_id: str, number: int) -> str:
-    """The id of an entry of an array."""
+    """Return the ID of the array task at this index."""
     return f"{array_id[:15]}{int(array_id[15], 16) | 8:x}{array_id[16:-6]}{number:06x}"
 
 
 def entry_ids(array: dict[str, Any]) -> Iterator[str]:
-    """The ids of the tasks of an array, from its details."""
+    """Yield the IDs of an array's tasks, given the array's details."""
     for part in array["array_spec"]["numbers"].split(","):
         first, _, last = part.partition("-")
         yield from (entry_id(array["id"], number) for number in range(int(first), int(last or first) + 1))
 
 
 def may_name_several(text: str) -> bool:
-    """Whether a text may select several entries, like `last.1-20` or `grid lr=0.1`. It may also be a task's name."""
+    """Whether a reference may select several array tasks, like `last.1-20` or `grid lr=0.1`. It may also be a name."""
     numbers = NUMBER_CHOICE.search(text)
     has_several_numbers = numbers is not None and not numbers[0].removeprefix(".").isdigit()
     return has_several_numbers or NEXT_CHOICE.search(text) is not None
 
 
 def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:
-    """Encode the items of an array for the API: blocks of JSON, compressed and in base64.
+    """Encode an array's items for the API as compressed, base64-encoded JSON blocks.
 
-    `encode` makes the JSON of a list. `items` is read block by block, because a million objects would take much memory.
-    Raises ValueError for no items and for too many.
+    `encode` serializes a list. `items` is consumed block by block, because a million objects would use a lot of memory.
+    Raises ValueError if there are no items or too many.
     """
     rest = iter(items)
     blocks = list[str]()

@@ -44,7 +44,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
     The task continues if the handle is dropped, or if a wait for it is cancelled.
 
     Attributes:
-        id: The id of the task.
+        id: The task ID.
     """
 
     __slots__ = ()
@@ -138,27 +138,27 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         return await self._client.transport.request(endpoints.output(self.id, stream, attempt=attempt))
 
     async def follow(self) -> AsyncIterator[OutputPart]:
-        """Read the output of the task from its beginning, and then live until the task has ended.
+        """Read the output of the task from its beginning, and then live until the task finishes.
 
         Yields:
             Chunks of stdout and stderr, each with the name of its stream and the number of its attempt.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers, or the connection broke during the iteration.
+            NoDaemon: No daemon is responding, or the connection broke during the iteration.
         """
         async for line in self._client.transport.lines(endpoints.output(self.id, "both", follow=True)):
             yield decode_output(line)
 
     async def results(self) -> AsyncIterator[Result]:
-        """List the entries of an array, without waiting for them.
+        """List the tasks of an array, without waiting for them.
 
         Yields:
-            Each entry in the order of the numbers, with its result, or with its current state if it has not ended.
+            Each array task in index order, with its result, or with its current state if it has not finished.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         async for line in self._client.transport.lines(endpoints.results(self.id)):
             yield answers.decode_result(line)
@@ -213,11 +213,11 @@ class AsyncClient(AnyClient[AsyncTransport]):
 
     Args:
         socket: The path of the daemon's socket. The default is $TASKD_SOCKET, or the socket of this user's daemon or of
-            the system's daemon. It is searched at the first request.
+            the system's daemon. It is located on the first request.
         access: The path of an access file from `taskd token create`, for a daemon on another machine. Without `socket`,
             the default is $TASKD_ACCESS. If the file cannot be used, the first request raises ConfigError.
-        retry_timeout: Seconds for which a request is repeated while the daemon restarts or no scheduler leads. A task
-            is never submitted twice. 0 fails at once, and `math.inf` repeats for ever.
+        retry_timeout: Seconds to retry a request while the daemon restarts or the cluster has no leader. A task
+            is never submitted twice. 0 fails immediately, and `math.inf` retries forever.
         **options: Options for all tasks of this client. `help(taskd.client.Options)` explains each.
 
     Raises:
@@ -262,10 +262,10 @@ class AsyncClient(AnyClient[AsyncTransport]):
         Args:
             task: A handler as for `submit`, or a program and its arguments as a list.
             **options: `each` or `numbers`, and `params`, `max_concurrent`, `max_failures` and `after`. See
-                `taskd.client.ArrayOptions`. Use `with_options` for the options of the entries.
+                `taskd.client.ArrayOptions`. Use `with_options` for the array tasks' options.
 
         Returns:
-            The handle of the array. Its methods `results` and `failed` list the entries.
+            The handle of the array. Its methods `results` and `failed` list its tasks.
 
         Raises:
             TypeError: `task` is neither a handler nor a list, or an item has no JSON form.
@@ -274,7 +274,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             OSError: A file in `send` cannot be read.
             InvalidRequest: The files in `send` cannot be packed, for example because two have the same name.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         command = task if isinstance(task, list | tuple) else ()
         fields = submission.array_fields(task, self._options, options)
@@ -302,7 +302,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
 
     @asynccontextmanager
     async def batch(self) -> AsyncIterator[AsyncClient]:
-        """Submit several tasks in one request, which is accepted as a whole or not at all.
+        """Submit several tasks in one request, which is accepted atomically.
 
         The request is sent when the block ends. Nothing is sent if the block raises an exception.
 
@@ -317,7 +317,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         Raises:
             ValueError: The tasks do not fit into one request of 16 MiB.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         batch = self.with_options()
         batch._batch = submission.Batch(is_open=True)
@@ -351,7 +351,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
     ) -> AsyncIterator[Any]:
         """Run a handler once for each item of `params`, and iterate over the results.
 
-        The first tasks are submitted when the iteration starts. Only some thousand tasks are open at a time, which
+        The first tasks are submitted when the iteration starts. Only a few thousand are in flight at a time, which
         limits memory. Submitted tasks continue if the iteration stops or fails.
 
         Args:
@@ -359,10 +359,10 @@ class AsyncClient(AnyClient[AsyncTransport]):
             params: The arguments of each call, by name. The iterable is read as tasks are submitted.
             chunk: The number of calls in one task. A value such as 100 is much faster for short calls. The calls of a
                 task share 1 MiB for params and 1 MiB for results, and a retry repeats them all. The task gets the
-                handler's timeout once for each call. A timeout from `with_options` is for the whole task.
-            ordered: True gives the results in the order of `params`, False in the order in which tasks end.
+                handler's timeout once per call. A timeout from `with_options` is for the whole task.
+            ordered: True gives the results in the order of `params`, False in completion order.
             return_exceptions: Yield the error of a call that did not succeed, instead of raising it.
-            timeout: Seconds for all results together, from the start of the iteration. None waits for ever.
+            timeout: Seconds for all results together, from the start of the iteration. None waits forever.
 
         Yields:
             The result of each call.
@@ -373,7 +373,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             TypeError: `task` is not a handler, or a param has no JSON form.
             ValueError: `chunk` is below 1, or JSON would change a param, for example NaN or infinity.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         head = submission.map_head(task, self._options, chunk)
         window = MapWindow(submission.chunks(head, params, chunk), ordered)
@@ -391,20 +391,20 @@ class AsyncClient(AnyClient[AsyncTransport]):
             self._batch.tasks[handle] = body
         else:
             answer = await self._send_submission(body, has_files)
-            (handle.id,) = answers.decode_acted(answer).ids  # Arrays get ids from the leader.
+            (handle.id,) = answers.decode_acted(answer).ids  # The leader assigns array IDs.
         return handle
 
     async def _named(
         self, options: Mapping[str, Any], command: Sequence[object] | str, *, is_array: bool = False
     ) -> Mapping[str, Any]:
-        """Merge these options with those of the client, and replace files and a large input by archive names."""
+        """Merge these options with the client's, and replace files and a large input with archive names."""
         options = {**self._options, **options}
         if options.keys().isdisjoint(("send", "data", "project", "input", "fetch")):
             return options
         return await asyncio.to_thread(self.files.named, options, command=command, is_array=is_array)
 
     async def _send_submission(self, body: bytes, has_files: bool) -> bytes:
-        """Send the JSON of tasks, and return the answer. With files this runs in a thread, because uploads block."""
+        """Send encoded tasks and return the response. With files this runs in a thread, because uploads block."""
         call = endpoints.submit(body)
         if has_files:
             return await asyncio.to_thread(self.files.submit, call)
@@ -423,19 +423,19 @@ class AsyncClient(AnyClient[AsyncTransport]):
     async def as_completed(
         self, handles: Iterable[AsyncHandle], timeout: float | None = None
     ) -> AsyncIterator[AsyncHandle]:
-        """Iterate over tasks as they end.
+        """Iterate over tasks as they finish.
 
         Args:
             handles: The tasks to wait for.
-            timeout: Seconds for all tasks together, from the start of the iteration. None waits for ever.
+            timeout: Seconds for all tasks together, from the start of the iteration. None waits forever.
 
         Yields:
-            Each handle when its task has ended, with or without success.
+            Each handle when its task has finished, successfully or not.
 
         Raises:
-            TimeoutError: A task has not ended within `timeout`.
+            TimeoutError: A task did not finish within `timeout`.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         by_id: dict[str, list[AsyncHandle]] = {}
         for handle in handles:
@@ -523,7 +523,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
 
 
 def _copy_docstrings(blocking: type, asynchronous: type) -> None:
-    """Give each method whose docstring only points to the blocking method that method's docstring, for `help`."""
+    """Replace each "See ..." docstring with that of the blocking method that it references, for `help`."""
     for name, method in vars(asynchronous).items():
         if callable(method) and method.__doc__ == f"See `{blocking.__name__}.{name}`.":
             method.__doc__ = vars(blocking)[name].__doc__

@@ -1,4 +1,4 @@
-"""Results of many tasks as they end, for asyncio. Several streams are read at once and opened again if they break."""
+"""Streams the results of many tasks as they finish, for asyncio. Reads streams concurrently, and reconnects."""
 
 from __future__ import annotations
 
@@ -16,19 +16,20 @@ from taskd.client.results import MapWindow
 
 
 class AsyncResultMultiplexer:
-    """The results of all tasks of a window. One asyncio task reads the results of each chunk."""
+    """Multiplexes the results of all tasks in a window. One asyncio task reads each chunk's results."""
 
     def __init__(self, transport: AsyncTransport, window: MapWindow, deadline: Deadline) -> None:
         self._transport = transport
         self._window = window
         self._deadline = deadline
         self._readers: set[asyncio.Task[None]] = set()
-        self._arrived: asyncio.Queue[list[Result] | asyncio.Task[None]] = asyncio.Queue()  # results, and ended readers
-        self._refused_readers = 0  # the number of readers that wait because the daemon is full
+        # Results, and finished readers.
+        self._arrived: asyncio.Queue[list[Result] | asyncio.Task[None]] = asyncio.Queue()
+        self._refused_readers = 0  # the number of readers that are waiting because the daemon is overloaded
         self._overload_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     async def results(self) -> AsyncGenerator[Result, None]:
-        """The results, in the order of the window. Raises TimeoutError."""
+        """Yield the results in the window's order. Raises TimeoutError."""
         try:
             while True:
                 while not self._refused_readers and self._window.has_capacity:  # Submit tasks until the window is full.
@@ -41,7 +42,7 @@ class AsyncResultMultiplexer:
                 arrived = await self._arrived.get()
                 if isinstance(arrived, asyncio.Task):
                     self._readers.remove(arrived)
-                    arrived.result()  # Raises the error of the reader, if any.
+                    arrived.result()  # Raises the reader's error, if any.
                 else:
                     for result in self._window.on_results(arrived):
                         yield result
@@ -51,7 +52,7 @@ class AsyncResultMultiplexer:
             await asyncio.gather(*self._readers, return_exceptions=True)
 
     async def _read(self, reader: ResultReader[Result]) -> None:
-        """Put all results of one chunk into `_arrived`. Reconnect whenever the response breaks off or ends early."""
+        """Put all results of one chunk into `_arrived`, reconnecting whenever the response breaks or closes early."""
         retry_budget = RetryBudget(self._transport.retry_timeout_s)
         while reader.pending_ids:
             stream = await self._open(reader)
@@ -81,10 +82,10 @@ class AsyncResultMultiplexer:
                 await self._pause_after_early_end(reader)
 
     async def _open(self, reader: ResultReader[Result]) -> AsyncStream:
-        """Send a reader's next request, and repeat it while the daemon refuses it as overloaded.
+        """Send a reader's next request, retrying while the daemon rejects it as overloaded.
 
-        The retry budget is spent only while all readers are refused. Otherwise some of this window's tasks were
-        accepted, and will make room when they end.
+        The retry budget is spent only while all readers are rejected. Otherwise some of this window's tasks were
+        accepted, and will free capacity when they finish.
         """
         while True:
             try:
@@ -104,11 +105,11 @@ class AsyncResultMultiplexer:
                     self._refused_readers -= 1
 
     async def _pause_after_early_end(self, reader: ResultReader[Result]) -> None:
-        """Prepare to ask again after a response has ended with results missing.
+        """Prepare to retry after a response closed with results missing.
 
-        Either the daemon's wait has expired, or a task does not exist, which raises ApiError.
+        Either the daemon's wait expired, or a task does not exist, which raises ApiError.
         """
-        self._deadline.left_s()  # Raises TimeoutError if the time is up.
+        self._deadline.left_s()  # Raises TimeoutError if the deadline has passed.
         if not reader.has_progressed:
             call = endpoints.task(next(iter(reader.pending_ids)))
             await self._transport.request(call, self._deadline)  # Raises if the task does not exist.

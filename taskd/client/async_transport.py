@@ -1,4 +1,4 @@
-"""Calls to a daemon over its Unix socket or HTTPS for asyncio. aiohttp keeps the connections."""
+"""The asyncio transport to a daemon, over its Unix socket or HTTPS. aiohttp pools the connections."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from taskd.client.request import (
 from taskd.client.transport import AnyTransport
 from taskd.version import VERSION
 
-WHOLE_BODY_BYTES_MAX = 1 << 20  # A larger body is sent in pieces, so that the event loop does other work in between.
+WHOLE_BODY_BYTES_MAX = 1 << 20  # A larger body is sent in chunks, so that it does not block the event loop.
 
 Answer = TypeVar("Answer")
 
@@ -43,8 +43,10 @@ class AsyncStream:
         self._is_cut_off = False
 
     async def read(self) -> bytes:
-        """The next part of the body; empty at its end. Raises ConnectionLost, and ValueError if the client was closed
-        before the end."""
+        """Return the next chunk of the body; empty at EOF.
+
+        Raises ConnectionLost, or ValueError if the client was closed before EOF.
+        """
         try:
             return await self._response.content.readany()
         except aiohttp.ClientError as error:
@@ -53,7 +55,7 @@ class AsyncStream:
             raise ConnectionLost() from error
 
     async def read_all(self, timeout_s: float | None, bytes_max: float = math.inf) -> bytes:
-        """The whole body, or about `bytes_max` of it. Raises TimeoutError after a silence of `timeout_s`."""
+        """Read the whole body, or about `bytes_max` of it. Raises TimeoutError after `timeout_s` without data."""
         body = bytearray()
         while len(body) < bytes_max:
             async with asyncio.timeout(timeout_s):
@@ -77,14 +79,14 @@ class AsyncStream:
         self._response.close()
 
     def cut_off(self) -> None:
-        """Stop reading because the client is closed. A body that has arrived whole can still be read."""
+        """Stop reading because the client was closed. A fully received body can still be read."""
         if not self._response.closed:
             self._is_cut_off = True
             self._response.close()
 
 
 class _Fingerprint(aiohttp.Fingerprint):
-    """The SHA-256 of the one certificate that the daemon may show."""
+    """The SHA-256 of the only certificate that the daemon may present."""
 
     def check(self, transport: asyncio.Transport) -> None:
         """Raise ServerFingerprintMismatch for any other certificate, and abort the connection.
@@ -100,7 +102,7 @@ class _Fingerprint(aiohttp.Fingerprint):
 
 
 class AsyncTransport(AnyTransport):
-    """Sends calls to one daemon, from one event loop. See Transport for the arguments."""
+    """Sends requests to one daemon, from one event loop. See Transport for the arguments."""
 
     def __init__(
         self, socket_path: str | None = None, *, access: str | None = None, retry_timeout_s: float = 0.0
@@ -108,12 +110,15 @@ class AsyncTransport(AnyTransport):
         super().__init__(socket_path, access, retry_timeout_s)
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
         self._streams: weakref.WeakSet[AsyncStream] = weakref.WeakSet()
-        # Streams take no slot: they can last long, and would block requests.
+        # Streams take no slot: they can be long-lived, and would block requests.
         self._request_slots = asyncio.Semaphore(CALLS_MAX)
 
     async def request(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> bytes:
-        """The whole body of the answer. Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, and TimeoutError if
-        the deadline passes, which all attempts share."""
+        """Send a request and return the response body.
+
+        Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, or TimeoutError once the deadline, which all attempts
+        share, has passed.
+        """
 
         async def attempt(call: HttpRequest) -> bytes:
             async with asyncio.timeout(deadline.silence_s(ANSWER_S)):
@@ -133,11 +138,11 @@ class AsyncTransport(AnyTransport):
             stream.close()
 
     async def open(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> AsyncStream:
-        """The answer as a stream, as soon as its head has arrived. Raises the same errors as `request`."""
+        """Return the response as a stream as soon as its headers arrive. Raises the same errors as `request`."""
         return await self._with_retries(call, deadline, self._open)
 
     async def lines(self, call: HttpRequest) -> AsyncIterator[bytes]:
-        """The lines of an answer as they arrive. Raises the same errors as `open`."""
+        """Yield the lines of a response as they arrive. Raises the same errors as `open`."""
         lines = LineSplitter()
         stream = await self.open(call)
         try:
@@ -148,7 +153,7 @@ class AsyncTransport(AnyTransport):
             stream.close()
 
     async def close(self) -> None:
-        """Close all connections, also those of open streams. Calls from now on raise ValueError."""
+        """Close all connections, including open streams. Later requests raise ValueError."""
         self._is_closed = True
         for stream in list(self._streams):
             stream.cut_off()
@@ -156,15 +161,15 @@ class AsyncTransport(AnyTransport):
             await session.close()
 
     def __del__(self) -> None:
-        """Close the sessions that the program has left open. aiohttp would log errors that mean nothing to the user."""
+        """Close any sessions that the caller left open. Otherwise aiohttp would log errors that confuse the user."""
         for session in self._sessions.values():
             if session.connector is not None:
-                session.connector.close().__await__()  # The connector closes at once; only its warning needs an await.
+                session.connector.close().__await__()  # It closes immediately; the await only avoids a warning.
 
     async def _with_retries(
         self, call: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Awaitable[Answer]]
     ) -> Answer:
-        """Await `attempt`, and repeat it after transient errors until `retry_timeout_s` or the deadline is over."""
+        """Await `attempt`, retrying after transient errors until `retry_timeout_s` or the deadline expires."""
         retry_budget = RetryBudget(self.retry_timeout_s)
         while True:
             try:
@@ -176,17 +181,17 @@ class AsyncTransport(AnyTransport):
             await asyncio.sleep(pause_s)
 
     async def _open(self, call: HttpRequest) -> AsyncStream:
-        """Send a call and return its response. Only a call that is safe to repeat may use an idle connection."""
+        """Send a request and return its response. Only an idempotent request may reuse an idle connection."""
         if call.is_repeatable:
             try:
                 return await self._exchange(call, may_reuse=True)
             except ConnectionLost:
-                # An idle connection may have been closed unnoticed. A new connection shows whether the daemon runs.
+                # The idle connection may have been closed unnoticed. A new one shows whether the daemon is running.
                 pass
         return await self._exchange(call, may_reuse=False)
 
     async def _exchange(self, call: HttpRequest, *, may_reuse: bool) -> AsyncStream:
-        """Send a call and read the head of its answer."""
+        """Send a request and read the response headers."""
         body = call.body if len(call.body) <= WHOLE_BODY_BYTES_MAX else io.BytesIO(call.body)
         async with asyncio.timeout(call.timeout_s):
             response = await self._send(call.method, call.target, body or None, may_reuse=may_reuse)
@@ -203,8 +208,11 @@ class AsyncTransport(AnyTransport):
     async def forward(
         self, method: str, target: str, headers: Mapping[str, str], body: aiohttp.StreamReader | None
     ) -> aiohttp.ClientResponse:
-        """Pass on a request of another program, once. Returns the answer as it is, also if it is an error; close it.
-        Raises NoDaemon, ConnectionLost, ProtocolError, and OSError if no connection can be made."""
+        """Proxy another client's request, without retries, and return the raw response, even an error.
+
+        The caller must close the response. Raises NoDaemon, ConnectionLost, ProtocolError, or OSError if no connection
+        can be made.
+        """
         return await self._send(method, target, body, headers, may_reuse=method == "GET")
 
     async def _send(
@@ -237,7 +245,7 @@ class AsyncTransport(AnyTransport):
             raise self._translate_error(error) from error
 
     def _session(self, may_reuse: bool) -> aiohttp.ClientSession:
-        """The session that reuses connections, or the session that makes a new connection for each request."""
+        """Return the session that reuses connections, or the one that opens a new connection per request."""
         session = self._sessions.get(may_reuse)
         if session is not None:
             return session
@@ -254,8 +262,8 @@ class AsyncTransport(AnyTransport):
             connector = aiohttp.TCPConnector(
                 limit=0,
                 force_close=not may_reuse,
-                ssl=_Fingerprint(fingerprint) if fingerprint else True,  # The TLS context comes with each call.
-                resolver=aiohttp.ThreadedResolver(),  # The default may be aiodns, which finds no mDNS names.
+                ssl=_Fingerprint(fingerprint) if fingerprint else True,  # The TLS context is passed per request.
+                resolver=aiohttp.ThreadedResolver(),  # The default may be aiodns, which cannot resolve mDNS names.
             )
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=TIMEOUT_S)
         session = aiohttp.ClientSession(url, connector=connector, headers=headers, timeout=timeout)
@@ -263,7 +271,7 @@ class AsyncTransport(AnyTransport):
         return session
 
     def _translate_error(self, error: Exception) -> Exception:
-        """The taskd error for an error of aiohttp."""
+        """Convert an aiohttp error to a taskd error."""
         cause = error.__cause__
         if isinstance(error, aiohttp.ClientConnectorError) and isinstance(cause, OSError):
             return self._connect_error(cause) if self._remote is None else self._remote.missing(cause)

@@ -43,23 +43,23 @@ _Transport = TypeVar("_Transport")
 class Handle(TaskReference["Client"]):
     """One submitted task. The task continues if the handle is dropped.
 
-    The methods of Client that submit tasks return handles, and `Client.handle` finds an earlier task.
+    Client's submit methods return handles, and `Client.handle` finds an earlier task.
 
     Attributes:
-        id: The id of the task.
+        id: The task ID.
     """
 
     __slots__ = ()
 
     def result(self, timeout: float | None = None) -> Any:
-        """Wait until the task has ended, and return its result.
+        """Wait for the task to finish, and return its result.
 
         Args:
-            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+            timeout: Seconds to wait. None waits forever, and 0 polls once. The task keeps running either way.
 
         Returns:
             The value that the handler or the HTTP service returned, in its JSON form: a dataclass arrives as a dict,
-            and a date as text, whatever the handler's type hint says. For a command, what it has written to
+            and a date as text, whatever the handler's type hint says. For a command, what it wrote to
             `$TASKD_RESULT_FILE`, or None. None for an array.
 
         Raises:
@@ -67,41 +67,41 @@ class Handle(TaskReference["Client"]):
             TaskCancelled: The task was cancelled.
             TaskTimedOut: The task ran longer than its option `timeout`.
             TaskExpired: The task had not started by its `deadline`.
-            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
+            TimeoutError: The task did not finish within `timeout`. Unless that is 0, the message says why.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return self.outcome(timeout).value()
 
     def exception(self, timeout: float | None = None) -> TaskError | None:
-        """Wait until the task has ended, and return its error.
+        """Wait for the task to finish, and return its error.
 
         Args:
-            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+            timeout: Seconds to wait. None waits forever, and 0 polls once. The task keeps running either way.
 
         Returns:
             The error that `result` raises. None if the task succeeded.
 
         Raises:
-            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
+            TimeoutError: The task did not finish within `timeout`. Unless that is 0, the message says why.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return self.outcome(timeout).exception()
 
     def outcome(self, timeout: float | None = None) -> Result:
-        """Wait until the task has ended, and return how it ended.
+        """Wait for the task to finish, and return its outcome.
 
         Args:
-            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+            timeout: Seconds to wait. None waits forever, and 0 polls once. The task keeps running either way.
 
         Returns:
-            The state, result, exit code and error of the task, also if it did not succeed.
+            The state, result, exit code and error of the task, even if it did not succeed.
 
         Raises:
-            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
+            TimeoutError: The task did not finish within `timeout`. Unless that is 0, the message says why.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         if not self.wait(timeout):
             why = ""
@@ -115,17 +115,17 @@ class Handle(TaskReference["Client"]):
         return self.known_result
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the task has ended.
+        """Wait for the task to finish.
 
         Args:
-            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+            timeout: Seconds to wait. None waits forever, and 0 polls once. The task keeps running either way.
 
         Returns:
-            Whether the task has ended within `timeout`.
+            Whether the task finished within `timeout`.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         if final_result(self) is None:
             try:
@@ -136,14 +136,14 @@ class Handle(TaskReference["Client"]):
         return True
 
     def done(self) -> bool:
-        """Check whether the task has ended, without waiting for it.
+        """Check whether the task has finished, without waiting for it.
 
         Returns:
-            True if the task has ended, with or without success.
+            True if the task has finished, successfully or not.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return final_result(self) is not None or self.info().is_finished
 
@@ -152,11 +152,11 @@ class Handle(TaskReference["Client"]):
         """The current state of the task.
 
         Returns:
-            A word such as "queued", "running", "succeeded" or "failed".
+            A state such as "queued", "running", "succeeded" or "failed".
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         known = final_result(self)
         return known.state if known is not None else self.info().state
@@ -169,19 +169,19 @@ class Handle(TaskReference["Client"]):
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return answers.decode_detail(self._client.transport.request(endpoints.task(self.id)))
 
     def cancel(self) -> bool:
-        """Cancel the task, whether it is waiting or running. A running task may need its `grace` time to end.
+        """Cancel the task, whether it is waiting or running. A running task may need its `grace` period to stop.
 
         Returns:
-            False if the task had already ended.
+            False if the task had already finished.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return bool(answers.decode_acted(self._client.transport.request(endpoints.cancel({"ids": [self.id]}))).ids)
 
@@ -194,30 +194,30 @@ class Handle(TaskReference["Client"]):
         constraints: Sequence[str] | None = None,
         previous_snapshot: bool = False,
     ) -> Handle:
-        """Submit an ended task again, as a new task. Of a sweep, those that have ended without success run again.
+        """Submit a finished task again, as a new task. Of a sweep, those that finished unsuccessfully run again.
 
-        The paths in `send`, `data` and `project` are sent as they are now, if this user has submitted the task on this
+        The paths in `send`, `data` and `project` are sent as they are now, if this user submitted the task on this
         machine. Otherwise the retry has the old files, and a warning is logged.
 
-        Failed prerequisites are retried too, and so are the dependents that these failures have cancelled. A warning
-        in the logger `taskd` names the dependents that are not retried, such as finished ones that are now stale.
+        Failed prerequisites are retried too, and so are the dependents that these failures cancelled. A warning
+        in the `taskd` logger lists the dependents that are not retried, such as finished ones that are now stale.
 
         Args:
             same_files: Use the files that were sent before.
             memory: Memory to reserve instead of the old amount: bytes, or text such as "8GiB".
-            timeout: Another timeout: seconds, or text such as "2h". 0 means none.
-            constraints: They replace the old constraints about the same labels.
+            timeout: A new timeout: seconds, or text such as "2h". 0 means none.
+            constraints: Constraints that replace the old ones on the same labels.
             previous_snapshot: With `resume`, continue from the last snapshot of the running program instead of from its
                 final state. The worker keeps the displaced directory.
 
         Returns:
-            The handle of the new task. For a sweep, both handles stand for the whole sweep with all its retries.
+            The handle of the new task. For a sweep, both handles refer to the whole sweep with all its retries.
 
         Raises:
-            ValueError: The task has not ended.
+            ValueError: The task has not finished.
             InvalidRequest: The files cannot be sent again, for example because a path was deleted.
             ApiError: Nothing is left to run (code "conflict"), or the daemon rejected the request for another reason.
-            NoDaemon: No daemon answers. After ConnectionLost, the new task may or may not exist.
+            NoDaemon: No daemon is responding. After ConnectionLost, the new task may or may not exist.
         """
         options = {
             "memory": memory,
@@ -228,14 +228,14 @@ class Handle(TaskReference["Client"]):
         return Handle(self._client, retry_task(self._client.files, self.id, same_files=same_files, **options))
 
     def explain(self) -> Explanation:
-        """Ask why the task is waiting.
+        """Explain why the task is waiting.
 
         Returns:
             The reason, and for each node why the task does not run there.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return answers.decode_explanation(self._client.transport.request(endpoints.explain(self.id)))
 
@@ -251,12 +251,12 @@ class Handle(TaskReference["Client"]):
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return self._client.transport.request(endpoints.output(self.id, stream, attempt=attempt))
 
     def follow(self) -> Iterator[OutputPart]:
-        """Read the output of the task from its beginning, and then live until the task has ended.
+        """Read the output of the task from its beginning, and then live until the task finishes.
 
         Returns:
             An iterator that yields chunks of stdout and stderr, each with the name of its stream and the number of its
@@ -264,36 +264,36 @@ class Handle(TaskReference["Client"]):
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers, or the connection broke during the iteration.
+            NoDaemon: No daemon is responding, or the connection broke during the iteration.
         """
         call = endpoints.output(self.id, "both", follow=True)
         return map(decode_output, self._client.transport.lines(call))
 
     def results(self) -> Iterator[Result]:
-        """List the entries of an array, without waiting for them.
+        """List the tasks of an array, without waiting for them.
 
         Returns:
-            An iterator that yields each entry in the order of the numbers, with its result, or with its current state
-            if it has not ended.
+            An iterator that yields each array task in index order, with its result, or with its current state
+            if it has not finished.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return map(answers.decode_result, self._client.transport.lines(endpoints.results(self.id)))
 
     def table(self) -> list[dict[str, Any]]:
-        """List the entries of an array as rows, without waiting for them. `pandas.DataFrame` takes this list.
+        """List the tasks of an array as rows, without waiting for them. `pandas.DataFrame` takes this list.
 
         Returns:
-            A row for each entry, in the order of the numbers. It has `index`, the parameters as text, `state`,
-            `seconds`, `memory_peak` in bytes, the keys of its result, and `reason` if it has ended without success.
-            An entry without a result has the newest numbers in its output instead, such as `output.loss`, and
+            One row per array task, in index order. It has `index`, the parameters as text, `state`,
+            `seconds`, `memory_peak` in bytes, the keys of its result, and `reason` if it finished unsuccessfully.
+            A task without a result has the newest numbers in its output instead, such as `output.loss`, and
             `worker_name` while it runs.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return [row_of(result) for result in self.results()]
 
@@ -304,12 +304,12 @@ class Handle(TaskReference["Client"]):
         points, and keep their spikes.
 
         Returns:
-            One item for a task, or one for each entry of an array, with `index`, `parameters` and `state`. Its `curves`
-            has the lists `x` and `y` for each name. Its `gaps` names the attempts whose output cannot be read.
+            One item for a task, or one for each task of an array, with `index`, `parameters` and `state`. Its `curves`
+            has the lists `x` and `y` for each name. Its `gaps` lists the attempts whose output cannot be read.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         before: list[TaskCurves] = []
         while True:
@@ -320,14 +320,14 @@ class Handle(TaskReference["Client"]):
             time.sleep(PAUSE_S)
 
     def failed(self) -> Iterator[Result]:
-        """Wait without a time limit until an array has ended, and list its failures.
+        """Wait indefinitely until an array finishes, and list its failures.
 
         Yields:
-            The entries that did not succeed, in the order of their numbers.
+            The array tasks that did not succeed, in index order.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         self.wait()
         for entry in self.results():
@@ -337,28 +337,28 @@ class Handle(TaskReference["Client"]):
     def fetch(
         self, directory: str | os.PathLike[str] = ".", patterns: Sequence[str] = (), *, force: bool = False
     ) -> list[str]:
-        """Wait without a time limit until the task has ended, and write the files that it has returned.
+        """Wait indefinitely until the task finishes, and write the files that it returned.
 
-        Some files go into a new directory task-ID inside `directory`: all of them, unless you give `patterns` or have
-        submitted the task on this machine; and those that cannot take their place. So do all files of a task that has
-        not succeeded, unless it resumes. Entries that return the same name each get task-ID/NUMBER.
+        Some files go into a new directory task-ID inside `directory`: all of them, unless you pass `patterns` or
+        submitted the task on this machine; and those that conflict at their destination. So do all files of a task that
+        has not succeeded, unless it resumes. Array tasks that return the same name each get task-ID/NUMBER.
 
         Args:
-            directory: Where to write the files. It is created if needed. For an array, "runs/{#}" gives each entry its
+            directory: Where to write the files. It is created if needed. For an array, "runs/{#}" gives each task its
                 own directory.
-            patterns: Any files in the task's directory, which its worker keeps. The default is what it has returned.
-            force: Write into `directory` and replace the files there, unless several entries return the same name.
+            patterns: Any files in the task's directory, which its worker keeps. The default is the returned files.
+            force: Write into `directory` and replace the files there, unless several tasks return the same name.
 
         Returns:
             The paths of the files that were written.
 
         Raises:
-            Conflict: Something is in the way of a file, or its name is unsafe. The other files are written first.
+            Conflict: A file's destination is occupied, or its name is unsafe. The other files are written first.
             Forbidden: The task belongs to another user.
             OSError: A file or the directory cannot be written.
-            ProtocolError: The files have arrived damaged.
+            ProtocolError: The files were corrupted in transit.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         transport = self._client.transport
 
@@ -377,29 +377,29 @@ class Handle(TaskReference["Client"]):
             The size in bytes of the largest 1,000 files, by the names that `fetch` takes.
 
         Raises:
-            ApiError: The worker has no such directory (code "directory_gone") or is off ("worker_unreachable").
-            NoDaemon: No daemon answers.
+            ApiError: The worker has no such directory (code "directory_gone") or is offline ("worker_unreachable").
+            NoDaemon: No daemon is responding.
         """
         listing = answers.decode_listing(self._client.transport.request(endpoints.directory(self.id)))
         return {file.name: file.bytes for file in listing.files}
 
     def clean(self) -> bool:
-        """Delete the kept directories and the stored files of a task that has ended, or of an array's ended entries.
+        """Delete the kept directories and the stored files of a finished task, or of an array's finished tasks.
 
         Returns:
-            False if a directory or a returned file stays, because another task uses it or its worker is off.
-            Inputs that other tasks share always stay.
+            False if a directory or a returned file remains, because another task uses it or its worker is offline.
+            Inputs that other tasks share always remain.
 
         Raises:
-            ApiError: The task has not ended, or belongs to another user.
-            NoDaemon: No daemon answers.
+            ApiError: The task has not finished, or belongs to another user.
+            NoDaemon: No daemon is responding.
         """
         cleaned = answers.decode_cleaned(self._client.transport.request(endpoints.clean({"ids": [self.id]})))
         return not (cleaned.in_use or cleaned.unreachable)
 
 
 class AnyClient(Generic[_Transport]):
-    """What Client and AsyncClient have in common: connections, and options for all tasks."""
+    """The state shared by Client and AsyncClient: connections, and default task options."""
 
     _transport_class: Callable[..., _Transport]
 
@@ -423,7 +423,7 @@ class AnyClient(Generic[_Transport]):
         self.files = TaskFiles(blocking)
 
     def with_options(self, **options: Unpack[Options]) -> Self:
-        """Make a client that shares the connections of this client, and has more options for its tasks.
+        """Return a client that shares this client's connections, with additional task options.
 
         Example:
             client.with_options(priority=5, timeout="10m").submit("resize", path="a.jpg")
@@ -453,11 +453,11 @@ class Client(AnyClient[Transport]):
 
     Args:
         socket: The path of the daemon's socket. The default is $TASKD_SOCKET, or the socket of this user's daemon or of
-            the system's daemon. It is searched at the first request.
+            the system's daemon. It is located on the first request.
         access: The path of an access file from `taskd token create`, for a daemon on another machine. Without `socket`,
             the default is $TASKD_ACCESS. If the file cannot be used, the first request raises ConfigError.
-        retry_timeout: Seconds for which a request is repeated while the daemon restarts or no scheduler leads. A task
-            is never submitted twice. 0 fails at once, and `math.inf` repeats for ever.
+        retry_timeout: Seconds to retry a request while the daemon restarts or the cluster has no leader. A task
+            is never submitted twice. 0 fails immediately, and `math.inf` retries forever.
         **options: Options for all tasks of this client. `help(taskd.client.Options)` explains each.
 
     Raises:
@@ -479,14 +479,14 @@ class Client(AnyClient[Transport]):
     # -- Submitting ----------------------------------------------------------------------------------------------------
 
     def submit(self, task: object, /, *, after: Sequence[object] = (), **params: Any) -> Handle:
-        """Submit one call of a handler. When this returns, the task is on the disk of the scheduler.
+        """Submit one call of a handler. When this returns, the task is on the scheduler's disk.
 
         Use `with_options` for options such as `timeout`, because keyword arguments are the params of the handler.
 
         Args:
             task: The type of the handler, or a function declared with @task, or a TaskHandler class.
-            after: Handles or ids of tasks that must succeed before this task starts. With `handle.ended`, any end is
-                enough.
+            after: Handles or IDs of tasks that must succeed before this task starts. With `handle.ended`, any outcome
+                is enough.
             **params: The arguments of the handler: JSON values, or objects with a JSON form, such as paths,
                 dataclasses, pydantic models and datetimes. docs/reference/values.md has the table.
 
@@ -496,20 +496,20 @@ class Client(AnyClient[Transport]):
         Raises:
             TypeError: `task` is not a handler, or a param has no JSON form.
             ValueError: JSON would change a param, for example NaN or infinity.
-            ApiError: The daemon rejected the task, for example because the params do not fit the handler.
-            NoDaemon: No daemon answers.
+            ApiError: The daemon rejected the task, for example because the params do not match the handler's signature.
+            NoDaemon: No daemon is responding.
         """
         options = self.with_options(after=after)._options if after else self._options
         return self._submit(submission.head(submission.task_type(task), options), params)
 
     def submit_command(self, command: Sequence[str] | str, /, **options: Unpack[Options]) -> Handle:
-        """Submit a command. When this returns, the task is on the disk of the scheduler.
+        """Submit a command. When this returns, the task is on the scheduler's disk.
 
         The command starts in the current directory if it runs as this user on a worker that has this directory.
-        Otherwise, and with `send` or `fetch`, it starts in a new directory. The option `cwd` names another one.
+        Otherwise, and with `send` or `fetch`, it starts in a new directory. The option `cwd` specifies another one.
 
         Args:
-            command: A program and its arguments as a list, or a line for the shell as text.
+            command: A program and its arguments as a list, or a shell command line as a string.
             **options: Options of the task, which override those of the client. See `taskd.client.Options`.
 
         Returns:
@@ -520,7 +520,7 @@ class Client(AnyClient[Transport]):
             OSError: A file in `send` cannot be read.
             InvalidRequest: The files in `send` cannot be packed, for example because two have the same name.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         all_options = {**self._options, **submission.checked(options)}
         return self._submit(submission.command(command, self.files.named(all_options, command=command)))
@@ -541,7 +541,7 @@ class Client(AnyClient[Transport]):
             TypeError: An option is unknown, or `params` has no JSON form.
             ValueError: JSON would change `params`, for example NaN or infinity.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return self._submit(submission.http(url, params, self._options, options))
 
@@ -554,10 +554,10 @@ class Client(AnyClient[Transport]):
         Args:
             task: A handler as for `submit`, or a program and its arguments as a list.
             **options: `each` or `numbers`, and `params`, `max_concurrent`, `max_failures` and `after`. See
-                `taskd.client.ArrayOptions`. Use `with_options` for the options of the entries.
+                `taskd.client.ArrayOptions`. Use `with_options` for the array tasks' options.
 
         Returns:
-            The handle of the array. Its methods `results` and `failed` list the entries.
+            The handle of the array. Its methods `results` and `failed` list its tasks.
 
         Raises:
             TypeError: `task` is neither a handler nor a list, or an item has no JSON form.
@@ -566,7 +566,7 @@ class Client(AnyClient[Transport]):
             OSError: A file in `send` cannot be read.
             InvalidRequest: The files in `send` cannot be packed, for example because two have the same name.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         command = task if isinstance(task, list | tuple) else ()
         fields = submission.array_fields(task, self._options, options)
@@ -593,7 +593,7 @@ class Client(AnyClient[Transport]):
 
     @contextmanager
     def batch(self) -> Iterator[Client]:
-        """Submit several tasks in one request, which is accepted as a whole or not at all.
+        """Submit several tasks in one request, which is accepted atomically.
 
         The request is sent when the block ends. Nothing is sent if the block raises an exception.
 
@@ -608,7 +608,7 @@ class Client(AnyClient[Transport]):
         Raises:
             ValueError: The tasks do not fit into one request of 16 MiB.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         batch = self.with_options()
         batch._batch = submission.Batch(is_open=True)
@@ -620,7 +620,7 @@ class Client(AnyClient[Transport]):
     def submit_many(self, task: object, params: Iterable[Mapping[str, Any]], /) -> list[Handle]:
         """Submit one call of a handler for each item of `params`, in as few requests as possible.
 
-        Each request is accepted as a whole or not at all. After an error, the tasks of earlier requests continue.
+        Each request is accepted atomically. After an error, the tasks of earlier requests continue.
 
         Args:
             task: The type of the handler, or a function declared with @task, or a TaskHandler class.
@@ -633,7 +633,7 @@ class Client(AnyClient[Transport]):
             TypeError: `task` is not a handler, or a param has no JSON form.
             ValueError: JSON would change a param, for example NaN or infinity.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         head = submission.head(submission.task_type(task), self._options)
         if self._batch.is_open:
@@ -658,7 +658,7 @@ class Client(AnyClient[Transport]):
     ) -> Iterator[Any]:
         """Run a handler once for each item of `params`, and iterate over the results.
 
-        The first tasks are submitted at once. Only some thousand tasks are open at a time, which limits memory.
+        The first tasks are submitted immediately. Only a few thousand are in flight at a time, which limits memory.
         Submitted tasks continue if the iteration stops or fails.
 
         Args:
@@ -666,10 +666,10 @@ class Client(AnyClient[Transport]):
             params: The arguments of each call, by name. The iterable is read as tasks are submitted.
             chunk: The number of calls in one task. A value such as 100 is much faster for short calls. The calls of a
                 task share 1 MiB for params and 1 MiB for results, and a retry repeats them all. The task gets the
-                handler's timeout once for each call. A timeout from `with_options` is for the whole task.
-            ordered: True gives the results in the order of `params`, False in the order in which tasks end.
+                handler's timeout once per call. A timeout from `with_options` is for the whole task.
+            ordered: True gives the results in the order of `params`, False in completion order.
             return_exceptions: Yield the error of a call that did not succeed, instead of raising it.
-            timeout: Seconds for all results together, from this call. None waits for ever.
+            timeout: Seconds for all results together, from this call. None waits forever.
 
         Returns:
             An iterator that yields the result of each call.
@@ -680,7 +680,7 @@ class Client(AnyClient[Transport]):
             TypeError: `task` is not a handler, or a param has no JSON form.
             ValueError: `chunk` is below 1, or JSON would change a param, for example NaN or infinity.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         head = submission.map_head(task, self._options, chunk)
         window = MapWindow(submission.chunks(head, params, chunk), ordered)
@@ -696,24 +696,24 @@ class Client(AnyClient[Transport]):
             self._batch.tasks[handle] = body
         else:
             answer = self.files.submit(endpoints.submit(body))
-            (handle.id,) = answers.decode_acted(answer).ids  # Arrays get ids from the leader.
+            (handle.id,) = answers.decode_acted(answer).ids  # The leader assigns array IDs.
         return handle
 
     # -- Waiting -------------------------------------------------------------------------------------------------------
 
     def wait(self, handles: Iterable[Handle], timeout: float | None = None) -> DoneAndPending[Handle]:
-        """Wait until all these tasks have ended, or the time is up.
+        """Wait until all these tasks finish, or the timeout expires.
 
         Args:
             handles: The tasks to wait for.
-            timeout: Seconds for all tasks together. None waits for ever. No error is raised if the time runs out.
+            timeout: Seconds for all tasks together. None waits forever. No error is raised if the time runs out.
 
         Returns:
             The lists `done` and `pending`, each in the order of `handles`.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         handles = list(handles)
         with suppress(TimeoutError):  # The others are still pending.
@@ -722,19 +722,19 @@ class Client(AnyClient[Transport]):
         return DoneAndPending.of(handles)
 
     def as_completed(self, handles: Iterable[Handle], timeout: float | None = None) -> Iterator[Handle]:
-        """Iterate over tasks as they end.
+        """Iterate over tasks as they finish.
 
         Args:
             handles: The tasks to wait for.
-            timeout: Seconds for all tasks together, from this call. None waits for ever.
+            timeout: Seconds for all tasks together, from this call. None waits forever.
 
         Returns:
-            An iterator that yields each handle when its task has ended, with or without success.
+            An iterator that yields each handle when its task has finished, successfully or not.
 
         Raises:
-            TimeoutError: A task has not ended within `timeout`.
+            TimeoutError: A task did not finish within `timeout`.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         by_id: dict[str, list[Handle]] = {}
         ended = []
@@ -750,17 +750,17 @@ class Client(AnyClient[Transport]):
     # -- Queries -------------------------------------------------------------------------------------------------------
 
     def handle(self, task_id: str) -> Handle:
-        """Get a task that was submitted earlier, by any program. The id may come from a stranger: see `find`.
+        """Get a task that was submitted earlier, by any client. Safe for untrusted input, unlike `find`.
 
         Args:
-            task_id: The whole id.
+            task_id: The full ID.
 
         Returns:
             The handle of the task.
 
         Raises:
-            ApiError: No task has this id, or the text is not a whole id (code "not_found").
-            NoDaemon: No daemon answers.
+            ApiError: No task has this ID, or the text is not a full ID (code "not_found").
+            NoDaemon: No daemon is responding.
         """
         return self.find(whole_id(task_id))
 
@@ -768,16 +768,16 @@ class Client(AnyClient[Transport]):
         """Find a task as the command line does. References are easy to guess, so never pass text from a web request.
 
         Args:
-            reference: An id, an unambiguous end of an id, or "last" for the newest task of this user. With ".3" at the
-                end, that entry of an array. A name means your newest task with that name. An array stands for
+            reference: An ID, an unambiguous ID suffix, or "last" for the newest task of this user. With ".3" at the
+                end, that array task. A name means your newest task with that name. An array refers to
                 the whole sweep, with all its retries.
 
         Returns:
             The handle of the task.
 
         Raises:
-            ApiError: There is no such task (code "not_found"), or several ids end like this (code "ambiguous").
-            NoDaemon: No daemon answers.
+            ApiError: There is no such task (code "not_found"), or several IDs have this suffix (code "ambiguous").
+            NoDaemon: No daemon is responding.
         """
         return Handle(self, Handle(self, reference).info().id)
 
@@ -793,7 +793,7 @@ class Client(AnyClient[Transport]):
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         cursor: str | None = ""
         while cursor is not None:
@@ -805,14 +805,14 @@ class Client(AnyClient[Transport]):
         """Cancel tasks, whether they are waiting or running.
 
         Args:
-            handles: The handles or whole ids of the tasks.
+            handles: The handles or full IDs of the tasks.
 
         Returns:
-            The number of these tasks that had not ended yet.
+            The number of these tasks that had not finished yet.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         cancelled = 0
         for group in groups_of(whole_id(handle) if isinstance(handle, str) else handle.id for handle in handles):
@@ -828,7 +828,7 @@ class Client(AnyClient[Transport]):
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return answers.decode_nodes(self.transport.request(endpoints.nodes())).nodes
 
@@ -839,20 +839,20 @@ class Client(AnyClient[Transport]):
         *,
         by: Literal["user", "queue", "machine"] = "user",
     ) -> UsageReport:
-        """Add up the CPU hours, GPU hours and memory of the tasks that are kept. This takes seconds for each million.
+        """Sum the CPU hours, GPU hours and memory of the stored tasks. This takes seconds per million tasks.
 
         Args:
             since: The start: how long ago, in seconds or as text such as "30d"; or a datetime, or ISO 8601 text. A
                 time without a zone is local time.
             until: The end, in the same form. None means now.
-            by: What a row of the report stands for.
+            by: How to group the report's rows.
 
         Returns:
-            The report. Its `warnings` say if tasks of that time may have been deleted.
+            The report. Its `warnings` indicate whether tasks from that period may have been deleted.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return answers.decode_usage(self.transport.request(endpoints.usage(since, until, by)))
 
@@ -864,7 +864,7 @@ class Client(AnyClient[Transport]):
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return answers.decode_queues(self.transport.request(endpoints.queues())).queues
 
@@ -878,13 +878,13 @@ class Client(AnyClient[Transport]):
         paused: bool | UnsetType = UNSET,
         priority: int | UnsetType = UNSET,
     ) -> QueueView:
-        """Change settings of a queue. An omitted setting keeps its value.
+        """Change a queue's settings. An omitted setting keeps its value.
 
         Args:
             name: The name of the queue.
-            max_concurrent: The most tasks of this queue that run at the same time. None means no limit.
-            rate: The most tasks that start in a second, or text such as "10/m". None means no limit.
-            paused: Start no tasks of this queue.
+            max_concurrent: The maximum number of this queue's tasks that run concurrently. None means no limit.
+            rate: The maximum number of task starts per second, or text such as "10/m". None means no limit.
+            paused: Stop starting tasks from this queue.
             priority: Queues with a higher priority go first.
 
         Returns:
@@ -893,7 +893,7 @@ class Client(AnyClient[Transport]):
         Raises:
             ValueError: `rate` is not a rate.
             ApiError: The user is not an administrator (status 403), or a setting is not valid.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         changes = QueueRequest(max_concurrent, rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority)
         return answers.decode_queue(self.transport.request(endpoints.set_queue(name, to_builtins(changes))))
@@ -902,11 +902,11 @@ class Client(AnyClient[Transport]):
         """Get the state of the cluster.
 
         Returns:
-            The leader, the health, the problems, and the numbers of workers and tasks.
+            The leader, the health, the problems, and the worker and task counts.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return answers.decode_cluster(self.transport.request(endpoints.cluster()))
 
@@ -918,7 +918,7 @@ class Client(AnyClient[Transport]):
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return answers.decode_handlers(self.transport.request(endpoints.handlers())).handlers
 
@@ -930,7 +930,7 @@ class Client(AnyClient[Transport]):
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return answers.decode_services(self.transport.request(endpoints.services()))
 
@@ -943,7 +943,7 @@ def _values(multiplexer: ResultMultiplexer, return_exceptions: bool) -> Iterator
 
 
 def _completed(ended: list[Handle], by_id: dict[str, list[Handle]], multiplexer: ResultMultiplexer) -> Iterator[Handle]:
-    """Yield the handles that have already ended, and then those in `by_id` as their results arrive."""
+    """Yield the handles that have already finished, then those in `by_id` as their results arrive."""
     yield from ended
     with closing(multiplexer):
         for result in multiplexer.results():

@@ -1,4 +1,4 @@
-"""Decides when the curves of tasks are complete, for both clients."""
+"""Decides when the curves of tasks are complete. Shared by the sync and async clients."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ PAUSE_S = 0.5
 def is_being_read(before: Sequence[TaskCurves], now: Sequence[TaskCurves]) -> bool:
     """Whether workers are still scanning output for metrics, so that the curves should be requested again.
 
-    `before` and `now` are two successive answers. An unfinished task counts only while its unread output shrinks,
-    because it may print faster than its worker reads.
+    `previous` and `current` are two successive responses. An unfinished task counts only while its unread output
+    shrinks, because it may print faster than its worker reads.
     """
     unread_before = {task.id: task.unread_bytes for task in before}
     unread = (task for task in now if task.unread_bytes)

@@ -1,4 +1,4 @@
-"""The clients that `function.submit` and `function.asubmit` use: one for the process, and one for each event loop."""
+"""The default clients for `function.submit` and `function.asubmit`: one per process, and one per event loop."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ if TYPE_CHECKING:
 
     from taskd.client.async_client import AsyncClient
 
-RETRY_TIMEOUT_S = (
-    20.0  # Enough for a restart of the daemon, and less than the 30 s after which gunicorn kills a worker.
-)
+RETRY_TIMEOUT_S = 20.0  # Long enough for a daemon restart, but below gunicorn's 30 s worker timeout.
 
 # Each client is stored with the generator that closes it.
 _by_loop: dict[asyncio.AbstractEventLoop, tuple[AsyncClient, AsyncGenerator[None, None]]] = {}
@@ -24,14 +22,14 @@ _by_loop: dict[asyncio.AbstractEventLoop, tuple[AsyncClient, AsyncGenerator[None
 
 @cache
 def default_client() -> Client:
-    """The client of this process. It connects at its first request."""
+    """Return the process-wide client, which connects on its first request."""
     client = Client(retry_timeout=RETRY_TIMEOUT_S)
     client.transport.expect_daemon()
     return client
 
 
 async def default_async_client() -> AsyncClient:
-    """The client of the running event loop. It is closed when that loop shuts down."""
+    """Return the client for the running event loop. It is closed when that loop shuts down."""
     import asyncio  # noqa: PLC0415  # Importing asyncio and aiohttp would slow down processes that do not use them.
 
     from taskd.client.async_client import AsyncClient  # noqa: PLC0415
@@ -49,7 +47,7 @@ async def default_async_client() -> AsyncClient:
 async def _close_at_shutdown(client: AsyncClient, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
     """Close the client when its event loop shuts down. The caller must advance this generator to its `yield`.
 
-    An event loop has no hook for its end, but `asyncio.run` closes all async generators that have started.
+    Event loops have no shutdown hook, but `asyncio.run` closes all async generators that have started.
     """
     try:
         yield
@@ -58,5 +56,5 @@ async def _close_at_shutdown(client: AsyncClient, loop: asyncio.AbstractEventLoo
         await client.close()
 
 
-if hasattr(os, "register_at_fork"):  # Another thread may hold the client's lock at the moment of a fork.
+if hasattr(os, "register_at_fork"):  # Another thread may be holding the client's lock during a fork.
     os.register_at_fork(after_in_child=default_client.cache_clear)

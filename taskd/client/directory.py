@@ -1,4 +1,4 @@
-"""What a task inherits from the process that submits it: the current directory and the umask."""
+"""Reads the current directory and umask that a task inherits from the submitting process."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from taskd.util.system import mounts
 
 
 def current_directory(*, is_required: bool = False) -> dict[str, Any] | None:
-    """A task's field `submit_dir`: the current directory's path, and the inode and owner that identify it.
+    """Return a task's `submit_dir` field: the current directory's path, plus the inode and owner that identify it.
 
-    A directory on a network file system is always `required`, because a worker that lacks it has not mounted it yet.
-    The private directory of a task never is, because it is removed when that task ends.
+    A directory on a network file system is always `required`: a worker that does not have it has not mounted it yet. A
+    task's scratch directory is never required, because it is removed when that task finishes.
 
-    None for `/` unless it `is_required`, because services run there and each machine has its own. None on Windows,
-    whose paths no worker has.
+    Returns None for `/` (unless `is_required`), because services run there and it differs on every machine. Also
+    returns None on Windows, whose paths do not exist on any worker.
     """
     if IS_WINDOWS:
         return None
     try:
         real = os.getcwd()
         path = os.environ.get("PWD", "")
-        # For an automounted home, only the path through the link is the same on all machines.
+        # For an automounted home directory, only the symlinked path is the same on all machines.
         if not path.startswith("/") or os.path.realpath(path) != real:
             path = real
         path.encode()  # Raises if the path is not valid UTF-8.
@@ -41,7 +41,7 @@ def current_directory(*, is_required: bool = False) -> dict[str, Any] | None:
 
 
 def current_umask() -> int | None:
-    """The umask of this process. None on systems without /proc, where it cannot be read without changing it."""
+    """Return this process's umask, or None without /proc, where reading the umask would mean changing it."""
     try:
         with open("/proc/self/status", "rb") as file:
             return next((int(line.split()[1], 8) for line in file if line.startswith(b"Umask:")), None)

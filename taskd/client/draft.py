@@ -1,17 +1,17 @@
-"""A task on its way from the user's options to a request. `taskd submit` loads this, so it imports little."""
+"""Holds a task while it is built from the user's options. Keep imports light: `taskd submit` loads this module."""
 
-# No `from __future__ import annotations` here: NamedTuple would compile each annotation at every start.
+# No `from __future__ import annotations` here: NamedTuple would compile every annotation at startup.
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Self, TypedDict
 
 from taskd.client.request import Json, words_of
 
-# The fields of a draft that are not sent as they are. The contents of `archives` replace them.
+# Draft fields that are not sent to the daemon. The contents of `archives` replace them.
 _LOCAL_FIELDS = ("project", "send", "data", "input", "archives")
 
 
 class HttpField(TypedDict, total=False):
-    """The field `http` of a task. `HttpTarget` in schema/tasks.py describes it."""
+    """A task's `http` field. See `HttpTarget` in schema/tasks.py."""
 
     url: str
     method: str
@@ -19,7 +19,7 @@ class HttpField(TypedDict, total=False):
 
 
 class ArrayField(TypedDict, total=False):
-    """The field `array` of a task. `ArrayRequest` in schema/tasks.py describes it."""
+    """A task's `array` field. See `ArrayRequest` in schema/tasks.py."""
 
     numbers: str
     names: Sequence[str]
@@ -30,13 +30,13 @@ class ArrayField(TypedDict, total=False):
 
 
 class TaskDraft(NamedTuple):
-    """A task that is not submitted yet. Each step returns a more complete copy, and `to_json` is the last step.
+    """A task that has not been submitted yet. Each build step returns a more complete copy; `to_json` comes last.
 
-    The fields have the names of the API; see `Submission` in schema/tasks.py. That class is not used here, because it
-    needs msgspec, which is slow to import. None means "not given": the daemon knows the defaults.
+    Field names match the API; see `Submission` in schema/tasks.py. That class is not used here because msgspec is slow
+    to import. None means "not specified", in which case the daemon applies its default.
 
-    The daemon also validates the values. So a value from a TOML file or from a Python program can have a wrong type
-    here, and is passed on as the user wrote it.
+    Validation is also left to the daemon, so a value from a TOML file or a Python caller may have the wrong type here.
+    It is passed through unchanged.
     """
 
     id: str | None = None
@@ -50,7 +50,7 @@ class TaskDraft(NamedTuple):
     terminal: bool | None = None
     port: bool | None = None
 
-    # Files and variables. `send`, `data` and `input` are paths on this machine.
+    # Files and environment. `send`, `data` and `input` are local paths.
     project: bool | None = None
     send: Sequence[str] | None = None
     data: Sequence[str] | None = None
@@ -60,7 +60,7 @@ class TaskDraft(NamedTuple):
     env: Mapping[str, str] | None = None
     secrets: Mapping[str, str] | None = None
 
-    # Where
+    # Placement
     cpus: float | None = None
     memory: int | str | None = None
     gpus: float | None = None
@@ -69,7 +69,7 @@ class TaskDraft(NamedTuple):
     software: str | None = None
     constraints: Sequence[str] | None = None
 
-    # When
+    # Scheduling
     after: Sequence[str] | None = None
     after_files: bool | None = None
     queue: str | None = None
@@ -79,7 +79,7 @@ class TaskDraft(NamedTuple):
     at: float | str | None = None
     deadline: float | str | None = None
 
-    # When it fails
+    # Failure handling
     timeout: float | str | None = None
     grace: float | str | None = None
     retries: int | None = None
@@ -87,33 +87,33 @@ class TaskDraft(NamedTuple):
     backoff: Mapping[str, float | str] | None = None
     on_lost: str | None = None
 
-    # To find it again
+    # Metadata
     name: str | None = None
     labels: Mapping[str, str] | None = None
-    notify: bool | str | None = None  # True until the user's address replaces it
+    notify: bool | str | None = None  # True is later replaced by the user's address
 
-    # Inherited from the process that submits
+    # Inherited from the submitting process
     submit_dir: Mapping[str, object] | None = None
     umask: int | None = None
     parent: str | None = None
 
     array: ArrayField | None = None
-    archives: Mapping[str, object] | None = None  # the fields of the API for the packed files and input
+    archives: Mapping[str, object] | None = None  # the API fields for the packed files and input
 
     @classmethod
     def from_options(cls, options: Mapping[str, Any]) -> Self:
-        """Make a draft from a Python client's options, to use code of the command line. Other keys are ignored."""
+        """Create a draft from a Python client's options, so that CLI code can be reused. Unknown keys are ignored."""
         return cls(**{name: value for name, value in options.items() if name in cls._fields})
 
     @property
     def words(self) -> list[str]:
-        """The words of the command; empty if the task has no command."""
+        """The command split into arguments; empty if the task has no command."""
         command = self.argv or self.shell
         return words_of(command) if isinstance(command, str | list | tuple) else []
 
     @property
     def fetch_patterns(self) -> list[str]:
-        """The patterns of `fetch` as texts; empty without that option."""
+        """The `fetch` patterns as strings; empty if there are none."""
         return [str(pattern) for pattern in self.fetch or ()]
 
     @property
@@ -123,7 +123,7 @@ class TaskDraft(NamedTuple):
         return sends_files or isinstance(self.fetch, list | tuple)
 
     def to_json(self) -> Json:
-        """The task as the API takes it. If it has files or an input, `archives` must be set before."""
+        """Return the task in API format. If it has files or input, `archives` must be set first."""
         given = {name: value for name, value in self._asdict().items() if value is not None}
         for name in _LOCAL_FIELDS:
             given.pop(name, None)

@@ -1,6 +1,6 @@
-"""The errors of the clients: errors from the daemon, a daemon that cannot be reached, and tasks that did not succeed.
+"""Client exceptions: daemon errors, an unreachable daemon, and unsuccessful tasks.
 
-All are TaskdErrors: `message` says what was wrong and what to do. A wait that takes too long raises TimeoutError.
+All are TaskdErrors, whose `message` explains what went wrong and what to do. A wait that times out raises TimeoutError.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ class ApiError(TaskdError):
 
     Args:
         status: The HTTP status.
-        code: A stable word for programs, such as "not_found" or "overloaded".
-        problem: What is wrong, for people. `message` has this and the advice.
-        field: The part of the request that is wrong, if that is known.
-        advice: What to do next, for people, unless `problem` already says it.
-        details: Facts for programs. With the code "files_missing", "archives" has the names of the missing files.
+        code: A stable, machine-readable error code, such as "not_found" or "overloaded".
+        problem: A human-readable description of the error. `message` combines it with the advice.
+        field: The invalid request field, if known.
+        advice: What to do next, unless `problem` already covers it.
+        details: Machine-readable details. For the code "files_missing", "archives" lists the missing files.
     """
 
     def __init__(
@@ -50,23 +50,23 @@ class ApiError(TaskdError):
         self.code = code
 
     def __str__(self) -> str:
-        """The message. For an invalid request, it begins with the field that is wrong."""
+        """Return the message, prefixed with the offending field if the request was invalid."""
         return f"{self.field}: {self.message}" if self.status == 400 and self.field else self.message
 
 
 class ConnectionLost(NoDaemon):
-    """The connection ended before the answer was complete. The request may or may not have been carried out."""
+    """The connection closed before the response was complete. The request may or may not have taken effect."""
 
     default_advice = "see whether the daemon still answers: taskd status"
 
 
 class TaskError(TaskdError):
-    """A task did not succeed. This is the base class of TaskFailed, TaskCancelled, TaskTimedOut and TaskExpired.
+    """A task did not succeed. Base class of TaskFailed, TaskCancelled, TaskTimedOut and TaskExpired.
 
     Args:
-        message: How the task ended, for people.
-        task_id: The id of the task.
-        reason: The reason that the cluster has recorded. It can be empty.
+        message: A human-readable description of the outcome.
+        task_id: The task's ID.
+        reason: The reason recorded by the cluster. May be empty.
     """
 
     code = "task"
@@ -81,14 +81,14 @@ class TaskFailed(TaskError):
     """A task failed. Each argument is also an attribute.
 
     Args:
-        message: How the task ended, for people.
-        task_id: The id of the task.
-        reason: The reason that the cluster has recorded. It can be empty.
+        message: A human-readable description of the outcome.
+        task_id: The task's ID.
+        reason: The reason recorded by the cluster. May be empty.
         error_type: The class name of the exception that the handler raised.
-        error_message: The message of that exception.
-        traceback: Its traceback in the worker.
-        exit_code: The exit code of a command.
-        signal: The number of the signal that ended the process.
+        error_message: That exception's message.
+        traceback: That exception's traceback on the worker.
+        exit_code: The command's exit code.
+        signal: The number of the signal that killed the process.
     """
 
     code = "task_failed"
@@ -116,18 +116,18 @@ class TaskFailed(TaskError):
 
 
 class TaskCancelled(TaskError):
-    """A task was cancelled. The arguments and attributes are those of TaskError."""
+    """A task was cancelled. Has the same arguments and attributes as TaskError."""
 
     code = "task_cancelled"
 
 
 class TaskTimedOut(TaskError):
-    """A task ran longer than its `timeout`. The arguments and attributes are those of TaskError."""
+    """A task ran longer than its `timeout`. Has the same arguments and attributes as TaskError."""
 
     code = "task_timed_out"
 
 
 class TaskExpired(TaskError):
-    """A task had not started when its `deadline` passed. The arguments and attributes are those of TaskError."""
+    """A task did not start before its `deadline`. Has the same arguments and attributes as TaskError."""
 
     code = "task_expired"

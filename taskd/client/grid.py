@@ -1,4 +1,4 @@
-"""The parameters of a sweep, as `--each` gives them: lists, ranges, patterns of files, and rows of CSV files."""
+"""Parses a sweep's `--each` parameters: lists, ranges, file patterns, and CSV rows."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ _WITH_PART = re.compile(rf"(?<![${{])\{{({NAME_PATTERN})([.:][\w.]+)\}}")
 
 
 class Axis(NamedTuple):
-    """One `--each`: names, and the values that they take together."""
+    """One `--each`: parameter names, and the rows of values that they take together."""
 
     names: tuple[str, ...]
     rows: Sequence[Sequence[str]]
-    note: str = ""  # about a value that may be meant in another way
-    pattern: str = ""  # the first value that is a pattern of files
+    note: str = ""  # warns about a value that may not mean what the user intended
+    pattern: str = ""  # the first value that is a file pattern
 
 
 class Grid:
-    """All combinations of several axes. The last axis changes fastest. Raises ValueError with the fix, and OSError.
+    """The Cartesian product of several axes. The last axis varies fastest. Raises ValueError and OSError.
 
     Args:
-        texts: Each is `NAME=VALUES`, or the path of a CSV file.
-        directory: Where relative paths and patterns start. The default is the current directory.
+        specs: Each is `NAME=VALUES`, or the path of a CSV file.
+        directory: The base for relative paths and patterns. Defaults to the current directory.
     """
 
     def __init__(self, texts: Iterable[str], directory: str = "") -> None:
@@ -59,7 +59,7 @@ class Grid:
             )
 
     def rows(self) -> Iterator[list[str]]:
-        """The values of each entry, in the order of `names`."""
+        """Yield each task's values, in the order of `names`."""
         return (list(chain.from_iterable(parts)) for parts in product(*(axis.rows for axis in self._axes)))
 
 
@@ -88,14 +88,14 @@ def check_use(names: Sequence[str], task: TaskDraft) -> str:
 
 
 def _shell_code_in(argv: Sequence[str]) -> str:
-    """A command such as `bash -c CODE` as one line; empty for any other command."""
+    """Return a command such as `bash -c CODE` as one line, or "" for any other command."""
     has_shell = any(_SHELL.fullmatch(word) for word in argv)
     has_option_c = any(_OPTION_C.fullmatch(word) for word in argv)
     return " ".join(argv) if has_shell and has_option_c else ""
 
 
 def _check_fixed_options(names: Sequence[str], task: TaskDraft) -> None:
-    """Raise ValueError for a placeholder in an option in which none is replaced."""
+    """Raise ValueError for a placeholder in an option that does not expand placeholders."""
     fixed_options = {
         "--cwd": task.cwd,
         "--data": task.data,
@@ -143,7 +143,7 @@ def _check_name(name: str) -> None:
 
 
 def _values_of(part: ListedValue, directory: str) -> list[str]:
-    """The values for one item of a list: a range, the files that match a pattern, or else the text itself."""
+    """Expand one list item: a range, the files that match a pattern, or else the literal text."""
     text = part.text
     if len(part.numbers) > ENTRIES_MAX:
         raise ValueError(f"{text} has more than the {ENTRIES_MAX:,} tasks that a sweep can have: split it into several")
@@ -163,24 +163,24 @@ def _values_of(part: ListedValue, directory: str) -> list[str]:
 
 
 def _value_for_file(path: str) -> str:
-    """The path of a file as a task gets it. Raises ValueError."""
+    """Return a file's path as a task receives it. Raises ValueError."""
     if any("\ud800" <= char <= "\udfff" for char in path):
         raise ValueError(f"the name of the file {path!r} is not UTF-8: rename it")
-    if path.startswith("-"):  # A program would take a file such as "-rf" for an option.
+    if path.startswith("-"):  # A program would mistake a file such as "-rf" for an option.
         path = f"./{path}"
     return _with_slashes(path)
 
 
 def _note_on(name: str, parts: Sequence[ListedValue], values: Sequence[str], directory: str) -> str:
-    """A note if the list for `name` probably does not mean what the user intended; otherwise empty.
+    """Return a note if the list for `name` probably does not mean what the user intended, else "".
 
-    Suspicious are an empty value, stray spaces, a pattern without a match, a malformed range, and overlapping ranges.
+    This flags empty values, stray spaces, patterns without a match, and malformed or overlapping ranges.
     """
     return _note_on_value(name, parts, set(values), directory) or _note_on_overlap(name, parts, values)
 
 
 def _note_on_value(name: str, parts: Sequence[ListedValue], values: set[str], directory: str) -> str:
-    """A note on the first unquoted part that is taken literally, but looks like a mistake; otherwise empty."""
+    """Return a note on the first unquoted part that is taken literally but looks like a mistake, else ""."""
     for part in parts:
         text = part.text
         if part.is_quoted or text not in values:
@@ -195,7 +195,7 @@ def _note_on_value(name: str, parts: Sequence[ListedValue], values: set[str], di
 
 
 def _note_on_overlap(name: str, parts: Sequence[ListedValue], values: Sequence[str]) -> str:
-    """A note if the list has ranges and yields a value twice; otherwise empty."""
+    """Return a note if the list has ranges and yields a value twice, else ""."""
     ranges = [part.text for part in parts if part.numbers]
     if ranges and len(set(values)) < len(values):
         as_text = f"{name}={','.join(as_listed(part.text) for part in parts)}"

@@ -1,7 +1,7 @@
-"""HTTP/1.1 for the blocking client: requests to bytes, bytes to responses. Pure.
+"""Sans-I/O HTTP/1.1 for the blocking client: encodes requests and parses responses.
 
-Written out because the standard library's http.client loads ssl and the mail parser, a third of the time in which the
-command line starts. AsyncClient uses aiohttp.
+Handwritten because http.client loads ssl and the email parser, which is a third of the CLI's startup time. AsyncClient
+uses aiohttp.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from taskd.client.errors import ConnectionLost, ProtocolError
 from taskd.version import VERSION
 
 HEAD_BYTES_MAX = 64 << 10
-LINE_BYTES_MAX = 4 << 10  # The limit for the line with the size of a chunk, and for a trailer.
-READ_BYTES = 96 << 10  # The most bytes in one read from the socket: see util/ipc/frames.py.
+LINE_BYTES_MAX = 4 << 10  # Limit for a chunk-size line, and for a trailer.
+READ_BYTES = 96 << 10  # Maximum bytes per socket read: see util/ipc/frames.py.
 
 _BODILESS = frozenset({204, 304})
 _HEXADECIMAL = "0123456789abcdefABCDEF"
@@ -22,8 +22,11 @@ _PLAIN = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456
 
 
 def encode_request(method: str, target: str, body: bytes = b"", header: str = "", size: int = 0) -> bytes:
-    """A request as bytes. `target` is a quoted path with its query, `body` is JSON, `header` one more line.
-    `size` is the length of a body that is sent separately, after these bytes."""
+    """Serialize a request.
+
+    `target` is a quoted path with its query, `body` is JSON, and `header` is an extra header line. `size` is the length
+    of a body that is sent separately, after these bytes.
+    """
     head = f"{method} {target} HTTP/1.1\r\nHost: taskd\r\nUser-Agent: taskd/{VERSION}\r\n{header}"
     if body or method != "GET":
         head += f"Content-Type: application/json\r\nContent-Length: {len(body) or size}\r\n"
@@ -31,19 +34,19 @@ def encode_request(method: str, target: str, body: bytes = b"", header: str = ""
 
 
 def quote(text: str) -> str:
-    """Percent-encode text for one part of a path or for a query."""
+    """Percent-encode text for a path segment or a query."""
     encoded = text.encode("utf-8", "surrogateescape")
     return "".join(chr(byte) if byte in _PLAIN else f"%{byte:02X}" for byte in encoded)
 
 
 def query(**fields: str | int | float | None) -> str:
-    """A query with its question mark. None and empty text are left out; without fields the result is empty."""
+    """Build a query string with its leading "?". None and empty values are omitted; with no fields, return ""."""
     parts = [f"{name}={quote(str(value))}" for name, value in fields.items() if value not in (None, "")]
     return "?" + "&".join(parts) if parts else ""
 
 
 class ResponseReader:
-    """Reads one response from bytes and returns the parts of its body.
+    """Incrementally parses one response, and returns its body in parts.
 
     `status` is 0 until the head is complete. Raises ProtocolError for bytes that are not HTTP, and ConnectionLost if
     the response ends too early.
@@ -51,7 +54,7 @@ class ResponseReader:
 
     def __init__(self) -> None:
         self.status = 0
-        self.headers: dict[str, str] = {}  # keyed by the header's name in lower case
+        self.headers: dict[str, str] = {}  # keyed by lowercase name
         self.has_continue = False  # whether "100 Continue" has arrived
         self.is_complete = False
         self.is_reusable = False  # when complete: whether the connection can be used again
@@ -61,7 +64,7 @@ class ResponseReader:
         self._parser = self._read_response()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Take in bytes and return the parts of the body in them. Empty `data` means that the connection has ended."""
+        """Parse more bytes and return the body parts in them. Empty `data` means that the connection was closed."""
         if not data and not self.is_complete:
             if not self._ends_with_connection:
                 raise ConnectionLost()

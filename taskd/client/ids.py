@@ -1,4 +1,4 @@
-"""Task ids (UUIDv7, RFC 9562). The client makes them, so that a submission that is sent twice makes one task."""
+"""Generates task IDs (UUIDv7, RFC 9562). The client generates them, which makes submissions idempotent."""
 
 from __future__ import annotations
 
@@ -10,17 +10,18 @@ import time
 
 from taskd.client.errors import ApiError
 
-_COUNTER_BITS = 42  # The counter starts at a random value in each millisecond, and keeps the ids of a source in order.
-# Only 31 of the lowest 32 bits of an id are random, and the top bit is 0. So the daemon can number the tasks of a
-# request by counting up from the request's id, and never reaches the next id.
+_COUNTER_BITS = 42  # The counter starts at a random value each millisecond, and keeps a generator's IDs in order.
+# Only 31 of an ID's lowest 32 bits are random, and the top one is 0. The daemon can therefore number a request's tasks
+# by counting up from the request's ID, without reaching the next ID.
 _RANDOM_BITS = 31
 
 
 class IdGenerator:
-    """Makes UUIDv7 ids in strictly increasing order, for clients and daemons. Not safe for threads.
+    """Generates strictly increasing UUIDv7 IDs, for clients and daemons. Not thread-safe.
 
     Args:
-        set_back_s_max: If the clock is set back by more seconds than this, ids follow the clock and not their order.
+        set_back_s_max: If the clock is set back by more than this many seconds, IDs follow the clock instead of staying
+            in order.
     """
 
     def __init__(self, set_back_s_max: float = math.inf) -> None:
@@ -29,7 +30,7 @@ class IdGenerator:
         self._counter = 0
 
     def next(self, now_utc: float) -> bytes:
-        """A new id, 16 bytes, for the UTC time `now_utc`."""
+        """Return a new 16-byte ID for the UTC time `now_utc`."""
         now_ms = int(now_utc * 1000)
         if now_ms > self._last_ms or now_ms < self._last_ms - self._set_back_ms_max:
             self._last_ms = now_ms
@@ -44,8 +45,11 @@ class IdGenerator:
 
 
 def _random_bits(count: int) -> int:
-    """Up to 64 bits from the kernel. With a seeded generator, a forked child would repeat the ids of its parent, and a
-    user could compute the next ids of a daemon, and take them before other users do."""
+    """Return up to 64 random bits from the kernel.
+
+    With a seeded generator, a forked child would repeat its parent's IDs, and a user could predict a daemon's next IDs
+    and take them before other users do.
+    """
     return int.from_bytes(os.urandom(8)) >> 64 - count
 
 
@@ -54,14 +58,14 @@ _generator = IdGenerator()
 
 
 def new_id() -> str:
-    """A new id as text, greater than all earlier ids of this process."""
+    """Return a new ID string, greater than all earlier IDs from this process."""
     with _lock:
         digits = _generator.next(time.time()).hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
 def whole_id(task_id: object) -> str:
-    """The text of an id, also of a UUID object. Raises ApiError for anything else, such as "last" or an id's end."""
+    """Return a full ID or UUID object as a string. Raises ApiError for anything else, such as "last" or a suffix."""
     text = str(task_id)
     if re.fullmatch(r"[0-9a-fA-F]{8}(-?)(?:[0-9a-fA-F]{4}\1){3}[0-9a-fA-F]{12}", text) is None:
         raise ApiError(404, "not_found", f"{text!r:.80} is not the full id of a task; Client.find takes short forms")

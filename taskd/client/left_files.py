@@ -1,7 +1,7 @@
-"""Writes the line that tells the user about files that commands have left on their workers.
+"""Builds the message about files that commands left on their workers.
 
-A result says what was left when its task ended. The workers are asked whether they still have the files, and for the
-name of the largest.
+A result records what was left when its task finished. The workers are then queried for whether they still have the
+files, and for the name of the largest.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from taskd.util.formats.sizes import format_size
 
 NAMED_MAX = 3
 ASKING_S_MAX = 10.0
-# By the state of the directories. The verb is for one file, and for several.
+# (singular verb, plural verb, phrase), by directory state
 _PHRASES = {
     "lost": ("is", "are", "lost, because {workers} had no room"),
     "gone": ("is", "are", "no longer on {workers}"),
@@ -38,7 +38,7 @@ _decode_directories = msgspec.json.Decoder(Directories).decode
 
 
 def may_have_results(result: Result) -> bool:
-    """Whether a task has returned files, or has a copy of its directory that may contain them."""
+    """Whether a task has result files, or a snapshot that may contain them."""
     return result.files is not None or (result.snapshot is not None and bool(result.snapshot.fetch))
 
 
@@ -47,15 +47,15 @@ def has_left_files(result: Result) -> bool:
 
 
 def locate(api: Transport, task_ids: Sequence[str], deadline: Deadline = ENDLESS) -> dict[str, DirectoryView]:
-    """The directories of up to LOCATED_MAX tasks, by id. Raises ApiError, NoDaemon, TimeoutError."""
+    """Locate the directories of up to LOCATED_MAX tasks, by ID. Raises ApiError, NoDaemon and TimeoutError."""
     found = _decode_directories(api.request(endpoints.directories(task_ids), deadline))
     return {place.id: place for place in found.directories}
 
 
 def left_files_line(api: Transport, results: Sequence[Result]) -> str:
-    """A line such as "3 files (412MiB) are still on lab2, the largest is model.pt: taskd fetch 5b3f2a1c model.pt".
+    """Return a line about the tasks' leftover files, or "" unless at least one task's are significant.
 
-    It is empty unless the files of at least one task are notable.
+    For example: "3 files (412MiB) are still on lab2, the largest is model.pt: taskd fetch 5b3f2a1c model.pt".
     """
     left = {result.id: result.leftover for result in results if result.leftover is not None and result.leftover.count}
     if not any(files.significant for files in left.values()):
@@ -82,7 +82,7 @@ def left_files_line(api: Transport, results: Sequence[Result]) -> str:
 
 
 def _locate_in_time(api: Transport, ids: list[str]) -> dict[str, DirectoryView]:
-    """Where the directories of these tasks are, as far as the daemon answers within ASKING_S_MAX."""
+    """Locate as many of these tasks' directories as the daemon reports within QUERY_TIMEOUT_S."""
     locations: dict[str, DirectoryView] = {}
     deadline = Deadline(ASKING_S_MAX)
     with suppress(TaskdError, TimeoutError):
@@ -92,7 +92,7 @@ def _locate_in_time(api: Transport, ids: list[str]) -> dict[str, DirectoryView]:
 
 
 def _state_of(location: DirectoryView | None) -> str:
-    """The key in _PHRASES for a task's directory. `location` is None if the daemon has not reported on it."""
+    """Return the _PHRASES key for a task's directory. `location` is None if the daemon did not report on it."""
     if location is None:
         return "unknown"
     if location.state == "in_use":
@@ -101,7 +101,7 @@ def _state_of(location: DirectoryView | None) -> str:
 
 
 def _how_to_fetch(api: Transport, result: Result, *, is_only_task: bool) -> str:
-    """The end of the line: the command that fetches the task's largest file, whose name the worker is asked for."""
+    """Return the end of the line: the command to fetch the task's largest file, whose name the worker supplies."""
     task = short_id(result.array or result.id)
     if result.array and is_only_task:
         task += f".{result.index}"
@@ -110,13 +110,13 @@ def _how_to_fetch(api: Transport, result: Result, *, is_only_task: bool) -> str:
         name = listing.files[0].name
         command = f"taskd fetch {task} {shlex.quote(_as_argument(name))}"
         if any(component.startswith(".") for component in name.split("/")):
-            command += f" --to task-{task}"  # The worker has chosen the name, and it could be `.bashrc` or `..`.
+            command += f" --to task-{task}"  # The worker chose the name, and it could be `.bashrc` or `..`.
         return f": {command}" if is_only_task and listing.count == 1 else f", the largest is {name}: {command}"
     return f": taskd fetch {task} PATTERN"
 
 
 def _as_argument(name: str) -> str:
-    """A pattern for this name that can be copied from a terminal, and does not look like an option."""
+    """Return a pattern for this name that can be copied from a terminal, and does not look like an option."""
     visible = ""
     for letter in name:
         if letter.isprintable() and letter != "?":

@@ -1,4 +1,4 @@
-"""Reads the output of a task as it is written, without msgspec, whose import would slow down each `taskd run`."""
+"""Streams a task's output. Avoids msgspec, whose import would slow down every `taskd run`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from taskd.client.transport import Transport
 
 
 class OutputLine(NamedTuple):
-    """Bytes that an attempt wrote to `stream`. The worker has not kept the `missing` bytes before them."""
+    """Bytes that an attempt wrote to `stream`. The worker dropped the `missing` bytes before them."""
 
     stream: str
     data: bytes
@@ -27,25 +27,25 @@ class OutputLine(NamedTuple):
 def read_output(
     transport: Transport, task_id: str, streams: Collection[str], attempt: int | None
 ) -> Iterator[OutputLine]:
-    """The output so far."""
+    """Yield the task's output so far."""
     return map(_decode, transport.lines(_request(task_id, streams, attempt, follow=False)))
 
 
 def follow_output(
     transport: Transport, task_id: str, streams: Collection[str], attempt: int | None = None, *, silence_s: float
 ) -> Iterator[OutputLine | None]:
-    """The output of all attempts, or of one, until the task has ended. None stands for `silence_s` without output.
+    """Yield the output of one or all attempts until the task finishes, and None after `silence_s` without output.
 
-    If the connection breaks, the output is read again, and the part that was already yielded is left out.
+    If the connection breaks, the output is read again, skipping the part that was already yielded.
 
     Raises:
-        ApiError, NoDaemon: The request is refused, or the daemon stays away.
+        ApiError, NoDaemon: The request is rejected, or the daemon remains unreachable.
     """
     call = _request(task_id, streams, attempt, follow=True)
     retry_budget = RetryBudget(transport.retry_timeout_s)
-    yielded = Counter[tuple[int, str]]()  # the offset in each stream of each attempt
+    yielded = Counter[tuple[int, str]]()  # by (attempt, stream)
     while True:
-        read = Counter[tuple[int, str]]()  # the offsets that were read on this connection
+        read = Counter[tuple[int, str]]()  # on this connection
         try:
             for line in transport.lines_or_silence(call, silence_s):
                 if line is None:

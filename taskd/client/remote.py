@@ -1,5 +1,6 @@
-"""A daemon on another machine, reached over HTTPS. Its URL, the fingerprint of its certificate and the user's token are
-in an access file, which `taskd token create` writes.
+"""Connects to a daemon on another machine over HTTPS.
+
+Its URL, its certificate fingerprint and the user's token are in an access file, which `taskd token create` writes.
 """
 
 from __future__ import annotations
@@ -24,8 +25,11 @@ _DIGITS = frozenset("0123456789abcdef")
 
 
 class Remote:
-    """One daemon. Its certificate must match the SHA-256 fingerprint in the file. Without a fingerprint, this machine's
-    certificate authorities decide. Nothing is sent before the certificate has been checked."""
+    """A remote daemon.
+
+    Its certificate must match the SHA-256 fingerprint in the access file or, without one, be trusted by the system's
+    certificate authorities. Nothing is sent before the certificate has been verified.
+    """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         """Read an access file. Raises ConfigError."""
@@ -44,7 +48,7 @@ class Remote:
         digits = fields.get("fingerprint", "").lower().replace(":", "")
         if digits and (len(digits) != 64 or not _DIGITS.issuperset(digits)):
             raise ConfigError(f"{path}: fingerprint is not a SHA-256 in hexadecimal")
-        self.fingerprint = bytes.fromhex(digits)  # empty: this machine's certificate authorities decide
+        self.fingerprint = bytes.fromhex(digits)  # if empty, the system's certificate authorities apply
         token = fields["token"]
         if not token.isascii() or not token.isprintable() or " " in token:
             raise ConfigError(f"{path}: the token contains invalid characters")
@@ -72,7 +76,7 @@ class Remote:
         return connection
 
     def missing(self, error: OSError) -> NoDaemon | OSError:
-        """The error to raise if connecting failed."""
+        """Return the error to raise for a failed connection attempt."""
         if isinstance(error, ssl.SSLCertVerificationError):
             return NoDaemon(
                 f"the certificate of {self.url} is not trusted ({error.verify_message}): add its fingerprint",
@@ -82,7 +86,7 @@ class Remote:
         return trouble_connecting(error, NoDaemon(f"no daemon answers at {self.url} ({reason})"))
 
     def mismatch(self) -> NoDaemon:
-        """The error for a certificate that does not match the fingerprint."""
+        """Return the error for a certificate that does not match the fingerprint."""
         return NoDaemon(
             f"the certificate of {self.url} does not match the fingerprint in the access file. If the daemon has a "
             "new certificate, ask its administrator for the new fingerprint",

@@ -1,4 +1,4 @@
-"""What both clients share: a request as a value, deadlines, retries, and the lines and errors of a response."""
+"""HTTP helpers shared by both clients: requests, deadlines, retries, and response lines and errors."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolErro
 
 Json = dict[str, Any]  # a JSON object in a request or a response
 
-TIMEOUT_S = 30.0  # A daemon that is silent for this long, when it should answer at once, counts as dead.
+TIMEOUT_S = 30.0  # A daemon that is silent for this long when it should respond immediately counts as dead.
 # How long the Python clients retry a request by default: longer than a scheduler's restart or a leader election.
 RETRY_TIMEOUT_S = 10.0
-IDLE_MAX = 8  # The most idle connections that Client keeps for later calls.
-CALLS_MAX = 32  # Concurrent requests of one AsyncClient, each on its own connection. More would not be faster.
+IDLE_MAX = 8  # Maximum idle connections that Client keeps for reuse.
+CALLS_MAX = 32  # Per AsyncClient, each on its own connection. More would not be faster.
 # How long to wait for the end of a response after its last line. After this time, a new connection is cheaper.
 FINISH_S = 0.1
 ERROR_BYTES_MAX = 1 << 20  # How much of the body of an error response is read.
@@ -26,15 +26,15 @@ ERROR_BYTES_MAX = 1 << 20  # How much of the body of an error response is read.
 LINE_BYTES_MAX = 64 << 20
 DELAY_FIRST_S = 0.05
 DELAY_MAX_S = 1.0
-FULL_DELAY_S = 0.2  # The time between two attempts to submit to a daemon that is full.
-# The least time allowed for a response, even after the caller's deadline, because polls have a timeout of 0.
+FULL_DELAY_S = 0.2  # Delay between attempts to submit to an overloaded daemon.
+# Minimum time allowed for a response, even after the caller's deadline, because polls have a timeout of 0.
 ANSWER_S = 1.0
 RECEIVED_S = 0.001  # A timeout that is just long enough to read data that has already arrived.
 STEP_S_MAX = 86_400.0  # The system limits one wait for a socket, so longer waits are made in steps.
 
 CLOSED = "the client is closed"  # The ValueError for calls after close().
 
-# These errors end by themselves: the leader is changing, or the connection to the leader broke.
+# These errors resolve themselves: the leader is changing, or the connection to it broke.
 _TRANSIENT_CODES = frozenset({"no_leader", "unavailable"})
 _TOO_MANY = "rate_limited"
 
@@ -42,7 +42,7 @@ _TOO_MANY = "rate_limited"
 class HttpRequest(NamedTuple):
     """One request.
 
-    `is_repeatable` means that sending it twice has the same effect as sending it once. `timeout_s` limits how long the
+    `is_repeatable` means that it is idempotent. `timeout_s` limits how long the
     daemon may be silent before its response and, if the response is read as a whole, within it; None means no limit.
     `send` writes a body of `size` bytes, and is supported by the blocking client only.
     """
@@ -57,7 +57,7 @@ class HttpRequest(NamedTuple):
 
 
 class Deadline:
-    """The end of a caller's timeout; none if `timeout_s` is None or infinite."""
+    """The expiry time of a caller's timeout. It never expires if `timeout_s` is None or infinite."""
 
     def __init__(self, timeout_s: float | None) -> None:
         """Raises ValueError for NaN."""
@@ -69,26 +69,25 @@ class Deadline:
 
     @property
     def is_over(self) -> bool:
-        """Whether the time is up."""
         return self._deadline is not None and self._deadline <= time.monotonic()
 
     def left_s(self) -> float | None:
-        """The time left, at most STEP_S_MAX. Raises TimeoutError if the time is up."""
+        """Return the time remaining, at most STEP_S_MAX. Raises TimeoutError if the deadline has passed."""
         if self.is_over:
             raise TimeoutError("the tasks have not ended in time")
         return self.silence_s(0.0)
 
     def silence_s(self, least_s: float) -> float | None:
-        """How long to wait for data from the daemon: the time left, but at least `least_s` and at most STEP_S_MAX."""
+        """Return how long to wait for data: the time remaining, but at least `minimum_s` and at most STEP_S_MAX."""
         return None if self._deadline is None else min(max(self._deadline - time.monotonic(), least_s), STEP_S_MAX)
 
     def pause_s(self, wanted_s: float) -> float:
-        """`wanted_s`, or the time left if that is less. Raises TimeoutError if the time is up."""
+        """Return `delay_s`, or the time remaining if that is less. Raises TimeoutError if the deadline has passed."""
         left_s = self.left_s()
         return wanted_s if left_s is None else min(wanted_s, left_s)
 
     def bounded(self, call: HttpRequest) -> HttpRequest:
-        """The call with its timeout reduced to the time left, but not below ANSWER_S."""
+        """Return the request with its timeout reduced to the time remaining, but not below RESPONSE_S_MIN."""
         silence_s = self.silence_s(ANSWER_S)
         if silence_s is None or (call.timeout_s is not None and call.timeout_s <= silence_s):
             return call
@@ -99,7 +98,7 @@ ENDLESS = Deadline(None)
 
 
 class RetryBudget:
-    """The delays between attempts to reach a daemon again, within a budget that starts with the first failure."""
+    """Exponential backoff for reconnecting to a daemon, within a time budget that starts at the first failure."""
 
     def __init__(self, budget_s: float) -> None:
         self._budget_s = budget_s
@@ -108,7 +107,7 @@ class RetryBudget:
         self._delay_s = DELAY_FIRST_S
 
     def next_delay_s(self, now: float) -> float | None:
-        """The delay before the next attempt; None if the budget is used up. `now` is monotonic."""
+        """Return the delay before the next attempt, or None if the budget is exhausted. `now` is monotonic."""
         if self._exhausted_at is None:
             self._exhausted_at = now + self._budget_s
         left_s = self._exhausted_at - now
@@ -121,7 +120,7 @@ class RetryBudget:
     def pause_s(
         self, error: ApiError | NoDaemon, deadline: Deadline, is_repeatable: bool = True, has_answered: bool = True
     ) -> float:
-        """The seconds to wait after this error before the request is sent again.
+        """Return the seconds to wait after this error before resending the request.
 
         Raises the error if a retry cannot help or the budget is used up, and TimeoutError after the deadline.
         """
@@ -137,22 +136,22 @@ class RetryBudget:
         return deadline.pause_s(delay_s)
 
     def restore(self) -> None:
-        """Reset the budget and the delay, because the daemon has answered."""
+        """Reset the budget and the delay, because the daemon responded."""
         self._was_denied = False
         self._exhausted_at = None
         self._delay_s = DELAY_FIRST_S
 
 
 class LineSplitter:
-    """Splits a stream of bytes into lines. Results and output arrive as one JSON document on each line."""
+    """Splits a byte stream into lines. Results and output arrive as one JSON document per line."""
 
     def __init__(self) -> None:
         self._partial_line = b""
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Take in bytes, and return the complete lines that are not empty.
+        """Add bytes, and return the complete non-empty lines.
 
-        Raises ApiError if the last line reports an error of the daemon.
+        Raises ApiError if the last line reports a daemon error.
         """
         *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         if len(self._partial_line) > LINE_BYTES_MAX:
@@ -163,18 +162,21 @@ class LineSplitter:
 
 
 def is_worth_repeating(error: TaskdError, is_repeatable: bool, has_answered: bool) -> bool:
-    """Whether to send a failed call again. `has_answered`: the daemon has answered earlier calls, so it is probably
-    restarting, not missing."""
+    """Whether to resend a failed request.
+
+    `has_responded` means that the daemon responded to earlier requests, so it is probably restarting rather than
+    absent.
+    """
     if isinstance(error, ApiError):
-        # The daemon has not processed a request above the rate limit.
+        # The daemon does not process a rate-limited request.
         return error.code == _TOO_MANY or (is_repeatable and error.code in _TRANSIENT_CODES)
     if isinstance(error, ConnectionLost):
         return is_repeatable
-    return isinstance(error, NoDaemon) and has_answered  # Nothing was sent, so every call can be repeated.
+    return isinstance(error, NoDaemon) and has_answered  # Nothing was sent, so any request can be repeated.
 
 
 def trouble_connecting(error: OSError, otherwise: NoDaemon) -> NoDaemon | OSError:
-    """The error to raise if connecting failed: `otherwise`, unless this machine has run out of file descriptors."""
+    """Return the error for a failed connection attempt: `fallback`, unless file descriptors are exhausted."""
     if error.errno not in (errno.EMFILE, errno.ENFILE):
         return otherwise
     where = "this process" if error.errno == errno.EMFILE else "this machine"
@@ -184,7 +186,7 @@ def trouble_connecting(error: OSError, otherwise: NoDaemon) -> NoDaemon | OSErro
 
 
 def error_from(status: int, body: bytes) -> ApiError:
-    """The error in the body of a response. If the body is not a taskd error, the message quotes its start."""
+    """Parse the error in a response body. If the body is not a taskd error, the message quotes its start."""
     error = None
     try:
         document = json.loads(body)
@@ -202,7 +204,7 @@ def error_from(status: int, body: bytes) -> ApiError:
 
 
 def words_of(command: Sequence[object] | str) -> list[str]:
-    """The words of a task's `argv`, or of its `shell`, which is split roughly as the shell does it."""
+    """Return a task's `argv` as strings, or split its `shell` line roughly as a shell would."""
     if not isinstance(command, str):
         return [str(word) for word in command]
     try:

@@ -34,18 +34,18 @@ class ResultLine(Protocol):
 
     @property
     def id(self) -> str:
-        """The id of the task."""
+        """The task ID."""
 
     @property
     def state(self) -> str:
-        """The final state of the task. Empty if the line is not a result."""
+        """The task's final state. Empty if the line is not a result."""
 
 
 Decoded = TypeVar("Decoded", bound=ResultLine)
 
 
 def wait_for_result(transport: Transport, task_id: str, on_news: OnNews | None = None) -> Json:
-    """Wait without a time limit until one task has ended, and return its result. Raises ApiError, NoDaemon."""
+    """Wait indefinitely for one task to finish, and return its result. Raises ApiError and NoDaemon."""
     chunk = Chunk([task_id], body=None, on_news=on_news)
     with closing(ResultStream(transport, chunk, ENDLESS, _decode_json)) as stream:
         while True:
@@ -65,7 +65,7 @@ def _decode_json(line: bytes) -> _JsonLine:
 
 
 class ResultStream(Generic[Decoded]):
-    """The results of some tasks, over one connection at a time."""
+    """Streams the results of a set of tasks, over one connection at a time."""
 
     def __init__(
         self, transport: Transport, chunk: Chunk, deadline: Deadline, decode: Callable[[bytes], Decoded]
@@ -84,7 +84,7 @@ class ResultStream(Generic[Decoded]):
 
     @property
     def missing(self) -> list[str]:
-        """The ids of the tasks without a result."""
+        """The IDs of the tasks without a result."""
         return list(self._reader.pending_ids)
 
     @property
@@ -94,7 +94,7 @@ class ResultStream(Generic[Decoded]):
 
     @property
     def unsubmitted(self) -> list[str]:
-        """The ids of the tasks whose submission has not been sent yet, or has only been refused so far."""
+        """The IDs of the tasks whose submission has not been sent yet, or has only been rejected so far."""
         if self._may_be_accepted:
             return []
         return self.missing
@@ -121,7 +121,7 @@ class ResultStream(Generic[Decoded]):
             self._may_be_accepted = True
 
     def read(self) -> list[Decoded]:
-        """The next results; the list can be empty. Raises TimeoutError, ApiError, NoDaemon."""
+        """Return the next results, possibly none. Raises TimeoutError, ApiError and NoDaemon."""
         self.open()
         assert self._stream is not None
         try:
@@ -147,7 +147,7 @@ class ResultStream(Generic[Decoded]):
         return results
 
     def withdraw(self, task_ids: Collection[str]) -> None:
-        """Take these tasks out of a list that still has to be submitted, for example because the queue was full."""
+        """Remove these tasks from a batch that has yet to be submitted, for example because the queue was full."""
         if not self.is_open:
             self._reader.withdraw(task_ids)
 
@@ -158,9 +158,9 @@ class ResultStream(Generic[Decoded]):
             self._stream = None
 
     def _on_early_end(self) -> None:
-        """Prepare to ask again after the response has ended with results missing.
+        """Prepare to resend the request after the response ended with results outstanding.
 
-        Either the daemon's wait has expired, or a task does not exist, which raises ApiError.
+        Either the daemon's wait expired, or a task does not exist, which raises ApiError.
         """
         self.close()
         self._deadline.left_s()  # Raises TimeoutError if the time is up.
@@ -171,24 +171,27 @@ class ResultStream(Generic[Decoded]):
 
 
 class ResultReader(Generic[Decoded]):
-    """Reads the results of some tasks from the response to a submission or a wait. It does no I/O.
+    """Parses task results from the response to a submission or a wait. No I/O.
 
-    If the response breaks off, `next_call` requests the missing results.
+    If the response is interrupted, `next_request` requests the outstanding results.
     """
 
     def __init__(self, chunk: Chunk, decode: Callable[[bytes], Decoded]) -> None:
         self._decode = decode
-        self.pending_ids = dict.fromkeys(chunk.ids)  # ids without a result, in order
+        self.pending_ids = dict.fromkeys(chunk.ids)  # IDs without a result, in order
         self._on_news = chunk.on_news
-        self._submission = chunk.body  # the tasks to submit; None when they are accepted
+        self._submission = chunk.body  # the tasks to submit; None once they are accepted
         self._line_splitter = LineSplitter()
         self.has_progressed = False  # whether a result or a progress report has arrived since the last request
         self._has_sent_request = False
         self._ends_at_deadline = False  # whether the daemon ends its response at the deadline
 
     def next_call(self, deadline: Deadline) -> HttpRequest:
-        """The next request: first the submission, then waits for the missing results. Raises TimeoutError if the time
-        is up. The first wait is always sent, because the tasks may have ended already."""
+        """Return the next request: first the submission, then waits for the outstanding results.
+
+        Raises TimeoutError after the deadline. The first wait is always sent, because the tasks may have already
+        finished.
+        """
         is_first_wait = self._submission is None and not self._has_sent_request
         left_s = deadline.silence_s(0.0) if is_first_wait else deadline.left_s()
         self._line_splitter = LineSplitter()
@@ -200,7 +203,7 @@ class ResultReader(Generic[Decoded]):
         return endpoints.wait(list(self.pending_ids), left_s)
 
     def withdraw(self, task_ids: Collection[str]) -> None:
-        """Neither submit these tasks of the list nor wait for them. Does nothing once the list is accepted."""
+        """Drop these tasks from the submission and stop waiting for them. A no-op once the submission is accepted."""
         if self._submission is None or self.pending_ids.keys().isdisjoint(task_ids):
             return
         remaining = [task for task in json.loads(self._submission) if task["id"] not in task_ids]
@@ -208,15 +211,15 @@ class ResultReader(Generic[Decoded]):
         self.pending_ids = dict.fromkeys(task["id"] for task in remaining)
 
     def silence_s(self, deadline: Deadline) -> float | None:
-        """The timeout for the next read: the time left, but never zero. None without a deadline.
+        """Return the timeout for the next read: the time remaining, but never zero. None without a deadline.
 
-        After the deadline, data that has already arrived is still read. A wait gets ANSWER_S, because the daemon ends
-        that response at the deadline, and the end needs time to arrive.
+        After the deadline, data that has already arrived is still read. A wait gets RESPONSE_S_MIN, because the daemon
+        ends that response at the deadline, and the end needs time to arrive.
         """
         return deadline.silence_s(ANSWER_S if self._ends_at_deadline else RECEIVED_S)
 
     def feed(self, data: bytes) -> list[Decoded]:
-        """Take in bytes and return the new results in them. Raises ApiError if the daemon reports an error."""
+        """Parse more bytes and return the new results in them. Raises ApiError if the daemon reports an error."""
         results = []
         for line in self._line_splitter.feed(data):
             result = self._decode(line)
@@ -229,7 +232,7 @@ class ResultReader(Generic[Decoded]):
         return results
 
     def _on_other_line(self, line: bytes) -> None:
-        """Handle a line that is not a result: the acceptance of the submission, or a report of progress."""
+        """Handle a line that is not a result: a submission's acceptance, or a progress report."""
         document = json.loads(line)
         if "ids" in document:
             self._submission = None  # The tasks are accepted, so further requests only wait for results.

@@ -1,4 +1,4 @@
-"""The results of an array as a table, and what its end says: which parameters failed, and whether memory was wasted."""
+"""Builds an array's result table and final summary: which parameters failed, and whether memory was wasted."""
 
 from __future__ import annotations
 
@@ -17,21 +17,22 @@ from taskd.util.formats.sizes import format_size
 Row = dict[str, Any]
 
 OWN_COLUMNS = ("index", "state", "seconds", "memory_peak", "worker_name", "reason")
-FROM_OUTPUT = "output."  # the prefix of the columns of metrics
+FROM_OUTPUT = "output."  # prefix of metric columns
 _INTEGER = re.compile(r"[-+]?[0-9]{1,300}")
 NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}  # see util/formats/python_json.py
-NAMED_MAX = 3  # entries in one line about failures
-WASTE_FACTOR = 4  # An array has reserved far too much if its largest entry used less than this part.
+NAMED_MAX = 3  # array tasks listed in one failure line
+WASTE_FACTOR = 4  # An array is over-reserved if its largest task used less than the reservation divided by this.
 WASTED_BYTES_MIN = 512 << 20
 
 
 def row_of(result: Result, metric_prefix: str = FROM_OUTPUT) -> Row:
-    """The row of one entry: `index`, its parameters, `state`, `seconds`, `memory_peak`, the keys of its result, and
-    `reason` if it is held up or has ended without success. An entry without a result has its metrics, and
-    `worker_name` if it runs.
+    """Return one array task's table row.
 
-    A result that is not an object is in the column `result`. If a name is taken, it gets the prefix `parameter.` or
-    `result.`. A key that only repeats a parameter is left out.
+    The columns are `index`, its parameters, `state`, `seconds`, `memory_peak`, the keys of its result, and `reason` if
+    it is blocked or did not succeed. A task without a result has its metrics, and `worker_name` if it is running.
+
+    A result that is not an object goes in the `result` column. If a name is taken, it gets the prefix `parameter.` or
+    `result.`. A key that only repeats a parameter is omitted.
     """
     row: Row = {"index": result.index}
     for name, text in result.parameters.items():
@@ -68,7 +69,9 @@ def _is_same(text: str, value: object) -> bool:
 
 
 def number_of(value: object) -> float | None:
-    """A number, or text such as "1e-3" as a number. Integers keep all digits. None for NaN and for all other values."""
+    """Convert a number, or text such as "1e-3", to a number. Integers keep all digits. None for NaN and other
+    values.
+    """
     if not isinstance(value, int | float | str):
         return None
     if not isinstance(value, float) and _INTEGER.fullmatch(str(value)):
@@ -81,7 +84,7 @@ def number_of(value: object) -> float | None:
 
 
 def columns_of(rows: Iterable[Row]) -> list[str]:
-    """All columns of these rows, in the order in which they first occur, with `worker_name` and `reason` last."""
+    """Return all columns of these rows in order of first occurrence, with `worker_name` and `reason` last."""
     columns: Row = {}
     for row in rows:
         columns.update(row)
@@ -89,7 +92,7 @@ def columns_of(rows: Iterable[Row]) -> list[str]:
 
 
 def equal_columns(rows: Sequence[Row]) -> list[str]:
-    """The parameters and results that have the same value in all of several rows."""
+    """Return the parameter and result columns that have the same value in every row; empty for fewer than two rows."""
     if len(rows) < 2:
         return []
     filled = [column for column, value in rows[0].items() if value is not None]
@@ -103,7 +106,7 @@ def varies(rows: Sequence[Row], column: str) -> bool:
 
 
 def sorted_by(rows: Sequence[Row], column: str, *, is_descending: bool = False) -> list[Row]:
-    """The rows in the order of a column: numbers, then other values as text, then rows without a value or with NaN."""
+    """Sort rows by a column: numbers, then other values as text, then rows without a value or with NaN."""
     numbers: list[tuple[float, Row]] = []
     texts: list[tuple[str, Row]] = []
     rest: list[Row] = []
@@ -120,11 +123,11 @@ def sorted_by(rows: Sequence[Row], column: str, *, is_descending: bool = False) 
     return [row for _, row in (*numbers, *texts)] + rest
 
 
-# -- The end of an array -----------------------------------------------------------------------------------------------
+# -- Summary of a finished array ---------------------------------------------------------------------------------------
 
 
 def reason_of(result: Result) -> str:
-    """Why a task has not succeeded, in one line. Empty if it has not ended."""
+    """Return why a task did not succeed, in one line. Empty if it has not finished."""
     if result.state in UNFINISHED:
         return ""
     if result.state == "timed_out":
@@ -138,7 +141,7 @@ def reason_of(result: Result) -> str:
 
 
 def failure_lines(results: Sequence[Result], reasons_max: int) -> list[str]:
-    """One line for each of the most frequent causes of failures, given all entries of an array.
+    """Return one line for each of the most frequent failure causes, given all of an array's results.
 
     For example "all 4 with lr=0.1 failed: FloatingPointError", or "lr=0.1 seed=2 failed: exit code 1".
     """
@@ -158,16 +161,17 @@ def failure_lines(results: Sequence[Result], reasons_max: int) -> list[str]:
 
 
 def _own_values(result: Result, message: str) -> dict[str, str]:
-    """The entry's own values that occur in its error message, by placeholder, so that similar errors are grouped.
+    """Return the array task's values that occur in its error message, by placeholder, to group similar errors.
 
-    Empty for a message that `reason_of` has made up, such as "exit code 3", which contains a value only by chance.
+    Empty for a message generated by `failure_reason`, such as "exit code 3", which contains a value only by
+    coincidence.
     """
     values = own_values(result.parameters, result.index) if result.reason or result.error else {}
     return {placeholder: value for placeholder, value in values.items() if value in message}
 
 
 def _name_entries(failed: Sequence[Result], results: Sequence[Result]) -> str:
-    """Describe the failed entries among all `results`: by what they share ("all 4 with lr=0.1"), or as a list."""
+    """Describe the failed tasks among all `results`: by what they share ("all 4 with lr=0.1"), or as a list."""
     if len(failed) == len(results) > 1:
         return f"all {len(failed):,}"
     if len(failed) > 1:
@@ -185,7 +189,9 @@ def _name_entries(failed: Sequence[Result], results: Sequence[Result]) -> str:
 
 
 def _distinctive_parameters(failed: Sequence[Result], results: Sequence[Result]) -> dict[str, str]:
-    """The parameters that all failed entries share. One that all `results` share explains nothing, and is left out."""
+    """Return the parameters that all failed tasks share, except those shared by all `results`, which explain
+    nothing.
+    """
 
     def is_in_all(entries: Sequence[Result], name: str, text: str) -> bool:
         return all(entry.parameters.get(name) == text for entry in entries)
@@ -198,9 +204,9 @@ def _distinctive_parameters(failed: Sequence[Result], results: Sequence[Result])
 
 
 def retry_state_options(results: Iterable[Result]) -> str:
-    """The `--state` options with which a filter retries all these unsuccessful tasks; "" if the default does.
+    """Return the `--state` options that make a filter retry all these unsuccessful tasks, or "" if the default does.
 
-    The default omits cancelled tasks, but a retry includes those that another of these tasks has cancelled.
+    The default omits cancelled tasks, but a retry includes those that were cancelled because of another of these tasks.
     """
     failures = [result for result in results if result.state != "succeeded"]
     causes = [result for result in failures if result.reason_code != "dependency"] or failures
@@ -209,9 +215,9 @@ def retry_state_options(results: Iterable[Result]) -> str:
 
 
 def memory_advice(results: Sequence[Result], reserved_bytes: float) -> str:
-    """A sentence if each entry has reserved far more memory than any has used; otherwise empty."""
+    """Return advice if every array task reserved far more memory than any used, else ""."""
     if not all(result.is_success for result in results):
-        return ""  # Nobody knows how much memory the others would have needed.
+        return ""  # The memory needs of the unsuccessful tasks are unknown.
     peak_bytes = max((result.memory_peak or 0 for result in results), default=0)
     if not peak_bytes or peak_bytes * WASTE_FACTOR > reserved_bytes or reserved_bytes - peak_bytes < WASTED_BYTES_MIN:
         return ""

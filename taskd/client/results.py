@@ -1,4 +1,4 @@
-"""Puts the results of tasks in the order that the user wants, and has the common part of handles. Pure."""
+"""Orders task results for `map` and `wait`, and defines the base class of handles. No I/O."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from taskd.client.endpoints import Chunk
 _Client = TypeVar("_Client")
 AnyHandle = TypeVar("AnyHandle", bound="TaskReference[Any]")
 
-# The most open tasks of one `map`: enough to keep a cluster busy, few enough to save memory.
+# Maximum in-flight tasks per `map`: enough to keep a cluster busy, few enough to save memory.
 WINDOW_TASKS_MAX = 8000
-HELD_TASKS_MAX = 20_000  # Results that wait for an earlier result. Above this number, no tasks are submitted.
+HELD_TASKS_MAX = 20_000  # Results waiting for an earlier result. Above this, no more tasks are submitted.
 
 
 class TaskReference(Generic[_Client]):
-    """The common part of Handle and AsyncHandle."""
+    """The base class of Handle and AsyncHandle."""
 
     __slots__ = ("_client", "id", "known_result")
 
     def __init__(self, client: _Client, task_id: str) -> None:
         self._client = client
         self.id = task_id
-        self.known_result: Result | None = None  # set by the first wait that sees the end
+        self.known_result: Result | None = None  # set by the first wait that sees the task finish
 
     @property
     def ended(self) -> str:
-        """A value for the option `after`. The other task starts when this task has ended, even if it failed."""
+        """A value for the `after` option: the dependent task starts once this task has finished, even if it failed."""
         return f"any:{self.id}"
 
     @property
     def on_failure(self) -> str:
-        """A value for the option `after`. The other task starts only if this task ends without success."""
+        """A value for the `after` option: the dependent task starts only if this task finishes unsuccessfully."""
         return f"failed:{self.id}"
 
     def __repr__(self) -> str:
@@ -44,7 +44,7 @@ class TaskReference(Generic[_Client]):
 
 
 def final_result(handle: TaskReference[Any]) -> Result | None:
-    """Return the cached result of a handle, or None if the daemon has to be asked.
+    """Return the cached result of a handle, or None if the daemon must be queried.
 
     For a sweep this clears the cache and returns None, because a retry may have reopened the sweep.
     """
@@ -54,7 +54,7 @@ def final_result(handle: TaskReference[Any]) -> Result | None:
 
 
 class DoneAndPending(NamedTuple, Generic[AnyHandle]):
-    """What `wait` returns: the tasks that have ended, and those that have not."""
+    """What `wait` returns: the tasks that have finished, and those that have not."""
 
     done: list[AnyHandle]
     pending: list[AnyHandle]
@@ -68,9 +68,9 @@ class DoneAndPending(NamedTuple, Generic[AnyHandle]):
 
 
 class MapWindow:
-    """Limits how many tasks of a `map` are open at once, and orders the results.
+    """Limits how many tasks of a `map` are in flight, and orders the results.
 
-    With `is_ordered`, results have the order of the tasks. Otherwise they have the order in which tasks end.
+    With `is_ordered`, results are in submission order. Otherwise they are in completion order.
     """
 
     def __init__(self, chunks: Iterator[Chunk], is_ordered: bool) -> None:
@@ -78,7 +78,7 @@ class MapWindow:
         self._is_ordered = is_ordered
         self._open_count = 0
         self._is_exhausted = False
-        self._pending_ids: deque[str] = deque()  # ids without a returned result, in order
+        self._pending_ids: deque[str] = deque()  # IDs whose result has not been returned yet, in order
         self._reorder_buffer: dict[str, Result] = {}
         self._call_counts: dict[str, int] | None = None  # the number of calls in each task, if there are several
 
@@ -97,7 +97,7 @@ class MapWindow:
         return self._is_exhausted and not self._open_count
 
     def next_chunk(self) -> Chunk | None:
-        """The next tasks to submit; None if there are no more."""
+        """Return the next tasks to submit, or None if there are no more."""
         chunk = next(self._chunks, None)
         if chunk is None:
             self._is_exhausted = True
@@ -109,7 +109,7 @@ class MapWindow:
         return chunk
 
     def on_results(self, results: list[Result]) -> list[Result]:
-        """Take in results, and return those that the user gets now: one for each call."""
+        """Add task results, and return those that are ready for the caller, one per call."""
         due = self._release_in_order(results)
         if self._call_counts is None:
             return due
@@ -120,7 +120,7 @@ class MapWindow:
         return call_results
 
     def _release_in_order(self, results: list[Result]) -> list[Result]:
-        """Count these tasks as ended, and return the results that the user can get now.
+        """Count these tasks as finished, and return the results that are ready for the caller.
 
         With `is_ordered`, a result is held until those of all earlier tasks have arrived.
         """

@@ -1,4 +1,4 @@
-"""Schedules for users of the Python client."""
+"""Creates schedules from the Python client."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ Sent = TypeVar("Sent")  # a Schedule for Client, and an awaitable of a Schedule 
 
 
 class Times(TypedDict, total=False):
-    """When a schedule runs. Give either `cron` or `every`.
+    """When a schedule runs. Specify either `cron` or `every`.
 
     Attributes:
         cron: A cron pattern: minute, hour, day of the month, month, day of the week.
         every: The time between two runs: seconds, or text such as "15m".
         zone: The time zone of `cron`, such as "Europe/Berlin". The default is the zone of this machine.
         missed: After a downtime, "last" (the default) starts the last missed run, and "none" starts no missed run.
-        overlap: While the previous run has not ended, "skip" (the default) skips a run, and "allow" starts it.
+        overlap: While the previous run has not finished, "skip" (the default) skips a run, and "allow" starts it.
     """
 
     cron: str
@@ -58,11 +58,11 @@ class Scheduled(Generic[Sent]):
             The schedule, with the time of its next run. With AsyncClient, await it.
 
         Raises:
-            TypeError: `task` is not a handler, or a param has no JSON form.
+            TypeError: `task` is not a handler, or a param is not JSON-serializable.
             ValueError: JSON would change a param, for example NaN or infinity.
             InvalidRequest: `cron` is given without `zone`, and the time zone of this machine is unknown.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return self._put(submission.head(submission.task_type(task), self._options, params=params))
 
@@ -70,7 +70,7 @@ class Scheduled(Generic[Sent]):
         """Create the schedule, with a command as its task.
 
         Args:
-            command: A program and its arguments as a list, or a line for the shell as text.
+            command: A program and its arguments as a list, or a shell command line as a string.
             **options: Options of the task, which override those of the client. See `taskd.client.Options`.
 
         Returns:
@@ -81,7 +81,7 @@ class Scheduled(Generic[Sent]):
             OSError: A file in `send` cannot be read.
             InvalidRequest: The files in `send` cannot be packed, or `cron` needs a `zone` on this machine.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         wanted = {**self._options, **submission.checked(options)}
         return self._put(submission.command(command, self._files.named(wanted, command=command)))

@@ -1,4 +1,4 @@
-"""Results of many tasks as they end, blocking. Several streams are read at once and opened again if they break."""
+"""Multiplexes blocking result streams for many tasks, reopening any that break."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from taskd.client.results import MapWindow
 from taskd.client.transport import Transport
 from taskd.client.windows import WAIT_STEP_S
 
-# poll has no limit on the numbers of descriptors, and needs no descriptor of its own. Windows has only select.
+# poll has no limit on descriptor numbers, and needs no descriptor of its own. Windows has only select.
 _Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
 
 class ResultMultiplexer:
-    """The results of all tasks of a window, over as many streams as needed."""
+    """Reads the results of all tasks in a window, over as many streams as needed."""
 
     def __init__(self, transport: Transport, window: MapWindow, deadline: Deadline) -> None:
         self._transport = transport
@@ -41,7 +41,7 @@ class ResultMultiplexer:
             self._open_streams()
 
     def results(self) -> Generator[Result, None, None]:
-        """The results, in the order of the window."""
+        """Yield the results in the window's order."""
         try:
             self.fill()
             while not self._window.is_done:
@@ -78,10 +78,10 @@ class ResultMultiplexer:
                 self._overload_retry_budget.restore()
 
     def _on_refusal(self, error: ApiError, has_open_stream: bool) -> None:
-        """Back off after the daemon has refused a request as overloaded. Any other error is raised.
+        """Back off after the daemon rejected a request as overloaded. Any other error is raised.
 
-        With an open stream, the caller goes on reading results. Without one, this sleeps, or raises the error if the
-        retry budget is used up.
+        With an open stream, the caller continues reading results. Without one, this sleeps, or raises the error if the
+        retry budget is exhausted.
         """
         if error.code != "overloaded":
             raise error
@@ -93,7 +93,7 @@ class ResultMultiplexer:
         self._overloaded_until = time.monotonic() + FULL_DELAY_S
 
     def _next_ready(self) -> ResultStream[Result]:
-        """A stream with data to read. Raises TimeoutError."""
+        """Wait for a stream with data to read, and return it. Raises TimeoutError."""
         open_streams: list[ResultStream[Result]] = []
         while not open_streams:
             self._open_streams()
@@ -103,13 +103,13 @@ class ResultMultiplexer:
         while not (ready := _readable_in_steps(open_streams)):
             self._deadline.left_s()  # Raises, unless this was one step of a long wait.
         self._streams.remove(ready[0])
-        self._streams.append(ready[0])  # Next time, the others come first.
+        self._streams.append(ready[0])  # Round-robin: the others come first next time.
         return ready[0]
 
 
 def _readable_in_steps(streams: list[ResultStream[Result]]) -> list[ResultStream[Result]]:
     """Wait for readable streams until their timeout; empty after it. Short steps let Python notice Ctrl-C."""
-    # Without a deadline, `silence_s` is None for all streams.
+    # Without a deadline, `read_timeout_s` is None for all streams.
     left_s = max(stream.silence_s or math.inf for stream in streams)
     while left_s > WAIT_STEP_S:
         if ready := readable(streams, WAIT_STEP_S):
@@ -121,7 +121,7 @@ def _readable_in_steps(streams: list[ResultStream[Result]]) -> list[ResultStream
 def readable(
     streams: Iterable[ResultStream[Result]], timeout_s: float | None, wakeup: socket | None = None
 ) -> list[ResultStream[Result]]:
-    """The open streams that can be read without blocking.
+    """Return the open streams that can be read without blocking.
 
     Waits at most `timeout_s` for the first such stream, or for a byte on the socket `wakeup`.
     """

@@ -1,6 +1,6 @@
-"""Encodes tasks as JSON: their work and options, and many tasks in few requests. It sends nothing.
+"""Encodes tasks as JSON, and batches many tasks into few requests. No I/O to the daemon.
 
-A *head* is the JSON of a task without its id and its closing brace. It is encoded once for many tasks, and `one`
+A head is the JSON of a task without its ID and closing brace. It is encoded once for many tasks, and `encode_task`
 completes it for each.
 """
 
@@ -38,51 +38,51 @@ class Options(TypedDict, total=False):
     A duration is a number of seconds, text such as "1h30m", or a timedelta.
 
     Attributes:
-        name: A name for the task, which lists show.
-        queue: The queue of the task. The default is "default".
+        name: A name for the task, shown in lists.
+        queue: The task's queue. The default is "default".
         priority: Among the tasks of one user, a higher priority starts first. The default is 0.
-        limits: Named limits. With "matlab:5", the task starts only while fewer than 5 tasks that name matlab run. With
-            "own/matlab:5", only this user's tasks count.
+        limits: Named limits. With "matlab:5", the task starts only while fewer than 5 tasks with that limit are
+            running. With "own/matlab:5", only this user's tasks count.
         cpus: The number of CPUs to reserve.
         memory: The memory to reserve: bytes, or text such as "2GiB".
         gpus: The number of GPUs to reserve, or a fraction of one GPU.
         resources: The amounts of other resources to reserve, by name.
         exclusive: Run alone on a worker, with all its CPUs and GPUs.
-        constraints: Conditions on the labels of the worker, such as "distro=debian" or "arch!=arm64".
-        delay: The duration after the submission before which the task does not start.
+        constraints: Conditions on the worker's labels, such as "distro=debian" or "arch!=arm64".
+        delay: How long after submission the task may start at the earliest.
         at: The earliest start: a datetime, text such as "2026-03-01T09:00" or "tomorrow 09:00", or UTC seconds since
             1970. A datetime or text without a time zone is local time.
-        deadline: The duration after the submission within which the task must start. Otherwise it expires.
-        timeout: The longest duration of one attempt; 0 means no limit. The default is that of the handler, ten
+        deadline: How soon after submission the task must start. Otherwise it expires.
+        timeout: The time limit per attempt; 0 means no limit. The default is that of the handler, ten
             minutes for an HTTP call, and otherwise no limit.
         grace: The duration between SIGTERM and SIGKILL when the task is stopped. The default is 5 seconds, and a minute
             with `resume`.
-        retries: How often a failed task is tried again. The default is that of the handler, or 0.
-        backoff: The duration before the first retry. Or a mapping with `initial` (a duration, by default 1 second),
+        retries: How many times a failed task is retried. The default is that of the handler, or 0.
+        backoff: The delay before the first retry. Or a mapping with `initial` (a duration, by default 1 second),
             `factor` (2), `max` (a duration; 300 seconds, or `initial` if that is longer) and `jitter` (from 0 to 1, by
             default 0.1).
-        on_lost: What happens if the worker is lost: "retry" (the default) runs the task again, "fail" ends it.
+        on_lost: What happens if the worker is lost: "retry" (the default) runs the task again, "fail" fails it.
         env: Environment variables. Use `secrets` for passwords.
         secrets: For each variable, the name of a secret that the workers have.
         cwd: The working directory on the worker.
         project: Send the project of the current directory, and run the command in its Python environment. The command
             starts in the same subdirectory. See docs/how-to/python-projects.md.
         send: Files and directories that are sent with a command, without what `.gitignore` and `.taskdignore` exclude.
-            A relative path below the current directory arrives under that path, any other under its last name.
-            In an array, a path with a placeholder, such as "{video}", is sent only to the entries that have that value.
+            A relative path below the current directory arrives under that path, any other under its base name.
+            In an array, a path with a placeholder, such as "{video}", is sent only to the tasks that have that value.
         data: Large files and directories that a command only reads. Each worker unpacks them once.
         fetch: Patterns of the files that a command returns, such as `out/*.csv`. `Handle.fetch` writes them. A link
             comes back as a copy of its target.
-        resume: Let each attempt of a command, also of a retry, find its directory as the one before it has left it.
+        resume: Start each attempt of a command, including a retry, with the directory that the previous one left.
         input: The standard input of a command. Text is encoded as UTF-8.
         software: The name of a software environment that the workers have, in which a command runs.
         labels: Keys and values by which the task can be found.
-        after: Handles or ids of tasks that must succeed before this task starts. With `handle.ended`, any end is
-            enough.
-        after_files: Give a command the files that the tasks in `after` have returned, in inputs/NAME/ or, for entries
-            of an array, in inputs/NUMBER/.
-        notify: Send a message when the task or array has ended; for a schedule, after a run that failed. True uses the
-            address in the user's settings, and text is an address. See docs/how-to/notifications.md.
+        after: Handles or IDs of tasks that must succeed before this task starts. With `handle.ended`, any outcome will
+            do.
+        after_files: Give a command the files that the tasks in `after` returned, in inputs/NAME/ or, for array tasks,
+            in inputs/INDEX/.
+        notify: Send a message when the task or array has finished; for a schedule, after a run that failed. True uses
+            the address in the user's settings, and text is an address. See docs/how-to/notifications.md.
     """
 
     name: str
@@ -134,16 +134,16 @@ class HttpOptions(Options, total=False):
 
 
 class ArrayOptions(TypedDict, total=False):
-    """The entries of a job array: one for each item of `each`, or for each of `numbers`.
+    """The tasks of a job array: one per item of `each`, or per number in `numbers`.
 
     Attributes:
-        each: For a handler, the params of each entry as a dict. For a command, the text that replaces its "{}",
-            or a dict whose values replace "{name}" as text. All dicts must have the same keys.
-        numbers: The numbers of the entries, such as "1-300,512". The number replaces "{}" in params and arguments.
-        params: The params that all entries of a handler share.
-        max_concurrent: The most entries that run at the same time. The default, 0, means no limit.
-        max_failures: If more entries than this fail, the remaining entries are cancelled. The default is no limit.
-        after: Handles or ids of tasks that must succeed before the first entry starts.
+        each: For a handler, each task's params as a dict. For a command, the text that replaces its "{}", or a dict
+            whose values replace "{name}" as text. All dicts must have the same keys.
+        numbers: The task indexes, such as "1-300,512". The index replaces "{}" in params and arguments.
+        params: For a handler, the params that all tasks share.
+        max_concurrent: The maximum number of tasks that run concurrently. The default, 0, means no limit.
+        max_failures: If more tasks than this fail, the remaining ones are cancelled. The default is no limit.
+        after: Handles or IDs of tasks that must succeed before the array's first task starts.
     """
 
     each: Iterable[Any]
@@ -158,7 +158,7 @@ OPTION_NAMES = frozenset(Options.__annotations__)
 
 
 class Batch:
-    """Tasks that are sent in one request. Each handle gets its final id when the request is accepted."""
+    """Tasks that are sent in one request. Each handle gets its final ID when the request is accepted."""
 
     def __init__(self, is_open: bool = False) -> None:
         self.is_open = is_open
@@ -170,13 +170,13 @@ class Batch:
         return next((body for _, body in lists_of(self.tasks.values(), is_linked=lambda: True)), b"[]")
 
     def on_accepted(self, answer: bytes) -> None:
-        """Set the ids of the handles from the daemon's response."""
+        """Set the handles' IDs from the daemon's response."""
         for handle, task_id in zip(self.tasks, decode_acted(answer).ids, strict=True):
             handle.id = task_id
 
 
 def task_type(task: object) -> str:
-    """The type of a task given by its name, as a function declared with @task, or as a TaskHandler."""
+    """Return the type of a task given as a name, a @task function, or a TaskHandler."""
     if isinstance(task, str):
         return task
     for name in ("task_type", "type"):
@@ -187,7 +187,7 @@ def task_type(task: object) -> str:
 
 
 def checked(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Options in the form of the API. Raises TypeError for an unknown option."""
+    """Convert options to API format. Raises TypeError for an unknown option."""
     unknown = options.keys() - OPTION_NAMES
     if unknown:
         raise TypeError(f"no such option: {', '.join(sorted(unknown))}; available: {', '.join(sorted(OPTION_NAMES))}")
@@ -195,18 +195,18 @@ def checked(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def head(type: str, options: Mapping[str, Any], **work: Any) -> bytes:
-    """The common part of several tasks, as JSON without its closing brace. `options` come from `checked`."""
+    """Encode the part that several tasks share as JSON without the closing brace. `options` must be in API format."""
     return to_json({"type": type, **work, **parent_field(), **options}, "")[:-1]
 
 
 def command(command: Sequence[str] | str, options: Mapping[str, Any]) -> bytes:
-    """The head of a command: a list is a program with its arguments, text is a line for the shell."""
+    """Encode a command's head. A list is a program with its arguments; a string is a shell command line."""
     work = {"shell": command} if isinstance(command, str) else {"argv": [str(part) for part in command]}
     return head("command", options, **work, submit_dir=current_directory(), umask=current_umask())
 
 
 def array_fields(task: object, common: Mapping[str, Any], options: ArrayOptions) -> dict[str, Any]:
-    """The options of an array, with its packed items. `common`: options of the client."""
+    """Return an array's API fields, with its packed items. `common` has the client's options."""
     array: dict[str, Any] = {**options}
     each = array.pop("each", None)
     params = array.pop("params", None)
@@ -219,7 +219,7 @@ def array_fields(task: object, common: Mapping[str, Any], options: ArrayOptions)
 
 
 def array(task: object, fields: Mapping[str, Any]) -> bytes:
-    """The head of an array: of a handler, or of a command given as a list. `fields` come from `array_fields`."""
+    """Encode the head of an array of handler calls, or of a command given as a list. See `array_fields`."""
     return command(task, fields) if isinstance(task, list | tuple) else head(task_type(task), fields)
 
 
@@ -248,15 +248,15 @@ def _block_json(items: list[Any]) -> bytes:
     try:
         return to_json(items, "each")
     except ValueError:
-        # This error names an index within the block, which is not the entry's number. Encode each item alone, to raise
-        # an error that names only the param.
+        # This error has an index within the block, not the array task's index. Encode each item alone, to raise an
+        # error that mentions only the param.
         for item in items:
             to_json(item, "params")
         raise
 
 
 def http(url: str, params: Any, common: Mapping[str, Any], options: HttpOptions) -> bytes:
-    """The head of a task that calls a service. `common`: options of the client, as `checked` returns them."""
+    """Encode the head of a task that calls an HTTP service. `common` has the client's options, in API format."""
     others: dict[str, Any] = {**options}
     target = {"url": url, "method": others.pop("method", "POST"), "headers": dict(others.pop("headers", None) or {})}
     target["expect_status"] = list(others.pop("expect_status", ()))
@@ -265,7 +265,7 @@ def http(url: str, params: Any, common: Mapping[str, Any], options: HttpOptions)
 
 
 def one(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]] | None = None) -> tuple[str, bytes]:
-    """Return a new id, and the JSON of a task with this id."""
+    """Return a new task ID, and the task's complete JSON."""
     task_id = new_id()
     if params is None:
         return task_id, b'%b,"id":"%b"}' % (head, task_id.encode())
@@ -275,17 +275,17 @@ def one(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]] | None 
 
 
 def map_head(task: object, options: Mapping[str, Any], calls: int) -> bytes:
-    """The common part of tasks that each make `calls` calls of a handler. Raises ValueError."""
+    """Encode the head of tasks that each make `calls` calls to a handler. Raises ValueError."""
     if calls < 1:
         raise ValueError(f"a chunk needs at least one call, not {calls}")
     return head(task_type(task), options, **({"many": True} if calls > 1 else {}))
 
 
 def chunks(head: bytes, params: Iterable[Mapping[str, Any]], calls: int = 1) -> Iterator[Chunk]:
-    """Split tasks that differ only in their params into requests of a bounded size.
+    """Split tasks that differ only in their params into requests of bounded size.
 
-    Each task makes `calls` calls. `params` is read no further than needed. Raises TypeError for a value without a JSON
-    form, and ValueError for NaN, infinity or a task larger than any request.
+    Each task makes `calls` calls. `params` is consumed lazily. Raises TypeError for a value that is not
+    JSON-serializable, and ValueError for NaN, infinity or a task that does not fit in a request.
     """
     ids: list[str] = []
     call_counts: dict[str, int] = {}
@@ -306,14 +306,14 @@ def chunks(head: bytes, params: Iterable[Mapping[str, Any]], calls: int = 1) -> 
 
 
 def groups_of(ids: Iterable[str], on_news: OnNews | None = None) -> Iterator[Chunk]:
-    """Split the ids of submitted tasks into chunks that each fit into one request."""
+    """Split the IDs of submitted tasks into chunks that each fit into one request."""
     rest = iter(ids)
     while group := list(islice(rest, IDS_MAX)):
         yield Chunk(group, body=None, on_news=on_news)
 
 
 def _api_value(name: str, value: Any) -> Any:
-    """Convert the Python value of the option `name` to the form that the API takes."""
+    """Convert the Python value of the option `name` to API format."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, datetime):

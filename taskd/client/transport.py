@@ -55,22 +55,25 @@ class Stream:
 
     @property
     def has_data(self) -> bool:
-        """Whether `read` returns at once, because there is data or the body has ended."""
+        """Whether `read` would return immediately, because there is data or the body has ended."""
         if self._body_parts or self._connection is None:
             return True
         pending = getattr(self._connection, "pending", None)  # Data that TLS has already read; poll does not report it.
         return pending is not None and pending() > 0
 
     def fileno(self) -> int:
-        """For select and poll, while `has_data` is false."""
+        """Return the file descriptor for select and poll, while `has_data` is false."""
         connection = self._connection
         if connection is None:
             raise ValueError(CLOSED)
         return connection.fileno()
 
     def read(self, timeout_s: float | None = None) -> bytes:
-        """The next part of the body; empty at its end. Raises TimeoutError after `timeout_s` without data,
-        ConnectionLost, and ValueError if the client was closed before the end."""
+        """Return the next part of the body, or b"" at its end.
+
+        Raises TimeoutError after `timeout_s` without data, ConnectionLost, and ValueError if the client was closed
+        before the end.
+        """
         while not self._body_parts:
             if self._is_cut_off and not (self._reader.is_complete and self._reader.is_reusable):
                 self.close()
@@ -89,7 +92,7 @@ class Stream:
         return self._body_parts.popleft()
 
     def read_all(self, timeout_s: float | None, bytes_max: float = math.inf) -> bytes:
-        """The whole body, or about `bytes_max` of it."""
+        """Read the whole body, or about `bytes_max` of it."""
         parts = []
         size = 0
         while size < bytes_max and (part := self.read(timeout_s)):
@@ -142,7 +145,7 @@ class Stream:
 
 
 class AnyTransport:
-    """The common part of Transport and AsyncTransport: where the daemon is, and whether it has answered."""
+    """The base class of Transport and AsyncTransport: where the daemon is, and whether it has responded."""
 
     def __init__(self, socket_path: str | None, access: str | None, retry_timeout_s: float) -> None:
         self._given_path = socket_path
@@ -160,18 +163,18 @@ class AnyTransport:
             if (access_file := find_access(self._access, self._given_path)) is None:
                 self._path = find_socket(self._given_path)
             else:
-                from taskd.client.remote import Remote  # noqa: PLC0415  # importing TLS would slow the CLI's start
+                from taskd.client.remote import Remote  # noqa: PLC0415 # importing TLS would slow down CLI startup
 
                 self._remote = Remote(access_file)
                 self._path = self._remote.url
         return self._path
 
     def expect_daemon(self) -> None:
-        """Wait for a missing daemon even at the first request, as if it had answered before."""
+        """Wait for an absent daemon even on the first request, as if it had responded before."""
         self._has_answered = True
 
     def _timeout_error(self, call: HttpRequest, deadline: Deadline) -> NoDaemon:
-        """The error to raise if the daemon was silent for longer than a call allows."""
+        """Return the error for a daemon that was silent for longer than the request allows."""
         deadline.left_s()  # Raises TimeoutError if the caller's own deadline has passed.
         text = f"the daemon at {self.path} has not answered within {call.timeout_s or TIMEOUT_S:g} s"
         if (call.method, call.target.partition("?")[0]) == ("POST", "/v1/tasks"):
@@ -179,17 +182,19 @@ class AnyTransport:
         return NoDaemon(text)
 
     def _connect_error(self, error: OSError) -> NoDaemon | OSError:
-        """The error to raise if the daemon's socket cannot be reached."""
+        """Return the error for a daemon socket that cannot be reached."""
         missing = NoDaemon(f"no daemon answers on {self.path} any more ({error.strerror or error})")
         return trouble_connecting(error, missing)
 
 
 class Transport(AnyTransport):
-    """Sends calls to one daemon. Any number of threads can use it at once.
+    """Sends requests to one daemon. Thread-safe.
 
-    `socket_path`: the socket of the daemon; None: search for it. `access`: an access file for a daemon on another
-    machine, instead of a socket. `retry_timeout_s`: how long to repeat calls while the daemon restarts or no scheduler
-    leads. `on_trouble` is called before each of these delays.
+    Args:
+        socket_path: The daemon's socket, or None to search for it.
+        access: An access file for a daemon on another machine, instead of a socket.
+        retry_timeout_s: How long to retry requests while the daemon restarts or there is no leader.
+        on_retry: Called with the error before each retry delay.
     """
 
     def __init__(
@@ -213,23 +218,26 @@ class Transport(AnyTransport):
         return find_access(self._access, self._given_path) is not None
 
     def request(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> bytes:
-        """The whole body of the answer. Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, and TimeoutError if
-        the deadline passes, which all attempts share."""
+        """Send a request and return the whole response body.
+
+        Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, and TimeoutError after the deadline, which covers all
+        retries.
+        """
         return self._with_retries(call, deadline, lambda call: self._open(call).read_all(call.timeout_s))
 
     def open(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> Stream:
-        """The answer as a stream, as soon as its head has arrived. Raises the same errors as `request`."""
+        """Send a request and return the response as a stream once its head arrives. Raises as `request` does."""
         return self._with_retries(call, deadline, self._open)
 
     def lines(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> Iterator[bytes]:
-        """The lines of an answer as they arrive. Raises the same errors as `open`."""
+        """Yield a response's lines as they arrive. Raises the same errors as `open`."""
         lines = LineSplitter()
         with self.open(call, deadline) as stream:
             while data := stream.read(call.timeout_s):
                 yield from lines.feed(data)
 
     def lines_or_silence(self, call: HttpRequest, quiet_s: float) -> Iterator[bytes | None]:
-        """The lines of a stream as they arrive, and None after each `quiet_s` seconds without data."""
+        """Yield a response's lines as they arrive, and None after every `quiet_s` seconds without data."""
         lines = LineSplitter()
         with self.open(call) as stream:
             while True:
@@ -243,7 +251,7 @@ class Transport(AnyTransport):
                 yield from lines.feed(data)
 
     def close(self) -> None:
-        """Close all connections, also those of open streams. Calls from now on raise ValueError."""
+        """Close all connections, including those of open streams. Later requests raise ValueError."""
         with self._lock:
             self._forget_inherited_connections()
             self._is_closed = True
@@ -262,7 +270,7 @@ class Transport(AnyTransport):
         self.close()
 
     def _with_retries(self, call: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Answer]) -> Answer:
-        """Call `attempt`, and repeat it after transient errors until `retry_timeout_s` or the deadline is over."""
+        """Call `send`, retrying after transient errors until `retry_timeout_s` or the deadline has passed."""
         retry_budget = RetryBudget(self.retry_timeout_s)
         while True:
             try:
@@ -276,11 +284,11 @@ class Transport(AnyTransport):
                 time.sleep(pause_s)
 
     def _open(self, call: HttpRequest) -> Stream:
-        """Send a call and return its response. Only a call that is safe to repeat may use an idle connection."""
+        """Send a request and return its response. Only an idempotent request may use an idle connection."""
         if self._is_closed:
             raise ValueError(CLOSED)
         if call.is_repeatable:
-            # An idle connection may have been closed unnoticed. Then the next connection is tried.
+            # An idle connection may have been closed by the peer. If so, try the next one.
             while (kept := self._take_idle()) is not None:
                 try:
                     return self._exchange(kept, call)
@@ -289,14 +297,14 @@ class Transport(AnyTransport):
         return self._exchange(self._connect(min(call.timeout_s or TIMEOUT_S, TIMEOUT_S)), call)
 
     def _exchange(self, connection: socket.socket, call: HttpRequest) -> Stream:
-        """Send a call and read the head of its answer."""
+        """Send a request and read the head of its response."""
         try:
             connection.settimeout(call.timeout_s)
             reader = ResponseReader()
             body_parts: list[bytes] = []
             header = "" if self._remote is None else f"Authorization: {self._remote.authorization}\r\n"
             if call.send is not None:
-                header += "Expect: 100-continue\r\n"  # So the daemon can refuse the upload before its first byte.
+                header += "Expect: 100-continue\r\n"  # Lets the daemon reject the upload before its first byte.
             is_upload_sent = False
             try:
                 connection.sendall(encode_request(call.method, call.target, call.body, header, call.size))
@@ -309,7 +317,7 @@ class Transport(AnyTransport):
             except TimeoutError:
                 raise
             except OSError:
-                pass  # A daemon that rejects a body may stop reading it. Its answer says why.
+                pass  # A daemon that rejects a body may stop reading it. Its response gives the reason.
             while not reader.status:
                 body_parts += _receive(connection, reader, call.timeout_s)
             if call.send is not None and not is_upload_sent:
@@ -323,7 +331,7 @@ class Transport(AnyTransport):
         with self._lock:
             self._streams.add(stream)
             is_closed = self._is_closed
-        if is_closed:  # Another thread has closed the client during the request.
+        if is_closed:  # Another thread closed the client during the request.
             stream.cut_off()
         if reader.status >= 400:
             with stream:
@@ -360,7 +368,7 @@ class Transport(AnyTransport):
             self._streams = weakref.WeakSet()
 
     def _return_to_pool(self, connection: socket.socket) -> None:
-        """Keep a connection for later calls. Close it if the pool is full or closed, or after a fork."""
+        """Keep a connection for later requests. Close it if the pool is full or closed, or after a fork."""
         with self._lock:
             if not self._is_closed and len(self._idle_connections) < IDLE_MAX and self._pid == os.getpid():
                 self._idle_connections.append(connection)

@@ -1,6 +1,6 @@
-"""Small records that this user's clients keep on this machine, in the user's cache directory.
+"""Caches small records for this user's clients in the user's cache directory.
 
-A record can be lost at any time, so its reader must be able to do without it.
+A record can be lost at any time, so readers must be able to do without it.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any
 
 from taskd.util.system import paths
 
-FILE_BYTES_MAX = 4 << 20  # At this size a file replaces the older file, and a new file is started.
-# Ids of tasks are keys, and come from the daemon. With a space or a line end in it, a key could forge another record.
+FILE_BYTES_MAX = 4 << 20  # At this size the file is rotated, replacing the older file.
+# Task IDs are used as keys, and come from the daemon. A key with a space or newline could forge another record.
 _KEY = re.compile(r"[0-9A-Za-z._-]+")
 
 
@@ -38,7 +38,7 @@ class Records:
                 os.replace(path, older)
 
     def recall(self, key: str) -> Any:
-        """The newest value of a key; None if it is not known here."""
+        """Return a key's latest value, or None on a cache miss."""
         if not _KEY.fullmatch(key):
             return None
         for path in self._paths():
@@ -49,17 +49,17 @@ class Records:
         return None
 
     def recall_many(self, keys: Collection[str] | None = None) -> dict[str, Any]:
-        """The newest values of those keys that are known here, by default of all. Reads each file once."""
+        """Return the latest values of those keys that are cached, by default of all keys. Reads each file once."""
         found = {}
         for path in reversed(self._paths()):
             with contextlib.suppress(OSError), open(path, encoding="ascii", errors="replace") as file:
                 for key, _, value in (line.partition(" ") for line in file):
                     if keys is None or key in keys:
-                        with contextlib.suppress(ValueError):  # A full disk has cut the line short.
+                        with contextlib.suppress(ValueError):  # A full disk truncated the line.
                             found[key] = json.loads(value)
         return found
 
     def _paths(self) -> tuple[str, str]:
-        """The paths of the current file, and of the older file that it replaces when it is full."""
+        """Return the paths of the current file, and of the older file that it replaces when full."""
         path = os.path.join(paths.cache_directory(), self._name)
         return path, f"{path}.1"

@@ -1,4 +1,4 @@
-"""The settings of this user's clients: a small TOML file with the address for `notify`."""
+"""Reads the user's client settings: a small TOML file with the `notify` address."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HELP = "For mail, Slack, Matrix and webhooks, see docs/how-to/notifications.md"
 
 
 def notify_address(wanted: object) -> str:
-    """The address for the option `notify`: from the user's settings for True, and empty for False.
+    """Return the address for the `notify` option: from the user's settings for True, and empty for False.
 
     Raises:
         ConfigError: The address is missing or invalid.
@@ -34,7 +34,7 @@ def notify_address(wanted: object) -> str:
 
 
 def configured_address(problem_of: Callable[[str], str]) -> str:
-    """The address in the user's settings. `problem_of` returns what is wrong with an address, or an empty text.
+    """Return the address in the user's settings. `check_address` returns what is wrong with an address, or "".
 
     Raises:
         ConfigError: The address is missing or invalid.

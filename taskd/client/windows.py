@@ -1,4 +1,4 @@
-"""What differs for a client on Windows: paths that are meant for workers, names of fetched files, and Ctrl-C."""
+"""Windows client support: paths meant for workers, names of fetched files, and Ctrl-C."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import PureWindowsPath
 from taskd.errors import InvalidRequest
 
 IS_WINDOWS = sys.platform == "win32"
-# Ctrl-C does not interrupt a wait for a socket on Windows. Elsewhere it does not if it arrives just before the wait, or
-# in another thread. Python notices it between two waits of this length.
+# Ctrl-C does not interrupt a socket wait on Windows. Elsewhere it does not if it arrives just before the wait, or in
+# another thread. Python notices it between two waits of this length.
 WAIT_STEP_S = 0.2
 
 # These rules are from Microsoft's "Naming Files, Paths, and Namespaces". A colon names a drive or a data stream.
@@ -21,7 +21,7 @@ _DEVICE = re.compile(r"(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *
 
 
 def worker_path(path: str, field: str) -> str:
-    """A path or pattern that was typed here, in the form for a worker. Raises InvalidRequest if it has a drive."""
+    """Convert a local path or pattern to the form used on workers. Raises InvalidRequest if it has a drive."""
     if not IS_WINDOWS:
         return path
     if PureWindowsPath(path).drive:
@@ -32,7 +32,7 @@ def worker_path(path: str, field: str) -> str:
 
 
 def why_invalid(name: str, directory: str) -> str:
-    """Why Windows would not write a name from an archive to a file of this name in `directory`; empty if it would."""
+    """Return why Windows would not write this archive name to a file of that name in `directory`, or ""."""
     if found := _FORBIDDEN.search(name):
         return f"Windows does not allow {found[0]!r} in a name"
     parent = directory
@@ -48,12 +48,12 @@ def why_invalid(name: str, directory: str) -> str:
 
 
 def folded(path: str) -> str:
-    """A form that is equal for paths that macOS or Windows may take for the same, such as a.txt and A.txt."""
+    """Normalize a path so that those that macOS or Windows may treat as equal, such as a.txt and A.txt, match."""
     return unicodedata.normalize("NFD", path).casefold()
 
 
 def _is_short_name(name: str, directory: str) -> bool:
-    """Whether this is the second name that Windows gives to a file, such as GIT~1 for .git."""
+    """Whether this is a file's 8.3 short name, such as GIT~1 for .git."""
     if "~" not in name or not os.path.lexists(os.path.join(directory, name)):
         return False
     return name.casefold() not in map(str.casefold, os.listdir(directory))

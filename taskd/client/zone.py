@@ -1,4 +1,4 @@
-"""The time zone of this machine, by its name in the IANA database, such as "Europe/Berlin"."""
+"""Finds the IANA name of this machine's time zone, such as "Europe/Berlin"."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ TIMEZONE = Path("/etc/timezone")
 
 _HOUR_S = 3600
 _YEAR_S = 366 * 24 * _HOUR_S
-_STEPS_S = (30 * 24 * _HOUR_S, 24 * _HOUR_S, _HOUR_S)  # Long steps first: they rule out most zones at once.
+_STEPS_S = (30 * 24 * _HOUR_S, 24 * _HOUR_S, _HOUR_S)  # Long steps first: they quickly rule out most zones.
 
 
 def default_zone(*, has_cron: bool) -> str:
-    """The time zone for a schedule that names none. Raises InvalidRequest if cron needs it and it is unknown."""
+    """Return the time zone for a schedule without one. Raises InvalidRequest if cron needs it and it is unknown."""
     zone = local_zone()
     if zone is None and has_cron:
         raise InvalidRequest(
@@ -30,10 +30,10 @@ def default_zone(*, has_cron: bool) -> str:
 
 
 def local_zone() -> str | None:
-    """The time zone that the system names, or None if it cannot be found.
+    """Return the system's time zone, or None if it cannot be determined.
 
-    With a copied /etc/localtime or a rule such as TZ=JST-9, the system names no zone. Then this finds a zone whose
-    clock agrees with the local clock for the next year.
+    With a copied /etc/localtime or a rule such as TZ=JST-9, the system has no zone name. In that case, find a zone
+    whose clock agrees with the local clock for the next year.
     """
     known = _known_zones()
     for name in _names_in(os.environ.get("TZ", LOCALTIME).removeprefix(":")):
@@ -50,14 +50,14 @@ def local_zone() -> str | None:
 
 
 def _known_zones() -> list[str]:
-    """The names that the daemon accepts."""
+    """Return the zone names that the daemon accepts."""
     from importlib.resources import files  # noqa: PLC0415  # Most clients never need it, and it loads slowly.
 
     return sorted(files("tzdata").joinpath("zones").read_text().split())
 
 
 def _names_in(setting: str) -> Iterator[str]:
-    """The possible zone names in a value of TZ, which may be a path: its suffixes, longest first."""
+    """Yield the possible zone names in a TZ value, which may be a path: its suffixes, longest first."""
     is_path = os.path.isabs(setting)
     parts = (os.path.realpath(setting) if is_path else setting).split("/")
     for start in range(len(parts)):

@@ -1,1 +1,1 @@
-"""The files of tasks on the client's side: finding them, naming their archives, sending and fetching them."""
+"""Client-side file handling: finding, hashing, uploading and fetching the files of tasks."""

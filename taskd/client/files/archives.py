@@ -1,6 +1,7 @@
-"""The archives that a client can upload. Each is named by its SHA-256, and is packed again for the upload.
+"""Tracks the content-addressed archives that a client can upload.
 
-To *name* an archive is to pack it only in order to compute that hash. The packed bytes are not kept.
+An archive's name is its SHA-256 digest. It is packed once to compute the digest and again for the upload; the packed
+bytes are never stored.
 """
 
 from __future__ import annotations
@@ -17,29 +18,29 @@ from taskd.files.archive import HashingWriter, Member, WriteArchive, write
 from taskd.files.tar import NS_PER_S, name_bytes
 
 KNOWN_MAX = 1000
-KNOWN_WITH_ENTRIES_MAX = 50_000  # The limit grows up to this, for the archives of the entries of arrays.
-# A file system may give a change the same time as the change before it, if they are this close. Such a change would not
-# be noticed, so the name of an archive with newer files is not remembered. git calls these files "racily clean".
+KNOWN_WITH_ENTRIES_MAX = 50_000  # The limit can grow up to this, to hold the per-task archives of arrays.
+# Two changes this close together may get the same timestamp, so the second would go unnoticed. An archive's digest is
+# therefore not cached if it has files newer than this. git calls such files "racily clean".
 RACY_NS = 2 * NS_PER_S
-CHECKED_BYTES = 256 << 20  # Hashing fewer bytes is so quick that a refusal can wait for the upload.
+CHECKED_BYTES = 256 << 20  # Less than this hashes so quickly that a quota rejection can wait until the upload.
 
-_NAMES = Records("archive-names")  # the name and the size of an archive, by the fingerprint of its files
+_NAMES = Records("archive-names")  # archive name and size, keyed by the fingerprint of its files
 
 
 class KnownArchive(NamedTuple):
-    """An archive that was named, and can be uploaded."""
+    """An archive that has been hashed and can be uploaded."""
 
-    what: str  # a description for messages
+    what: str  # for messages
     pack: WriteArchive
     size_bytes: int
-    fingerprint: str = ""  # the key under which its name is remembered, if any
+    fingerprint: str = ""  # its key in the digest cache, if any
 
 
 class Archives:
-    """The archives that one client has named most recently. Methods raise InvalidRequest and OSError.
+    """The archives that a client hashed most recently. Methods raise InvalidRequest and OSError.
 
     Args:
-        check_size: Gets the size in bytes from `check_total`, if that is large. Its errors are passed on.
+        check_size: Called by `check_total` with the size in bytes, if that is large. Its exceptions propagate.
     """
 
     def __init__(self, check_size: Callable[[int], object] = lambda size_bytes: None) -> None:
@@ -48,24 +49,24 @@ class Archives:
         self._known_max = KNOWN_MAX
 
     def expect(self, count: int) -> None:
-        """Raise the limit on known archives by `count`, so that none of a large sweep is evicted before its upload."""
+        """Raise the limit on known archives by `count`, so that a large sweep's are not evicted before upload."""
         self._known_max = min(self._known_max + count, KNOWN_WITH_ENTRIES_MAX)
 
     def check_total(self, least_bytes: int) -> None:
-        """Ask the file store whether it accepts this many bytes, before time is spent on hashing a task's files."""
+        """Check that the file store would accept this many bytes, before spending time on hashing a task's files."""
         if least_bytes >= CHECKED_BYTES:
             self._check_size(least_bytes)
 
     def name(self, what: str, pack: WriteArchive) -> str:
-        """Hash the archive that `pack` writes, add it to `known`, and return its name. `what` is for messages."""
+        """Hash the archive that `pack` writes, add it to `known`, and return its name (digest)."""
         hasher = HashingWriter()
         pack(hasher)
         return self._add(hasher.name, KnownArchive(what, pack, hasher.bytes))
 
     def name_files(self, what: str, members: Sequence[Member]) -> str:
-        """Add an archive of these files to `known`, and return its name.
+        """Add an archive of these files to `known`, and return its name (digest).
 
-        The names of large archives are cached on disk, so that unchanged files are not read again at each submission.
+        The digests of large archives are cached on disk, so that unchanged files are not reread on every submission.
         """
         pack = partial(write, members)
         if weight_of(members) < LARGE_BYTES:
@@ -82,7 +83,7 @@ class Archives:
         return name
 
     def name_again(self, name: str) -> str:
-        """Hash the files of a known archive again, and return its present name. A stale cached name is dropped."""
+        """Hash a known archive's files again and return its current name. Invalidates a stale cached name."""
         archive = self.known[name]
         new = self.name(archive.what, archive.pack)
         if new != name and archive.fingerprint:
@@ -99,7 +100,7 @@ class Archives:
 
 
 def _fingerprint(members: Sequence[Member]) -> str:
-    """A value that changes with each of these files, even if a program restores its modification time."""
+    """Return a hash that changes whenever one of these files does, even if its mtime is restored."""
     states = [
         f"{it.name}\0{it.path}\0{it.mode} {it.inode} {it.size} {it.modified_ns} {it.changed_ns}\0" for it in members
     ]

@@ -1,4 +1,4 @@
-"""Keeps the local files that a fetch replaces or removes, like `rsync --backup-dir`.
+"""Backs up the local files that a fetch replaces or removes, like `rsync --backup-dir`.
 
 Each fetch that displaces a file creates `.taskd-backup/TIME-RANDOM/` in its destination, and renames the file into it.
 If `.taskd-backup` belongs to another user, it uses `.taskd-backup-UID`.
@@ -21,7 +21,7 @@ from taskd.files.archive import BACKUP_NAME
 
 AGE_S_MAX = 30 * 86_400
 BYTES_MAX = 1 << 30
-FILE_BYTES_MIN = 4096  # Each file counts at least this much, which bounds their number too.
+FILE_BYTES_MIN = 4096  # Each file counts as at least this size, which also limits the number of files.
 
 _TIME_FORMAT = "%Y%m%d-%H%M%S"  # UTC
 _FETCH_NAME = re.compile(r"([0-9]{8}-[0-9]{6})-[0-9a-f]{6}")
@@ -29,12 +29,12 @@ _PARENT = "_parent"  # stands for `..`
 
 
 class FetchBackups:
-    """The backups of one fetch into the directory `root`."""
+    """The backups made by one fetch into the directory `root`."""
 
     def __init__(self, root: str) -> None:
         self._root = root
         self._name = f"{time.strftime(_TIME_FORMAT, time.gmtime())}-{os.urandom(3).hex()}"
-        self._directories: dict[str, str] = {}  # by the directory that contains BACKUP_NAME
+        self._directories: dict[str, str] = {}  # keyed by the directory that contains BACKUP_NAME
 
     @property
     def directories(self) -> list[str]:
@@ -42,7 +42,7 @@ class FetchBackups:
         return list(self._directories.values())
 
     def move(self, path: str) -> None:
-        """Move a file or link into the backup. Raises OSError, and leaves the file in place then."""
+        """Move a file or symlink into the backup. On failure, raise OSError and leave the file in place."""
         base = self._base_for(path)
         if base not in self._directories:
             self._directories[base] = _create(_top_in(base), self._name)
@@ -54,7 +54,7 @@ class FetchBackups:
         shutil.move(path, target)
 
     def _base_for(self, path: str) -> str:
-        """The outermost directory from the root to `path` that is on its file system, so that a rename suffices."""
+        """Return the outermost directory between the root and `path` on the same file system, so a rename works."""
         device = os.stat(os.path.dirname(path)).st_dev
         base = self._root
         for part in PurePath(os.path.relpath(path, self._root)).parts[:-1]:
@@ -64,9 +64,9 @@ class FetchBackups:
         return base
 
     def trim_earlier(self) -> None:
-        """Delete the backups of earlier fetches after AGE_S_MAX, and their largest files beyond BYTES_MAX."""
+        """Delete earlier fetches' backups older than AGE_S_MAX, then their largest files until within BYTES_MAX."""
         for base in {self._root, *self._directories}:
-            with suppress(OSError):  # There are none, or a concurrent fetch is trimming them.
+            with suppress(OSError):  # There are no backups, or a concurrent fetch is trimming them.
                 top = _top_in(base)
                 if _is_own(top):
                     self._trim(Path(top))
@@ -82,7 +82,7 @@ class FetchBackups:
             path.unlink()
             del earlier[path]
             with suppress(OSError):
-                os.removedirs(path.parent)  # This stops at `top`, which has a .gitignore.
+                os.removedirs(path.parent)  # Stops at `backup_root`, which contains a .gitignore.
 
     def is_short_lived(self) -> bool:
         """Whether the next fetch will delete some of these backups."""
@@ -98,9 +98,9 @@ class FetchBackups:
 
 
 def _top_in(base: str) -> str:
-    """The directory for this user's backups in `base`. Raises OSError.
+    """Return the directory in `base` that holds this user's backups. Raises OSError.
 
-    Another user's directory is never used, because its owner could redirect a move or a deletion through a link.
+    Another user's directory is never used, because its owner could redirect a move or deletion through a symlink.
     """
     top = os.path.join(base, BACKUP_NAME)
     if not IS_WINDOWS and os.path.lexists(top) and not _is_own(top):
@@ -109,7 +109,7 @@ def _top_in(base: str) -> str:
 
 
 def _is_own(path: str) -> bool:
-    """Whether this user owns the path. Raises OSError, also for a link of this user."""
+    """Whether this user owns the path. Raises OSError, including when it is a symlink owned by this user."""
     status = os.lstat(path)
     if not IS_WINDOWS and status.st_uid != os.geteuid() and status.st_uid != _mapped_user(os.path.dirname(path)):
         return False
@@ -119,7 +119,7 @@ def _is_own(path: str) -> bool:
 
 
 def _mapped_user(directory: str) -> int:
-    """The owner of this user's new files, which is another user on file systems such as CIFS and FAT."""
+    """Return the UID that owns this user's new files, which is a different one on file systems such as CIFS and FAT."""
     with tempfile.TemporaryFile(dir=directory) as probe:
         return os.fstat(probe.fileno()).st_uid
 
@@ -138,7 +138,7 @@ def _create(top: str, name: str) -> str:
 
 
 def _fetch_directories(top: Path) -> Iterator[tuple[Path, float]]:
-    """Yield the directory of each fetch, with its time of creation."""
+    """Yield each fetch's backup directory with its creation time."""
     for directory in top.iterdir():
         found = _FETCH_NAME.fullmatch(directory.name)
         if found and not directory.is_symlink():
@@ -152,7 +152,7 @@ def _file_sizes(directory: Path) -> dict[Path, int]:
 
 
 def _beyond_limit(sizes: dict[Path, int]) -> list[Path]:
-    """The files to delete so that the others fit into BYTES_MAX: the largest first, and among equals the oldest."""
+    """Return the files to delete so that the rest fit in BYTES_MAX: largest first, then oldest first."""
     excess_bytes = sum(sizes.values()) - BYTES_MAX
     chosen = []
     for path in sorted(sizes, key=lambda path: (-sizes[path], path)):

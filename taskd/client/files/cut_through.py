@@ -1,7 +1,7 @@
-"""Cut-through for results: this machine's node downloads them into its cache while the worker is still uploading.
+"""Prefetches results: the local node downloads them into its cache while the worker is still uploading.
 
-Nothing is written to the user's directory before the task has finished. All failures are ignored, because the fetch
-then downloads the results as usual. A client over HTTPS has no node, and prefetches nothing.
+Nothing is written to the user's directory until the task has finished. This is best effort: after any failure, the
+fetch downloads the results normally. An HTTPS client has no local node, and prefetches nothing.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from taskd.errors import TaskdError
 from taskd.files.archive import PREFETCH_QUERY
 from taskd.util.system.paths import files_socket
 
-REQUEST_S_MAX = 1.0  # The next progress report is due by then, and repeats the request.
+REQUEST_S_MAX = 1.0  # By then the next progress report is due, which repeats the request.
 
 
 def prefetch_results(api: Transport, progress: Json) -> None:
-    """Start downloading the archive that a progress report names, if any. Does not wait for the download."""
+    """Start downloading the archive that a progress report references, if any, without waiting for it."""
     if not progress.get("archive") or api.is_remote:
         return
     call = HttpRequest("POST", f"/v1/files/{quote(progress['archive'])}?{PREFETCH_QUERY}", timeout_s=REQUEST_S_MAX)
@@ -30,10 +30,10 @@ def prefetch_results(api: Transport, progress: Json) -> None:
 
 
 def prefetch_in_background(api: Transport, task_id: str) -> None:
-    """Call `prefetch_results` from a thread until the task has finished, for a caller that reads no progress itself."""
+    """Call `prefetch_results` from a thread until the task finishes, for callers that do not read progress."""
 
     def watch() -> None:
-        # A transport of its own, so that `api.on_trouble` does not report each outage twice.
+        # Use a separate transport, so that `api.on_retry` does not report each outage twice.
         with suppress(TaskdError, OSError), Transport(api.path, retry_timeout_s=api.retry_timeout_s) as transport:
             wait_for_result(transport, task_id, lambda _, progress: prefetch_results(api, progress))
 

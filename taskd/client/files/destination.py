@@ -1,7 +1,7 @@
-"""Writes returned files among the user's own. A file that cannot take its place goes into a new directory task-ID.
+"""Writes fetched files into the user's directory, diverting conflicts into a new conflict directory, task-ID.
 
-A *member* is a file, directory or link in a task's archive, and its *name* is its path in that archive. Its *place* is
-the path on this machine at which the user expects it. To set a file *aside* is to write it into task-ID instead.
+A member is a file, directory or symlink in a task's archive, and its name is its path in that archive. Its destination
+is the local path at which the user expects it.
 """
 
 from __future__ import annotations
@@ -36,42 +36,42 @@ from taskd.util.formats.placeholders import Placeholders, item_placeholders
 
 
 class Destination(NamedTuple):
-    """Which returned files the user wants, and where."""
+    """Which result files to fetch, and where to put them."""
 
     patterns: Sequence[str]
-    to: str = "."  # `{#}` and `{NAME}` are filled for each entry.
-    # The directory at which the user has typed the patterns. Only if `to` is this directory, a file such as `../a.csv`
-    # is written above it. None: the patterns come from the daemon, and somebody else may have chosen them.
+    to: str = "."  # `{#}` and `{NAME}` are filled in per array task.
+    # The directory in which the user specified the patterns. A file such as `../a.csv` is written above `to` only if
+    # `to` is this directory. None if the patterns come from the daemon, where another user may have chosen them.
     start: str | None = "."
     force: bool = False
-    submitted_ns: int = 0  # for tasks that have no record on this machine; 0 if unknown
+    submitted_ns: int = 0  # for tasks without a local record; 0 if unknown
     protects_since_ns: int = 0  # Later changes are conflicts, even if they precede the latest retry.
-    selection: str = ""  # the arguments of `taskd fetch` for these files, unless they are all that were returned
+    selection: str = ""  # the `taskd fetch` arguments that select these files; empty if all are selected
 
     @staticmethod
     def joined(several: Sequence[Destination]) -> Destination:
-        """One destination for tasks whose files go to the same directory."""
+        """Merge the destinations of tasks whose files go to the same directory."""
         patterns = dict.fromkeys(pattern for one in several for pattern in one.patterns)
         return several[0]._replace(patterns=list(patterns))
 
 
 class IncomingArchive:
-    """The names in the archive of one task, and their places here. Raises ProtocolError if it is damaged anywhere."""
+    """The members of one task's archive and their local paths. Raises ProtocolError if the archive is corrupt."""
 
     def __init__(self, result: Result, file: BinaryIO, destination: Destination) -> None:
-        """Read the archive's headers, and work out the place of each wanted file. Nothing is written."""
+        """Read the archive's headers and compute each requested file's destination. Nothing is written."""
         self.result = result
         self.manifest = read_manifest(file)
         self.directory = directory_for(destination.to, result)
         start = destination.start
         self.is_at_start = start is not None and os.path.abspath(destination.to) == os.path.abspath(start)
         generalized = [_generalized(pattern, result) for pattern in destination.patterns]
-        # The names that the task may write: the user's patterns, also with wildcards for their placeholders.
+        # The names that the task may write: the user's patterns, plus variants with wildcards for placeholders.
         self.allowed = [*destination.patterns, *(wider for pattern in generalized for wider in for_any_entry(pattern))]
         self._has_items = any("{}" in pattern for pattern in generalized)
         self.directory_modes: dict[str, int] = {}  # by name
-        self.files: dict[str, Header] = {}  # those that can be written, by the path of their place
-        self.identical: dict[str, os.stat_result] = {}  # the local files that already have their member's content
+        self.files: dict[str, Header] = {}  # the files that are safe to write, by destination path
+        self.identical: dict[str, os.stat_result] = {}  # local files that already have the member's content
         for member in read_headers(file):
             member.name = result_name(member.name)
             if member.is_directory:
@@ -83,45 +83,45 @@ class IncomingArchive:
                     self.identical[path] = status
 
     def was_fetched(self, path: str) -> bool:
-        """Whether the local file has the content and the time of its member, as after an earlier fetch."""
+        """Whether the local file has the member's content and mtime, as it does after an earlier fetch."""
         return path in self.identical and self.identical[path].st_mtime_ns == self.files[path].modified_ns
 
     def is_wanted(self, member: Header) -> bool:
-        """Whether the user has asked for this member.
+        """Whether this member matches the user's patterns.
 
-        Wildcards do not match hidden names, but a placeholder may have produced one. So with placeholders in the
-        patterns, hidden files count as wanted too. They are later set aside.
+        Wildcards do not match hidden names, but a placeholder may have produced one. So if the patterns have
+        placeholders, hidden files also count as requested. They are later diverted to the conflict directory.
         """
         is_hidden_item = self._has_items and member.is_file and "/." in f"/{member.name}"
         return bool(member.name) and (is_hidden_item or matches(member.name, self.allowed))
 
     def why_unsafe(self, member: Header, aside: str = "") -> str:
-        """Why a member must not be written; empty if it is safe.
+        """Return the reason why a member must not be written, or "" if it is safe.
 
-        Call this before any access to its path: for some names, even a look makes Windows connect to another computer.
+        Call this before any access to its path: for some names, even a stat makes Windows connect to another computer.
         """
-        if member.is_link:  # A worker sends the content instead. A link could redirect the files of the next task.
+        if member.is_link:  # Workers send the content instead. A symlink could redirect the next task's files.
             return "it is a link"
         if any(folded(part).startswith(BACKUP_NAME) for part in member.name.split("/")):
             return f"{BACKUP_NAME} is reserved for backups"
         return why_invalid(*self._rest_and_base(member.name, aside)) if IS_WINDOWS else ""
 
     def path_of(self, name: str, aside: str = "") -> str:
-        """The local path for a name in the archive: its usual place, or below the directory `aside` if given."""
+        """Return the local path for an archive name: its destination, or its path under `conflict_dir` if given."""
         rest, base = self._rest_and_base(name, aside)
         return os.path.join(base, *rest.split("/"))
 
     def make_directories(self, name: str, aside: str) -> None:
-        """Make the archive's directories on the way to a name. Those that exist keep their permissions."""
+        """Create the archive's directories leading up to `name`. Existing directories keep their permissions."""
         for ancestor in itertools.accumulate(name.split("/"), posixpath.join):
             if ancestor in self.directory_modes:
                 permissions = self.directory_modes[ancestor] & PERMISSIONS | stat.S_IRWXU
                 os.makedirs(self.path_of(ancestor, aside), permissions, exist_ok=True)
 
     def _rest_and_base(self, name: str, aside: str) -> tuple[str, str]:
-        """Split a name into its part after any leading `..`, and the local directory that this part is relative to.
+        """Split a name into the part after any leading `..` and the local directory that this part is relative to.
 
-        The `..` are followed only from the directory in which the user has typed the patterns.
+        Leading `..` components are followed only from the directory in which the user specified the patterns.
         """
         parents, rest = split_parents(name)
         if aside:
@@ -133,12 +133,12 @@ class IncomingArchive:
 
 
 class WrittenFile(NamedTuple):
-    """Where a file on this machine has come from."""
+    """The origin of a fetched local file."""
 
     task_id: str
     name: str  # in the archive
     why_aside: WhyAside | None
-    task: str  # the short id that the user can type
+    task: str  # as shown to the user
 
 
 class DestinationWriter:
@@ -146,48 +146,48 @@ class DestinationWriter:
 
     Args:
         destination: Where the files go.
-        resumes: Asks whether a task or an array has the option `resume`.
-        task_id: The id after which the new directory is named. By default each task or array has its own.
+        resumes: Returns whether a task or array has the `resume` option.
+        task_id: The ID to name the conflict directory after. By default there is one directory per task or array.
     """
 
     def __init__(self, destination: Destination, resumes: Callable[[str], bool], task_id: str = "") -> None:
         self.written: dict[str, WrittenFile] = {}  # by path, in order
-        self.replaced: list[str] = []  # the paths of the user's files that were replaced
-        self.removed: list[str] = []  # the paths of the user's files that the task has deleted
-        self.missing: list[str] = []  # the paths at which a fetched directory lacks a file that was sent
+        self.replaced: list[str] = []  # paths of the user's files that were replaced
+        self.removed: list[str] = []  # paths of the user's files that the task deleted
+        self.missing: list[str] = []  # paths of sent files that are missing from a fetched directory
         self.backups = FetchBackups(fixed_part(destination.to))
-        self.refusal = ""  # about the last file that was not written anywhere
+        self.refusal = ""  # message about the last file that could not be written anywhere
         self._destination = destination
         self._is_resumable = resumes
         self._task_id = task_id
-        self._new_directories: dict[tuple[str, str], str] = {}  # by their parent and their task
+        self._new_directories: dict[tuple[str, str], str] = {}  # by (parent directory, task)
         self._written_states: set[State] = set()
-        self._touched_inodes: set[int] = set()  # This writer has changed their ctime, also under their other names.
+        self._touched_inodes: set[int] = set()  # This writer changed their ctime, which their hard links share.
         self._record_of = cache(records.recall_one)
         self._fetch_history = records.FetchHistory()
         self._overlaid: dict[str, tuple[IncomingArchive, str]] = {}  # directories with replaced files, and their names
-        self._unchanged_paths: set[str] = set()  # of the sent files that belong to the results
-        self._unrecorded_files: dict[str, os.stat_result] = {}  # the files of the present archive, by path
+        self._unchanged_paths: set[str] = set()  # sent files that are also part of the results
+        self._unrecorded_files: dict[str, os.stat_result] = {}  # files from the current archive, by path
         self._paths_by_folded_path: dict[str, str] = {}  # each written path, by its `folded` form
 
     def write(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
-        """Write the wanted members of an archive. `apart` has the places that other tasks may want too, and why."""
+        """Write an archive's requested members. `conflicts` maps paths that other tasks may also write to a reason."""
         try:
             self._write_members(archive, file, apart)
         finally:
             self._record_fetched(archive.result)
 
     def sets_all_aside(self, result: Result) -> bool:
-        """Whether all files of a task go into task-ID, because its attempt has failed or was stopped.
+        """Whether all of a task's files go to the conflict directory, because its attempt failed or was stopped.
 
-        Such files may be incomplete, and must not be mistaken for results. `force` and `resume` turn this off.
+        Such files may be incomplete and must not be mistaken for results. `force` and `resume` disable this.
         """
         if self._destination.force or result.state in ("succeeded", "assigned", "running"):
             return False
         return not self._is_resumable(result.array or result.id)
 
     def stale_files(self) -> Iterator[str]:
-        """Yield the paths of the files that remain next to replaced files, and that these tasks did not return."""
+        """Yield the paths of files that remain next to replaced files but were not returned by these tasks."""
         for archive, directory in self._overlaid.values():
             submitted_ns, _ = self._submission_times_ns(archive.result)
             for path in map(archive.path_of, matching_files(directory, archive.allowed, archive.path_of)):
@@ -201,27 +201,30 @@ class DestinationWriter:
                         yield path
 
     def _submission_times_ns(self, result: Result) -> tuple[int, int]:
-        """When a task was first submitted, which also identifies it, and when it was last submitted or retried."""
+        """Return when a task was first submitted (which also identifies it) and last submitted or retried."""
         record = self._record_of(result.array or result.id)
         if record is None:
             return self._destination.submitted_ns, self._destination.submitted_ns
         return record.submitted_ns, record.retried_ns or record.submitted_ns
 
     def _record_fetched(self, result: Result) -> None:
-        """Record the files just written, so that neither a later fetch nor a retry takes them for the user's edits."""
+        """Record the files just written, so that a later fetch or retry does not mistake them for user edits."""
         if self._unrecorded_files:
             submitted_ns, _ = self._submission_times_ns(result)
             records.add_fetched(submitted_ns, self._unrecorded_files)
             self._unrecorded_files.clear()
 
     def _write_members(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
-        """Write each wanted member to its place, or set it aside. `apart` has the paths that must be set aside."""
-        directories: set[str] = set()  # These names are directories in the archive, and not the user's links.
-        overwritten: set[str] = set()  # the directories of the names that existed here
+        """Write each requested member to its destination, or to the conflict directory.
+
+        The paths in `conflicts` are always diverted.
+        """
+        directories: set[str] = set()  # names that are real directories in the archive
+        overwritten: set[str] = set()  # parent directories of the names that already existed locally
         why_all_aside = None
         if self.sets_all_aside(archive.result):
             why_all_aside = WhyAside.NOT_SUCCEEDED
-        elif len(apart) == len(archive.files):  # Each file is set aside, so the directories follow.
+        elif len(apart) == len(archive.files):  # Every file is diverted, so divert the directories too.
             why_all_aside = next(iter(apart.values()), None)
         if archive.result.is_success and archive.result.index is None and why_all_aside is None:
             self._remove_deleted(archive)
@@ -247,17 +250,17 @@ class DestinationWriter:
             self._note_missing(archive)
 
     def _remove_deleted(self, archive: IncomingArchive) -> None:
-        """Move the sent files that the task has deleted to the backup, if they are unchanged here."""
+        """Move sent files that the task deleted into the backup, if they are unchanged locally."""
         for file in sorted(archive.manifest.deleted, key=lambda file: file.result_name, reverse=True):
             member = Header(file.name, stat.S_IFDIR if file.is_directory else stat.S_IFREG)
             if archive.why_unsafe(member) or self._guard_of_patterns(member, archive) is not None:
                 continue
             parents = list(PurePosixPath(file.name).parents)[:-1]
             if any(os.path.islink(archive.path_of(str(parent))) for parent in parents):
-                continue  # By hand, the command might have removed only the link.
+                continue  # Run locally, the command might have removed only the symlink.
             path = archive.path_of(member.name)
             if file.is_directory:
-                with suppress(OSError):  # It has other files.
+                with suppress(OSError):  # The directory is not empty.
                     os.rmdir(path)
             elif _is_file_with(path, file.size, file.modified_ns):
                 local = self._local_file(member.name, archive)
@@ -266,7 +269,7 @@ class DestinationWriter:
                     self.removed.append(path)
 
     def _note_overlaid(self, archive: IncomingArchive, overwritten: Collection[str]) -> None:
-        """Remember for `stale_files` which directories of the patterns contain one of these directories."""
+        """Record, for `stale_files`, the directories in the patterns that contain an `overwritten` directory."""
         if not overwritten:
             return
         self._unchanged_paths.update(archive.path_of(file.name) for file in archive.manifest.unchanged_files())
@@ -275,7 +278,7 @@ class DestinationWriter:
                 self._overlaid.setdefault(archive.path_of(directory), (archive, directory))
 
     def _note_missing(self, archive: IncomingArchive) -> None:
-        """Record the unchanged files that a fetched directory lacks here, as it does with `--to`."""
+        """Record unchanged sent files that are missing from a fetched directory, as happens with `--to`."""
         if not archive.manifest.unchanged:
             return
         directories = [f"{directory}/" for directory in named_directories(archive.allowed)]
@@ -288,7 +291,7 @@ class DestinationWriter:
                     self.missing.append(path)
 
     def take_back(self, archive: IncomingArchive, paths: Collection[str]) -> None:
-        """Move files of a task from their places into its directory, because a later task has the same name."""
+        """Move a task's already written files to its conflict directory, because a later task has the same names."""
         for path in paths:
             written = self.written.get(path)
             if written is None or written.task_id != archive.result.id or not os.path.isfile(path):
@@ -304,7 +307,10 @@ class DestinationWriter:
                 self.written[new] = self.written.pop(path)._replace(why_aside=WhyAside.SAME_NAME)
 
     def _guard(self, member: Header, archive: IncomingArchive, obstacle: str) -> WhyAside | None:
-        """Why a member must not take its place, whatever is there. `obstacle` is the result of `_obstacle_to`."""
+        """Return why a member must be diverted regardless of the local file's state, or None.
+
+        `blocker` is the result of `_find_blocker`.
+        """
         if (why := self._guard_of_patterns(member, archive)) is not None:
             return why
         path = archive.path_of(obstacle or member.name)
@@ -319,13 +325,13 @@ class DestinationWriter:
         return None if matches(member.name, archive.allowed) else WhyAside.HIDDEN
 
     def _local_file(self, name: str, archive: IncomingArchive) -> LocalFile | None:
-        """Describe the user's file or link of this name; None if there is none."""
+        """Describe the local file or symlink for this archive name, or return None if there is none."""
         path = archive.path_of(name)
         if not os.path.lexists(path):
             return None
         status = os.stat(path) if os.path.isfile(path) else os.lstat(path)
         if state_of(status) in self._written_states:
-            return None  # We have written this very file a moment ago, perhaps under a name that a link gives it.
+            return None  # This writer just wrote this same file, possibly under another name through a link.
         if path in archive.identical and state_of(archive.identical[path]) == state_of(status):
             return LocalFile(is_identical=True, is_changed=False, is_from_task=False)
         submitted_ns, latest_ns = self._submission_times_ns(archive.result)
@@ -343,7 +349,7 @@ class DestinationWriter:
         )
 
     def _displace(self, path: str) -> None:
-        """Move what is at this path to the backup, unless this writer has put it there."""
+        """Move the file at `path` into the backup, or delete it if this writer created it."""
         if not os.path.lexists(path):
             return
         if state_of(os.lstat(path)) in self._written_states:
@@ -357,7 +363,7 @@ class DestinationWriter:
         self.backups.move(path)
 
     def _has_other_file(self, path: str, member: Header, archive: IncomingArchive) -> bool:
-        """Whether this writer has already put a different returned file at this path.
+        """Whether this writer already wrote a different result file to this path.
 
         Paths are also compared in `folded` form, because a file system may treat A.txt and a.txt as one file.
         """
@@ -369,7 +375,7 @@ class DestinationWriter:
     def _write_member(
         self, member: Header, content: Iterator[bytes], archive: IncomingArchive, action: FileAction | WhyAside
     ) -> None:
-        """Carry out the decision for one member, and record the file."""
+        """Apply `action` to one member, and record the written file."""
         why = action if isinstance(action, WhyAside) else None
         aside = self._aside_directory(archive) if why else ""
         path = archive.path_of(member.name, aside)
@@ -392,22 +398,22 @@ class DestinationWriter:
             self._paths_by_folded_path[folded(path)] = path
 
     def _note_refusal(self, member: Header, why: str) -> bool:
-        """If `why` is not empty, record that the member is skipped for that reason. Return whether it is skipped."""
+        """Record that the member is skipped, unless `reason` is empty. Return whether it is skipped."""
         if why:
             self.refusal = f"{member.name} was not written, because {why}"
         return bool(why)
 
     def _short_id_of(self, result: Result) -> str:
-        """The id for messages and for task-ID: the one given to this writer, or else that of the array or the task."""
+        """Return the ID used in messages and in task-ID: this writer's, or else the array's or the task's."""
         return short_id(self._task_id or result.array or result.id)
 
     def _aside_directory(self, archive: IncomingArchive) -> str:
-        """The directory for the files that are set aside: task-ID, or task-ID/NUMBER for an entry.
+        """Return the directory for conflicting files: task-ID, or task-ID/INDEX for an array task.
 
-        The first call creates task-ID, or task-ID-2 and so on if that exists. An existing directory is never used,
-        because it could hold anything, including links.
+        The first call creates task-ID, or task-ID-2 and so on if that exists. An existing directory is never reused,
+        because it could contain anything, including symlinks.
         """
-        task = re.sub(r"[^0-9a-z]", "", self._short_id_of(archive.result))  # The id comes from the daemon.
+        task = re.sub(r"[^0-9a-z]", "", self._short_id_of(archive.result))  # The ID comes from the daemon.
         key = archive.directory, task
         if key not in self._new_directories:
             first = os.path.join(archive.directory, f"task-{task}")
@@ -423,7 +429,7 @@ class DestinationWriter:
 
 
 def _status_if_identical(path: str, member: Header, content: BinaryIO) -> os.stat_result | None:
-    """The status of the file at `path`, if it has the content of a member."""
+    """Return the stat result of the file at `path` if it has the member's content, else None."""
     with suppress(OSError):
         status = os.stat(path)
         if stat.S_ISREG(status.st_mode) and status.st_size == member.size:
@@ -442,10 +448,10 @@ def _is_file_with(path: str, size: int, modified_ns: int) -> bool:
 
 
 def _obstacle_to(member: Header, archive: IncomingArchive, directories: Collection[str]) -> str:
-    """The name of a local file or link that is where the member needs a directory; empty if there is none.
+    """Return the name of a local file or symlink that is where the member needs a directory, or "".
 
-    A link to a directory is followed, unless the archive has a real directory of that name (one of `directories`). For
-    example, the user's link `latest` may point to an older run than the task's `latest`.
+    A symlink to a directory is followed, unless the archive has a real directory of that name (one of `directories`).
+    For example, the user's `latest` symlink may point to an older run than the task's `latest`.
     """
     components = member.name.split("/")
     for count in range(split_parents(member.name)[0] + 1, len(components) + member.is_directory):

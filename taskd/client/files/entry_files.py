@@ -1,7 +1,7 @@
-"""The files that only some entries of an array get: the paths in `send` that have placeholders, such as `{video}`.
+"""Packs the per-task files of an array: the paths in `send` that have placeholders, such as `{video}`.
 
-Each path becomes a tar archive. Small ones are joined into one stored file, and an entry unpacks only those that start
-at its offsets. See docs/decisions/0048-content-addressed-tar-archives.md.
+Each path becomes a tar archive. Small archives are concatenated into one stored file, and each array task unpacks only
+those at its offsets. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ from taskd.schema.tasks import ENTRY_PATHS_MAX
 from taskd.util.formats.limits import ENTRIES_MAX
 from taskd.util.formats.placeholders import Placeholders, fill_item
 
-HEADERS_BYTES = 6 * BLOCK_BYTES  # About what an archive of one file takes in addition to the content.
-# Joined archives get larger if there would be more than this many. At most twice as many result, which the API allows.
+HEADERS_BYTES = 6 * BLOCK_BYTES  # approximate overhead of a single-file archive
+# Groups grow to keep the number of stored files near this. At most twice as many result, which the API allows.
 ARCHIVES_WANTED_MAX = 4000
 _RANGE = re.compile(r" *([0-9]{1,8})(?:-([0-9]{1,8}))? *(?::0*([1-9][0-9]{0,7}) *)?")
 
 
 class EntryPaths(NamedTuple):
-    """The paths of all entries of an array."""
+    """The per-task paths of an array."""
 
-    templates: Sequence[str] = ()  # as the user has typed them
-    paths: Sequence[str] = ()  # what the templates become, without duplicates
+    templates: Sequence[str] = ()  # as the user specified them
+    paths: Sequence[str] = ()  # the expanded templates, deduplicated
 
 
 def find_paths(send: Sequence[str], array: ArrayField) -> EntryPaths:
-    """Expand the paths in `send` that have placeholders, once for each entry of the array. Raises InvalidRequest."""
+    """Expand the paths in `send` that have placeholders, once per array task. Raises InvalidRequest."""
     names = array.get("names", ())
     fill = _filler(names)
     dummy_item = [""] * len(names) if names else ""
@@ -60,7 +60,7 @@ def find_paths(send: Sequence[str], array: ArrayField) -> EntryPaths:
 
 
 def of_first_entry(words: Sequence[str], array: ArrayField) -> list[str]:
-    """`words` with the values of the first entry in their placeholders. Raises InvalidRequest."""
+    """Fill the placeholders in `args` with the first array task's values. Raises InvalidRequest."""
     fill = _filler(array.get("names", ()))
     first = next(numbered_items(array), None)
     if first is None:
@@ -70,7 +70,7 @@ def of_first_entry(words: Sequence[str], array: ArrayField) -> list[str]:
 
 
 def _filler(names: Sequence[str]) -> Callable[[str, int, Any], str]:
-    """A function that fills a template with the number and the item of an entry."""
+    """Return a function that fills a template with an array task's index and item."""
     placeholders = Placeholders(names)
 
     def fill(template: str, number: int, item: Any) -> str:
@@ -82,7 +82,7 @@ def _filler(names: Sequence[str]) -> Callable[[str, int, Any], str]:
 
 
 def numbered_items(array: ArrayField) -> Iterator[tuple[int, Any]]:
-    """The number and the item of each entry."""
+    """Yield (index, item) for each array task."""
     if "numbers" in array:
         return ((number, number) for number in _numbers(str(array["numbers"])))
     unpacked = (item for block in array.get("packed", ()) for item in json.loads(zlib.decompress(a2b_base64(block))))
@@ -90,7 +90,7 @@ def numbered_items(array: ArrayField) -> Iterator[tuple[int, Any]]:
 
 
 def _numbers(text: str) -> Iterator[int]:
-    """Yield the numbers in a list of ranges, such as "1-400,500". Raises InvalidRequest."""
+    """Yield the indexes in a list of ranges, such as "1-400,500". Raises InvalidRequest."""
     for part in text.split(","):
         numbers = _range_of(part)
         if not 0 < len(numbers) <= ENTRIES_MAX:
@@ -99,7 +99,7 @@ def _numbers(text: str) -> Iterator[int]:
 
 
 def _range_of(text: str) -> range:
-    """The numbers of "7", "1-400" or "0-100:10". Empty for any other text."""
+    """Parse "7", "1-400" or "0-100:10". Any other text gives an empty range."""
     found = _RANGE.fullmatch(text)
     if found is None:
         return range(0)
@@ -109,7 +109,7 @@ def _range_of(text: str) -> range:
 
 
 def _check_path(path: str) -> None:
-    """Raise InvalidRequest unless an entry's path is relative, and names something below the working directory."""
+    """Raise InvalidRequest unless a per-task path is relative and points below the working directory."""
     if os.path.isabs(path) or os.path.splitdrive(path)[0] or ".." in path.replace(os.sep, "/").split("/"):
         raise InvalidRequest(
             f"{path} cannot arrive under the same path, because it is absolute or has '..': "
@@ -120,18 +120,18 @@ def _check_path(path: str) -> None:
 
 
 class EntryFiles:
-    """The files behind the paths of an array's entries. Methods raise InvalidRequest and OSError.
+    """The files at an array's per-task paths. Methods raise InvalidRequest and OSError.
 
     Args:
-        wanted: The paths.
-        directory: Where the paths start on this machine.
-        start: Where the paths start in the task's directory.
+        requested: The per-task paths.
+        directory: The local directory that the paths are relative to.
+        start: The corresponding directory within the task's directory.
     """
 
     def __init__(self, wanted: EntryPaths, directory: str, start: str) -> None:
         self.wanted = wanted
         self._sets: dict[str, FileSet] = {}  # by path
-        # The names that the common files leave out. A link to a directory would be in the way of the files below it.
+        # Names to exclude from the common files. A symlink to a directory would block the files below it.
         self.reserved_names: set[str] = set()
         for path in wanted.paths:
             name = posixpath.normpath(posixpath.join(start, path))
@@ -145,11 +145,11 @@ class EntryFiles:
 
     @property
     def files(self) -> list[Member]:
-        """The files of all entries."""
+        """The files of all array tasks."""
         return [member for found in self._sets.values() for member in found.files]
 
     def leave_out(self, common: FileSet, data_links: Collection[str]) -> None:
-        """Drop the files that every entry gets anyway, because the user has also named them without a placeholder."""
+        """Drop files that every array task gets anyway, because they were also specified without a placeholder."""
         for found in self._sets.values():
             for member in found.files:
                 if any(f"{member.name}/".startswith(f"{link}/") for link in data_links):
@@ -162,9 +162,9 @@ class EntryFiles:
                 del found.members[member.name]
 
     def name_archives(self, archives: Archives) -> dict[str, dict[str, int]]:
-        """Add the entries' files to `archives`, and return the API's field `per_task_archives`.
+        """Add the per-task files to `archives`, and return the `per_task_archives` API field.
 
-        For the name of each stored file, that field maps the paths in the file to the offsets of their archives.
+        For each stored file's name, that field maps the paths in the file to the offsets of their archives.
         """
         parts = {path: list(found.members.values()) for path, found in self._sets.items()}
         sizes = {path: size_of(members) + HEADERS_BYTES for path, members in parts.items()}
@@ -184,7 +184,7 @@ class EntryFiles:
 
 
 def _groups(sizes: Mapping[str, int]) -> Iterator[list[str]]:
-    """Group consecutive paths by their sizes in bytes. Each group becomes one stored file; a large path is alone."""
+    """Group consecutive paths by size in bytes. Each group becomes one stored file; a large path gets its own."""
     group_bytes_max = max(LARGE_BYTES, sum(sizes.values()) // ARCHIVES_WANTED_MAX)
     group: list[str] = []
     group_bytes = 0
@@ -200,7 +200,7 @@ def _groups(sizes: Mapping[str, int]) -> Iterator[list[str]]:
 
 
 class _JoinedArchives:
-    """The archives of several paths, one after the other."""
+    """The archives of several paths, concatenated."""
 
     def __init__(self, parts: Mapping[str, Sequence[Member]]) -> None:
         self.offsets: dict[str, int] = {}  # by path; set by the first call of `write`

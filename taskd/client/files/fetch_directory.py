@@ -1,4 +1,4 @@
-"""The directory on this machine for the files of one entry, from an option such as `--to 'runs/{lr}-{#}'`."""
+"""Resolves the local directory for a task's files from a template such as `--to 'runs/{lr}-{#}'`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def directory_for(template: str, result: Result) -> str:
 
 
 def check_values(template: str, names: Sequence[str], entries: Iterable[tuple[int, Sequence[str]]]) -> None:
-    """Raise the InvalidRequest of `directory_for` before a sweep runs. Each entry is a number and its values."""
+    """Raise the InvalidRequest that `directory_for` would, before a sweep runs. `tasks` yields (index, values)."""
     placeholders = Placeholders(names)
     if placeholders.names_in(template):
         for number, values in entries:
@@ -36,7 +36,7 @@ def check_values(template: str, names: Sequence[str], entries: Iterable[tuple[in
 
 
 def _filled(template: str, placeholders: Placeholders, values: Mapping[str, str], number: int) -> str:
-    """The directory of one entry. Raises InvalidRequest if its values make the path unsafe."""
+    """Return one array task's directory. Raises InvalidRequest if its values make the path unsafe."""
     directory = placeholders.fill(template, values, number, _checked_value)
     has_new_parent = directory.split("/").count("..") > template.split("/").count("..")
     if has_new_parent or _count_hidden(directory) > _count_hidden(template):
@@ -45,7 +45,7 @@ def _filled(template: str, placeholders: Placeholders, values: Mapping[str, str]
 
 
 def _count_hidden(path: str) -> int:
-    """How many components of the path begin with a dot.
+    """Count the path components that begin with a dot.
 
     The filled path has to be checked as a whole: the values "." and "ssh" are each harmless, but join into ".ssh".
     """
@@ -53,7 +53,7 @@ def _count_hidden(path: str) -> int:
 
 
 def fixed_part(template: str) -> str:
-    """The directory that contains those of all tasks: the part of `--to` before its first placeholder."""
+    """Return the directory common to all tasks: the part of `--to` before its first placeholder."""
     return template if "{" not in template else os.path.dirname(template.partition("{")[0]) or "."
 
 
@@ -80,12 +80,12 @@ def _check_placeholders(template: str, names: Sequence[str]) -> None:
 
 
 def valid_names(names: Iterable[str]) -> list[str]:
-    """The names that can be in a placeholder. The params of a handler can have any name."""
+    """Return the names that are valid in a placeholder. Handler params can have any name."""
     return [name for name in names if re.fullmatch(NAME_PATTERN, name)]
 
 
 def _checked_value(value: str) -> str:
-    """Return a value from the daemon. Raises InvalidRequest if it could lead out of the directory of --to."""
+    """Return a value that came from the daemon. Raises InvalidRequest if it could escape the --to directory."""
     components = [component for component in value.split("/") if component != "."]
     has_hidden_or_parent = any(component.startswith(".") for component in components)
     has_special_character = re.search(r"[\\:\0]", value) is not None

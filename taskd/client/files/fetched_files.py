@@ -1,7 +1,7 @@
-"""Gets the files that tasks have returned, and keeps tasks apart that return the same name. This module blocks.
+"""Fetches task result files, and keeps apart files that several tasks return under the same name. Blocking.
 
-A file's *place* is the local path at which the user expects it. If several tasks want the same place, their files are
-*set aside*: each goes into a directory task-ID instead (see destination.py).
+If several tasks have a file for the same local path, their files are diverted to conflict directories named task-ID
+(see destination.py).
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ from taskd.util.formats.sizes import format_size
 from taskd.util.formats.values import format_duration
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
-NAMED_MAX = 4  # The most files that one sentence names.
+NAMED_MAX = 4  # most files listed in one message
 STALE_NAMED_MAX = 3
-# With these reasons the command fails, because a script would go on with another file than the task's.
+# These conflicts fail the command, because a script would otherwise continue with a file that is not the task's.
 _UNEXPECTED = (WhyAside.EDITED, WhyAside.OCCUPIED, WhyAside.HIDDEN)
 _NOT_STORED = (NotFound.code, FilesDeleted.code)
 _IN_SPITE_OF_FORCE = (WhyAside.SAME_NAME, WhyAside.OCCUPIED, WhyAside.HIDDEN)
 
 
 class Downloads(Protocol):
-    """What FetchedFiles needs from TaskFiles, which describes it."""
+    """The subset of TaskFiles that FetchedFiles needs."""
 
     def get(self, name: str, size: int, file: BinaryIO) -> None: ...
 
@@ -62,15 +62,15 @@ class Downloads(Protocol):
 
 
 class FetchedFiles:
-    """Writes the files of one task or of many. Use it in a `with` block. Methods raise TaskdError and OSError.
+    """Writes the files of one or more tasks. Use it as a context manager. Methods raise TaskdError and OSError.
 
-    Tasks arrive one by one, and any later one may have the same name. So two kinds of archives are held back, at most
-    until the block ends: that of the first entry of a sweep, and those that would replace a file.
+    Tasks arrive one by one, and any later task may return the same file name. Two kinds of archives are therefore
+    deferred, at most until the block exits: that of a sweep's first task, and those that would replace a file.
 
     Args:
         files: Downloads the archives.
         destination: Where the files go.
-        is_single: Only one task is fetched, so nothing is held back.
+        is_single: Only one task is fetched, so nothing is deferred.
         task_id: See DestinationWriter.
     """
 
@@ -78,22 +78,20 @@ class FetchedFiles:
         self, files: Downloads, destination: Destination, *, is_single: bool = False, task_id: str = ""
     ) -> None:
         self.destination = destination
-        self.gaps = Counter[str]()  # how many tasks have no files, by reason
-        self.warnings = Counter[str]()  # how many tasks have each warning
-        self.unavailable = Counter[str]()  # how many tasks have wanted files that could not be fetched, by reason
-        self.with_left_files: list[Result] = []  # among the tasks of `take`
-        self._copied_utc: dict[str, float] = {}  # by the id of each task whose files came from a copy: its time
-        self._why_not_stored: dict[str, str] = {}  # why returned files are gone, by the short name of the task
+        self.gaps = Counter[str]()  # number of tasks without files, by reason
+        self.warnings = Counter[str]()  # number of tasks with each warning
+        self.unavailable = Counter[str]()  # number of tasks whose requested files could not be fetched, by reason
+        self.with_left_files: list[Result] = []  # among those passed to `fetch_result`
+        self._copied_utc: dict[str, float] = {}  # by task ID, for tasks whose files came from a snapshot
+        self._why_not_stored: dict[str, str] = {}  # why result files are gone, by short task name
         self._files = files
         self._is_single = is_single
         self._writer = DestinationWriter(destination, cache(files.resumes), task_id)
-        self._first_archive_by_path: dict[
-            str, IncomingArchive
-        ] = {}  # by path: the first archive with a file for that place
-        self._conflicting_paths: set[str] = set()  # the places for which several tasks have a file
-        self._entry_states: dict[str, str] = {}  # of all entries so far, by id
-        self._compared_entries: set[str] = set()  # the ids of the entries that have succeeded, and have files
-        self._spool_offsets: dict[IncomingArchive, int] = {}  # each with its position in `_spool`
+        self._first_archive_by_path: dict[str, IncomingArchive] = {}  # the first archive with a file for each path
+        self._conflicting_paths: set[str] = set()  # paths for which several tasks have a file
+        self._entry_states: dict[str, str] = {}  # for all array tasks seen so far, by ID
+        self._compared_entries: set[str] = set()  # array tasks that succeeded and have files
+        self._spool_offsets: dict[IncomingArchive, int] = {}  # deferred archives and their offsets in `_spool`
         self._spool: BinaryIO | None = None
         self._is_aborted = False
 
@@ -111,15 +109,15 @@ class FetchedFiles:
             raise
 
     def abort(self) -> None:
-        """Drop the archives that were held back, and log what was displaced so far. No later fetch would report it."""
+        """Drop the deferred archives, and log the files backed up so far, which no later fetch would report."""
         for sentence in self._describe_backups():
             logging.getLogger("taskd").warning("%s", sentence)
         self._is_aborted = True
         if self._spool is not None:
-            self._spool.close()  # This raises OSError if the disk is full.
+            self._spool.close()  # Raises OSError if the disk is full.
 
     def close(self) -> None:
-        """Write the archives that were held back. The end of a `with` block calls this, unless the block has failed."""
+        """Write the deferred archives. Called when the `with` block exits without an error."""
         if self._spool is not None:
             with self._spool:
                 self._write_spooled(list(self._spool_offsets), is_last=True)
@@ -133,17 +131,17 @@ class FetchedFiles:
 
     @property
     def removed(self) -> list[str]:
-        """The paths that were moved to the backup, because their task has deleted them."""
+        """The paths that were moved to the backup because their task deleted them."""
         return self._writer.removed
 
     @property
     def problem(self) -> str:
-        """A sentence about a file that is not where the user expects it; empty if there is none."""
+        """A message about a file that is not where the user expects it; empty if there is none."""
         problems = [*self._describe_not_stored(), *self.unavailable, *self._describe_files_aside(_UNEXPECTED)]
         return self._writer.refusal or next(iter(problems), "")
 
     def sentences(self) -> list[str]:
-        """Describe the files that were replaced, written elsewhere or are missing: one sentence for each reason."""
+        """Describe the files that were replaced, written elsewhere or are missing, with one message per reason."""
         sentences = self.displacements()
         sentences += filter(None, [*self._describe_files_aside(list(WhyAside)), self._writer.refusal])
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
@@ -175,7 +173,7 @@ class FetchedFiles:
         return sentences
 
     def _describe_copies(self) -> list[str]:
-        """A sentence on the age of the files that came from copies of tasks' directories; none without such files."""
+        """Describe the age of the files that came from snapshots, if there are any."""
         if not self._copied_utc:
             return []
         age = format_duration(max(1, round(time.time() - min(self._copied_utc.values()))))
@@ -187,7 +185,7 @@ class FetchedFiles:
         return [f"the files of {count:,} tasks are from copies of their directories, taken up to {age} ago"]
 
     def take(self, result: Result) -> None:
-        """Download and write the files that a task has returned, or count it as a task without files."""
+        """Download and write a task's result files, or count it as a task without files."""
         if has_left_files(result):
             self.with_left_files.append(replace(result, result=None, files=None))
         if result.files is None:
@@ -208,9 +206,9 @@ class FetchedFiles:
             self._count_task_without_files(result)
 
     def _note_not_stored(self, result: Result, error: ApiError) -> None:
-        """Record that the file store no longer has a task's files, so that fetching can go on with the other tasks.
+        """Record that the file store no longer has a task's files, so that fetching can continue with other tasks.
 
-        If only one task is fetched, the error is raised instead.
+        If only one task is being fetched, raise the error instead.
         """
         name = short_id(result.id) if result.index is None else f"{short_id(result.array or '')}.{result.index}"
         if result.leftover is not None:
@@ -222,7 +220,7 @@ class FetchedFiles:
         self._why_not_stored[name] = error.message
 
     def _describe_not_stored(self) -> list[str]:
-        """Sentences on the tasks whose files are gone: the reason for the first task, and the names of the others."""
+        """Describe the tasks whose files are gone: the reason for the first, and the names of the others."""
         names = list(self._why_not_stored)
         sentences = [f"{name}: {self._why_not_stored[name]}" for name in names[:1]]
         if len(names) > 1:
@@ -230,9 +228,9 @@ class FetchedFiles:
         return sentences
 
     def take_from_copy(self, result: Result, patterns: Sequence[str] = ()) -> bool:
-        """Write files from the newest copy of a task's directory, and return whether there were any.
+        """Write files from the latest snapshot of a task's directory, and return whether there were any.
 
-        The default for `patterns` is the task's `fetch`. Files that it has returned are left out: those may be newer.
+        `patterns` defaults to the task's `fetch`. Files that the task returned are skipped, because those may be newer.
         """
         if result.snapshot is not None and not result.snapshot.index:
             raise Forbidden(NOT_OWN)
@@ -249,9 +247,9 @@ class FetchedFiles:
             return False
 
     def _write_from_copy(self, result: Result, patterns: Sequence[str], directory: str) -> bool:
-        """Download the matching files from the copy of a task's directory, and write them. False if none match.
+        """Download and write the matching files from a task's snapshot. Return False if none match.
 
-        A copy consists of an index and of packs with the contents. They are assembled into a temporary tar archive.
+        A snapshot consists of an index and content packs, which are assembled into a temporary tar archive.
         """
         from taskd.files.copies.copied_results import CopiedResults  # noqa: PLC0415  # Few commands need it.
 
@@ -263,7 +261,7 @@ class FetchedFiles:
         if not found.members:
             return False
         os.makedirs(directory, exist_ok=True)
-        if found.size_bytes > shutil.disk_usage(directory).free:  # A small copy can describe petabytes of zeros.
+        if found.size_bytes > shutil.disk_usage(directory).free:  # A small snapshot can describe petabytes of zeros.
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         with tempfile.TemporaryFile(dir=directory) as archive:
             found.begin(archive)
@@ -275,9 +273,9 @@ class FetchedFiles:
         return True
 
     def write(self, result: Result, file: BinaryIO) -> None:
-        """Write a tar archive with files of a task, which may still run. The file must be able to seek.
+        """Extract a seekable tar archive with the files of a task, which may still be running.
 
-        The caller may close the file afterwards. A second archive of the same task replaces files of the first.
+        The caller may close the file afterwards. A second archive from the same task replaces the files of the first.
         """
         archive = IncomingArchive(result, file, self.destination)
         os.makedirs(archive.directory, exist_ok=True)
@@ -291,12 +289,12 @@ class FetchedFiles:
             self._writer.write(archive, file, self._conflicts_of(archive))
 
     def fetch_command(self, task: str) -> str:
-        """The command that fetches the same files of this task or sweep into the same directory."""
+        """Return the command that fetches the same files of this task or sweep into the same directory."""
         to = "" if self.destination.to == "." else f" --to {shlex.quote(self.destination.to)}"
         return f"taskd fetch {self.destination.selection or task}{to}"
 
     def note_no_match(self) -> None:
-        """Count one of several tasks that has none of the wanted files."""
+        """Count a task that has none of the requested files, unless it is the only task."""
         if not self._is_single:
             patterns = self.destination.patterns
             deeper = [f"**/{pattern}" for pattern in patterns if "/" not in pattern and pattern not in (".", "*", "**")]
@@ -304,9 +302,9 @@ class FetchedFiles:
             self.gaps[f"no file that matches {shlex.join(patterns)}{advice}"] += 1
 
     def compare(self, result: Result) -> None:
-        """Register a task whose files are not to be written, so that its file names still count in conflicts.
+        """Register a task whose files are not being written, so that its file names still count as conflicts.
 
-        Its archive is read only if the result contains it, or if a held archive is waiting for such a comparison.
+        Its archive is read only if it is inline in the result, or if a deferred archive is waiting for a comparison.
         """
         if result.index is not None:
             self._entry_states[result.id] = result.state
@@ -315,14 +313,14 @@ class FetchedFiles:
                 with self._open(result.files, next((held.directory for held in self._spool_offsets), ".")) as file:
                     archive = IncomingArchive(result, file, self.destination)
             except TaskdError:
-                return  # Its files are gone, so they cannot take any place.
+                return  # Its files are gone, so they cannot conflict.
             self._claim(archive)
 
     def _claim(self, archive: IncomingArchive) -> None:
-        """Register the places that an archive wants, and resolve conflicts with earlier archives.
+        """Register an archive's destination paths, and resolve conflicts with earlier archives.
 
-        Files that a rival has already written are moved aside. Held archives are written if they need not wait any
-        more.
+        Conflicting files that were already written move to their task's conflict directory. Deferred archives that no
+        longer need to wait are written.
         """
         result = archive.result
         rivals: dict[IncomingArchive, None] = {}
@@ -342,29 +340,30 @@ class FetchedFiles:
 
     @property
     def _can_compare(self) -> bool:
-        """Whether two entries have succeeded with files, which shows whether entries return the same names."""
+        """Whether two array tasks succeeded with files, which shows whether the array's tasks return the same names."""
         return len(self._compared_entries) > 1
 
     def _knows_all_names(self) -> bool:
-        """Whether all entries have ended, and enough have succeeded to tell whether their file names conflict.
+        """Whether all array tasks have finished, and enough succeeded to tell whether their file names conflict.
 
-        If nearly all entries have failed, only their retries will show whether the names differ.
+        If nearly all of them failed, only their retries will show whether the names differ.
         """
         states = set(self._entry_states.values())
         is_enough = self._can_compare or states == {"succeeded"} or len(self._entry_states) == 1
         return is_enough and states.isdisjoint(UNFINISHED)
 
     def _conflicts_of(self, archive: IncomingArchive) -> dict[str, WhyAside]:
-        """The places that an archive must not take, because another task wants them too.
+        """Return the paths that an archive must not write, because another task has files for them too.
 
-        If one file of an entry conflicts, all its files are set aside, because those of a checkpoint belong together.
+        If one file of an array task conflicts, all its files are diverted, because a checkpoint's files belong
+        together.
         """
         shared = [path for path in archive.files if path in self._conflicting_paths]
         is_entry = archive.result.index is not None
         return dict.fromkeys(archive.files if shared and is_entry else shared, WhyAside.SAME_NAME)
 
     def _must_wait(self, archive: IncomingArchive) -> bool:
-        """Whether to hold an archive back, because other tasks may still return files with the same names."""
+        """Whether to defer an archive, because other tasks may still return files with the same names."""
         if self._is_single or _has_unique_paths(archive.result, self.destination):
             return False
         if self._writer.sets_all_aside(archive.result):
@@ -381,12 +380,13 @@ class FetchedFiles:
             self._spool = tempfile.TemporaryFile(dir=archive.directory)  # noqa: SIM115  # closed by `__exit__`
         self._spool_offsets[archive] = self._spool.seek(0, os.SEEK_END)
         shutil.copyfileobj(file, self._spool)
-        self._spool.write(bytes(2 * BLOCK_BYTES))  # Without its end, an archive would continue with the next one.
+        self._spool.write(bytes(2 * BLOCK_BYTES))  # Without an end marker, the archive would run into the next one.
 
     def _write_spooled(self, archives: Collection[IncomingArchive], *, is_last: bool = False) -> None:
-        """Write those of these archives that are held, and need not wait any longer.
+        """Write those of `archives` that are deferred and no longer need to wait.
 
-        With `is_last`, no more tasks follow, so none waits. If conflicts are still possible, entries are set aside.
+        With `is_last`, no more tasks follow, so nothing waits. If conflicts are still possible, array tasks' files are
+        diverted to their conflict directories.
         """
         is_undecided = is_last and not (self.destination.force or self._knows_all_names())
         for archive in archives:
@@ -401,7 +401,7 @@ class FetchedFiles:
 
     @contextmanager
     def _open(self, returned: FilesView, directory: str) -> Iterator[BinaryIO]:
-        """The archive that a result contains or names. A large one is downloaded to a temporary file in `directory`."""
+        """Open a result's inline archive, or download the one it references to a temporary file in `directory`."""
         if not returned.name:
             raise Forbidden(NOT_OWN)
         if returned.data:
@@ -418,7 +418,7 @@ class FetchedFiles:
 
     @contextmanager
     def _with_retry_advice(self, result: Result, directory: str) -> Iterator[None]:
-        """Add to an OSError how the user can try again."""
+        """Add instructions for retrying the fetch to any OSError."""
         try:
             yield
         except OSError as error:
@@ -429,17 +429,17 @@ class FetchedFiles:
             raise OSError(error.errno, again, error.filename or directory) from None
 
     def _count_task_without_files(self, result: Result) -> None:
-        """Count a task that has returned no files, under a reason that completes the sentence "3 tasks have ..."."""
+        """Count a task that returned no files, under a reason that completes the sentence "3 tasks have ..."."""
         patterns = self.destination.patterns
         name = short_id(result.array or result.id)
         why = f"not ended: taskd wait {name}" if result.state in UNFINISHED else "neither succeeded nor returned a file"
         if result.is_success:
             why = f"returned no file that matches --fetch {shlex.join(patterns)}"
-        if not (result.is_success and result.warnings):  # Warnings already name the missing patterns.
+        if not (result.is_success and result.warnings):  # The warnings already list the unmatched patterns.
             self.gaps[why if patterns else "been submitted without --fetch"] += 1
 
     def _describe_files_aside(self, reasons: Collection[WhyAside]) -> Iterator[str]:
-        """Yield sentences on the files that were set aside for these reasons. They suggest --force where it helps."""
+        """Yield messages about the files that were diverted for these reasons, suggesting --force where it helps."""
         groups = defaultdict[tuple[WhyAside, str], list[str]](list)
         for path, file in self._writer.written.items():
             if file.why_aside is not None and file.why_aside in reasons:
@@ -450,13 +450,13 @@ class FetchedFiles:
 
 
 def unwind_on_signals() -> None:
-    """Make TERM and HUP raise SystemExit, so that a fetch removes its partial file and reports its backups.
+    """Make SIGTERM and SIGHUP raise SystemExit, so that a fetch removes its partial file and reports its backups.
 
-    Only the command line calls this, because a library must leave signals to its program.
+    Only the CLI calls this, because a library must leave signal handling to the application.
     """
     if sys.platform == "win32" or current_thread() is not main_thread():
         return
-    # nohup ignores HUP, and `taskd run` handles both.
+    # nohup ignores SIGHUP, and `taskd run` installs its own handlers for both.
     numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]
 
     def on_signal(received: int, frame: object) -> None:
@@ -469,7 +469,7 @@ def unwind_on_signals() -> None:
 
 
 def _has_unique_paths(result: Result, destination: Destination) -> bool:
-    """Whether the placeholders that the user has typed give this task other paths than any other task."""
+    """Whether the user's placeholders give this task different paths from every other task."""
 
     def is_unique(path: str) -> bool:
         has_all_values = bool(result.parameters) and all(f"{{{name}}}" in path for name in result.parameters)
@@ -479,7 +479,7 @@ def _has_unique_paths(result: Result, destination: Destination) -> bool:
 
 
 def _is_named_after_entry(archive: IncomingArchive) -> bool:
-    """Whether each file has the values of its entry in its name, like a.mp4 for in/a.avi. Such names rarely repeat."""
+    """Whether every file name contains the array task's values, like a.mp4 for in/a.avi. Such names rarely repeat."""
     values = archive.result.parameters.values() or [str(archive.result.index)]
     # Each value must appear as a whole word, without a letter or a digit next to it.
     words = [rf"(?<![^\W_]){re.escape(PurePosixPath(value).stem)}(?![^\W_])" for value in values]
@@ -487,7 +487,7 @@ def _is_named_after_entry(archive: IncomingArchive) -> bool:
 
 
 def _is_taken(path: str) -> bool:
-    """Whether there is something at this path, or a file in the place of one of its directories."""
+    """Whether something exists at this path, or a file is in the way of one of its parent directories."""
     try:
         os.lstat(path)
     except OSError as error:
@@ -496,7 +496,7 @@ def _is_taken(path: str) -> bool:
 
 
 def _count(paths: Sequence[str]) -> str:
-    """A text such as "1 file" or "3 files"."""
+    """Return a string such as "1 file" or "3 files"."""
     return f"{len(paths):,} file{'' if len(paths) == 1 else 's'}"
 
 

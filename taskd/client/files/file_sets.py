@@ -1,4 +1,4 @@
-"""Chooses the files that travel with a task."""
+"""Selects the files to send with a task."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from taskd.files.archive import BACKUP_NAME, DEPTH_MAX, NAMES_MAX, OURS, Member,
 if TYPE_CHECKING:
     from taskd.client.files.ignore_rules import IgnoreRules
 
-# The directories that destination.py makes for results. An id needs a letter, because task-20260101 is the user's.
+# Conflict directories created by destination.py. The ID must contain a letter: task-20260101 belongs to the user.
 _RESULTS = re.compile(r"task-(?![0-9]{8})[0-9a-f]{8}(-[0-9]+)?")
 
 
 class Source(NamedTuple):
-    """A file or directory that the user has named."""
+    """A file or directory that the user specified."""
 
     path: str
-    name: str  # its path in the task's directory, with forward slashes; empty: the task's directory itself
+    name: str  # its path in the task's directory, with forward slashes; empty for the task's directory itself
 
 
 class FileSet:
-    """The files, directories and links of several sources. Methods raise InvalidRequest and OSError.
+    """The files, directories and symlinks of several sources. Methods raise InvalidRequest and OSError.
 
     Args:
-        without: Names in the task's directory that are skipped, because they travel in another way.
-        is_filtered: Leave out what `.gitignore` and `.taskdignore` exclude, and what `is_never_sent` names.
-        root: The root of the project, or else the user's directory. A path in it keeps its place when it is named.
+        excluded_names: Names in the task's directory to skip, because they are sent another way.
+        is_filtered: Skip whatever `.gitignore`, `.taskdignore` or `is_never_sent` excludes.
+        root: The project root, or else the user's directory. A source inside it keeps its relative path.
     """
 
     def __init__(self, without: Collection[str] = (), *, is_filtered: bool = True, root: str = "") -> None:
         self.members: dict[str, Member] = {}  # by name in the task's directory
-        self.sources: list[list[Member]] = []  # the same members, by the source that has brought them
+        self.sources: list[list[Member]] = []  # the same members, grouped by source
         self.has_directory = False  # whether one of the sources is a directory
-        self.left_out: list[str] = []  # The names that are ignored. The name of a directory ends with a slash.
+        self.left_out: list[str] = []  # Directory names end with a slash.
         self._excluded_names = without
         self._is_filtered = is_filtered
         self._root = root and os.path.join(os.path.realpath(root), "")
@@ -50,9 +50,9 @@ class FileSet:
         return [member for member in self.members.values() if not stat.S_ISDIR(member.mode)]
 
     def add(self, source: Source, named: Collection[str] = ()) -> None:
-        """Add a file, or a directory with its contents. The source itself is added even if it is ignored or a link.
+        """Add a file, or a directory with its contents. The source itself is added even if it is ignored or a symlink.
 
-        `named` are the names of other sources inside this one. They are skipped, because they are added separately.
+        `nested_names` are other sources inside this one. They are skipped, because they are added separately.
         """
         path = os.path.realpath(source.path, strict=True)
         top = _member(source.name, path, os.lstat(path))
@@ -65,23 +65,23 @@ class FileSet:
         self.has_directory = True
         rules = None
         if self._is_filtered:
-            # Imported here, because single files and data do not have to wait for pathspec.
+            # Imported lazily, so that single files and data do not pay for loading pathspec.
             from taskd.client.files.ignore_rules import IgnoreRules  # noqa: PLC0415
 
             rules = IgnoreRules.above(path, is_named=bool(source.name))
         self._add_contents(top, f"{source.name}/".lstrip("/"), rules, {*named, *self._excluded_names})
 
     def add_empty(self, directory: Source) -> None:
-        """Add a directory without its contents. It may be a link here."""
+        """Add a directory without its contents. Locally, it may be a symlink."""
         self.sources.append([])
         self._add_member(_member(directory.name, directory.path, os.stat(directory.path)))
 
     def _add_contents(
         self, directory: Member, source_prefix: str, rules: IgnoreRules | None, skipped: Collection[str]
     ) -> None:
-        """Add the contents of a directory recursively, except what is `skipped` or what `rules` exclude.
+        """Add a directory's contents recursively, except names that are `skipped` or that `rules` exclude.
 
-        `source_prefix` begins all names of the source that is being added. No link may lead out of that source.
+        `source_prefix` is the common prefix of all names in the current source. No symlink may point outside it.
         """
         prefix = f"{directory.name}/".lstrip("/")
         if prefix.count("/") + 2 >= DEPTH_MAX:
@@ -92,7 +92,7 @@ class FileSet:
             try:
                 member = _member(prefix + basename, parent + basename, os.lstat(parent + basename))
             except FileNotFoundError:
-                continue  # The file was removed in the meantime.
+                continue  # The file was removed concurrently.
             kind = stat.S_IFMT(member.mode)
             if kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK) or member.name in skipped:
                 continue
@@ -113,11 +113,11 @@ class FileSet:
                 self._add_contents(member, source_prefix, inner_rules, skipped)
 
     def _advice_for_link(self, link: Member) -> str:
-        """What the user can do about a link that leads out of the directory that is sent."""
+        """Return advice for a symlink that points outside the directory being sent."""
         if not self._is_filtered:
             return "give --data a directory that also has the target, or replace the link by a copy"
-        # Naming the link helps only if it then arrives at the same path. A path inside the root does. Any other path
-        # arrives under its last component, which is right only for a link at the top level.
+        # Specifying the link helps only if it then arrives at the same path. A path inside the root does. Any other
+        # path arrives under its last component, which is correct only for a top-level link.
         if link.path == self._root + link.name.replace("/", os.sep) or "/" not in link.name:
             return "name it with --data or --send, or leave it out in .taskdignore"
         return "replace it by a copy, or leave it out in .taskdignore"
@@ -139,12 +139,12 @@ class FileSet:
 def _member(name: str, path: str, status: os.stat_result) -> Member:
     if not stat.S_ISDIR(status.st_mode):
         return Member.of(name, path, status)
-    # A directory has no time, because files that are not sent change that time too.
+    # Omit a directory's mtime, because files that are not sent change it too.
     return Member(name, stat.S_IFDIR | 0o755 if sys.platform == "win32" else status.st_mode, path=path)
 
 
 def collect(sources: Collection[Source], without: Collection[str] = (), root: str = "") -> FileSet:
-    """The files of these sources. A source inside another one is sent even if the outer one excludes it."""
+    """Collect the files of these sources. A source inside another one is sent even if the outer one excludes it."""
     found = FileSet(without, root=root)
     for source in sources:
         inner = {other.name for other in sources if _is_at_its_place_in(other, source)}
@@ -153,14 +153,14 @@ def collect(sources: Collection[Source], without: Collection[str] = (), root: st
 
 
 def _is_at_its_place_in(inner: Source, outer: Source) -> bool:
-    """Whether `inner` lies inside `outer`, at the same relative path here and in the task's directory."""
+    """Whether `inner` is inside `outer`, at the same relative path locally and in the task's directory."""
     prefix = f"{outer.name}/".lstrip("/")
     place = os.path.join(outer.path, inner.name.removeprefix(prefix))
     return inner != outer and inner.name.startswith(prefix) and os.path.realpath(place) == os.path.realpath(inner.path)
 
 
 def is_never_sent(path: str, *, may_be_directory: bool = True) -> bool:
-    """Whether a file or directory is of no use on another machine: git's data, a cache, or an environment."""
+    """Whether a file or directory is useless on another machine: git metadata, a cache, or an environment."""
     name = os.path.basename(path)
     if name in (".git", "__pycache__") or name.startswith(OURS):
         return True
@@ -168,5 +168,5 @@ def is_never_sent(path: str, *, may_be_directory: bool = True) -> bool:
 
 
 def size_of(members: Iterable[Member]) -> int:
-    """The bytes in the files among these members."""
+    """Return the total size of these members in bytes."""
     return sum(member.size for member in members)

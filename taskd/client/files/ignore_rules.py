@@ -1,8 +1,8 @@
-"""Which files of a directory are left out, by git and by `.taskdignore`, which has the syntax of gitignore(5).
+"""Decides which files are excluded by git or by `.taskdignore`, which uses gitignore(5) syntax.
 
-`.taskdignore` has the last word. Otherwise git is asked. Our own reading of `.gitignore` decides only where git gives
-no answer: without git or a repository, about directories in which git lists nothing, in an ignored directory that is
-sent anyway, and about untracked files of a repository inside another one.
+`.taskdignore` takes precedence. Otherwise git decides. We evaluate `.gitignore` ourselves only where git cannot:
+without git or a repository, for directories in which git lists nothing, in an ignored directory that is sent anyway,
+and for untracked files of a nested repository.
 """
 
 from __future__ import annotations
@@ -25,39 +25,40 @@ from taskd.files.patterns import with_ranges_for_classes
 
 OWN_FILE_NAME = ".taskdignore"
 GIT_FILE_NAME = ".gitignore"
-GIT_S_MAX = 120.0  # Git waits for ever if a .gitignore is a pipe.
-# A path is checked with one of these names appended, which no file can have: see `_for_the_path_itself`.
+GIT_S_MAX = 120.0  # Git hangs forever if a .gitignore is a pipe.
+# Paths are checked with one of these impossible file names appended: see `_to_exact_match_rule`.
 _DIRECTORY = "\0d"
 _FILE = "\0f"
 _ANY_NAME = "any-name-8f3a"  # A rule that matches this name matches all files of a directory.
-# The settings of a repository must not make git run a program. `ls-files` would run the monitor that they name, and
-# the command that fetches missing objects.
+# Repository config must not be able to make git run a program. `ls-files` would run the configured fsmonitor, and the
+# command that fetches missing objects.
 _GIT_OPTIONS = ("-c", "core.fsmonitor=")
 _GIT_VARIABLES = {"GIT_ALLOW_PROTOCOL": "none"}
 _OTHER_REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")  # Git sets these for its hooks.
 
 
 class IgnoreRules(NamedTuple):
-    """What is excluded in one directory."""
+    """The exclusion rules for one directory."""
 
     git_patterns: _Patterns
     own_patterns: _Patterns
-    # The names that git has listed, or in which it has listed files. Each has such a mapping of its own names.
+    # The tree of names that git listed: each name maps to a similar mapping of its children.
     listed: Mapping[str, Any]
-    lists_all: bool = False  # True: `listed` has each file that git does not ignore. False: only the tracked ones.
+    lists_all: bool = False  # whether `listed` has all files that git does not ignore, or only tracked ones
     is_ignored: bool = False  # Git's patterns exclude this directory, so only its tracked files are sent.
-    ignores_case: bool = False  # Git may list a file in another case or form of Unicode than the disk has.
+    ignores_case: bool = False  # Git may list a file with a different case or Unicode normalization than the disk.
 
     @classmethod
     def above(cls, directory: str, *, is_named: bool, lists_untracked: bool = True) -> IgnoreRules:
         """Build the rules for a directory that is sent, from its own ignore files and those of its parents.
 
-        The parents count up to the root of the git repository, together with git's global rules. Without a repository,
-        they count up to the outermost of the user's directories that has a `.taskdignore`.
+        Parents are included up to the root of the git repository, together with git's global rules. Without a
+        repository, they are included up to the outermost of the user's directories that has a `.taskdignore`.
 
-        Inherited rules are dropped if they exclude this very directory. If the user has typed its name (`is_named`),
-        they are also dropped if they exclude everything in it, as `data/*` does. Without `lists_untracked`, git does
-        not search the directory, and the patterns decide about untracked files. Raises OSError.
+        Inherited rules are dropped if they exclude this directory itself. If the user specified it explicitly
+        (`is_explicit`), they are also dropped if they exclude everything in it, as `data/*` does. Without
+        `lists_untracked`, git does not search the directory, and the patterns decide about untracked files. Raises
+        OSError.
         """
         path = PurePath(directory)
         no_rules = cls(_Patterns(), _Patterns(), {})
@@ -84,10 +85,10 @@ class IgnoreRules(NamedTuple):
         return rules._with_patterns_of(directory)
 
     def inside(self, directory: str) -> IgnoreRules:
-        """The rules for a subdirectory that is not excluded, by its path. Raises OSError."""
+        """Return the rules for a non-excluded subdirectory, given its path. Raises OSError."""
         rules = self._inherited_by(os.path.basename(directory))
         if os.path.exists(os.path.join(directory, ".git")):
-            # Git knows nothing of the rules outside of this repository, and those apply to its untracked files too.
+            # Git ignores rules from outside this repository, but they apply to its untracked files too.
             rules = rules._with_git_listing(directory, lists_all=not rules.git_patterns.levels)
         return rules._with_patterns_of(directory)
 
@@ -95,7 +96,7 @@ class IgnoreRules(NamedTuple):
         """Whether a name in the directory is excluded."""
         is_listed = self._key_of(name) in self.listed
         if self.is_ignored and not is_listed:
-            return True  # As in git, no `!` brings back a file of an ignored directory.
+            return True  # As in git, `!` cannot re-include a file in an ignored directory.
         if (decision := self.own_patterns.decide(name, is_directory=is_directory)) is not None:
             return decision
         if is_listed:
@@ -105,7 +106,7 @@ class IgnoreRules(NamedTuple):
         return bool(self.git_patterns.decide(name, is_directory=is_directory))
 
     def _inherited_by(self, name: str) -> IgnoreRules:
-        """The rules that the subdirectory `name` inherits, before its own ignore files are read."""
+        """Return the rules that the subdirectory `name` inherits, before its own ignore files are read."""
         is_ignored = self.is_ignored or bool(self.git_patterns.decide(name, is_directory=True))
         is_sent_anyway = is_ignored and self.own_patterns.decide(name, is_directory=True) is False
         listed = self.listed.get(self._key_of(name))
@@ -119,20 +120,20 @@ class IgnoreRules(NamedTuple):
         )
 
     def _key_of(self, name: str) -> str:
-        """The form in which a name is stored in `listed`."""
+        """Normalize a name for lookup in `listed`."""
         return folded(name) if self.ignores_case else name
 
     def _with_patterns_of(self, directory: str) -> IgnoreRules:
-        """These rules, plus the patterns in the directory's .gitignore and .taskdignore."""
+        """Return these rules plus the patterns in the directory's .gitignore and .taskdignore."""
         return self._replace(
             git_patterns=self.git_patterns.with_files([os.path.join(directory, GIT_FILE_NAME)]),
             own_patterns=self.own_patterns.with_files([os.path.join(directory, OWN_FILE_NAME)]),
         )
 
     def _with_git_listing(self, directory: str, *, lists_all: bool) -> IgnoreRules:
-        """These rules, with `listed` set to the tree of files that `git ls-files` reports for the directory.
+        """Return these rules with `listed` set to the file tree that `git ls-files` reports for the directory.
 
-        If git lists nothing, the patterns decide, because git may be missing or may have refused the repository.
+        If git lists nothing, fall back to the patterns, because git may be missing or may have rejected the repository.
         """
         listed: dict[str, Any] = {}
         options = ["--cached", "--others", "--exclude-standard"] if lists_all else []
@@ -147,13 +148,13 @@ class IgnoreRules(NamedTuple):
 
 
 class _Patterns(NamedTuple):
-    """The patterns that apply in one directory: its own, and those of the directories above it."""
+    """The patterns that apply in one directory: its own and its parents'."""
 
-    # For each directory that has any, the outermost first: the path from there to this directory, and its patterns.
+    # (path from there to this directory, patterns) for each directory that has patterns, outermost first
     levels: tuple[tuple[str, GitIgnoreSpec], ...] = ()
 
     def with_files(self, paths: list[str]) -> _Patterns:
-        """These patterns, and those in the files that exist. Raises OSError."""
+        """Return these patterns plus those in the given files, skipping missing ones. Raises OSError."""
         lines: list[str] = []
         for path in filter(os.path.isfile, paths):
             with open(path, encoding="utf-8-sig", errors="surrogateescape") as file:
@@ -161,7 +162,7 @@ class _Patterns(NamedTuple):
         return _Patterns((*self.levels, ("", GitIgnoreSpec.from_lines(lines)))) if lines else self
 
     def inside(self, name: str) -> _Patterns:
-        """The same patterns, as they apply in the subdirectory `name`."""
+        """Return the same patterns as they apply in the subdirectory `name`."""
         return _Patterns(tuple((f"{prefix}{name}/", spec) for prefix, spec in self.levels))
 
     def decide(self, name: str, *, is_directory: bool) -> bool | None:
@@ -174,7 +175,7 @@ class _Patterns(NamedTuple):
 
 
 def _repository_of(path: PurePath) -> PurePath | None:
-    """The root of the git repository around a directory. One that another user has made, as in /tmp, does not count."""
+    """Return the root of the enclosing git repository, ignoring one that another user created (as in /tmp)."""
     root = _first_with(".git", [path, *path.parents])
     if root is None or os.name != "posix":
         return root
@@ -186,7 +187,7 @@ def _first_with(name: str, directories: Iterable[PurePath]) -> PurePath | None:
 
 
 def _git(*arguments: str) -> str:
-    """What git prints; nothing if it fails, or is not installed. Raises InvalidRequest."""
+    """Run git and return its stdout, or "" if it fails or is not installed. Raises InvalidRequest on timeout."""
     variables = {name: value for name, value in os.environ.items() if name not in _OTHER_REPOSITORY_VARIABLES}
     command = ["git", *_GIT_OPTIONS, *arguments]
     try:
@@ -208,7 +209,7 @@ def _git(*arguments: str) -> str:
 
 
 def _global_file() -> str:
-    """The file with the rules that git applies to all repositories of this user."""
+    """Return the path of the user's global gitignore file."""
     if configured := _git("config", "--global", "--includes", "--path", "--get", "core.excludesFile").strip():
         return configured
     return os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "git", "ignore")
@@ -227,7 +228,7 @@ def _for_the_path_itself(line: str) -> str:
     pattern = re.sub(r"(?<!\\) +$", "", line.removeprefix("!"))
     if line.startswith("#") or not pattern.strip("/"):
         return ""
-    pattern = with_ranges_for_classes(pattern)  # Git reads classes, and pathspec does not.
+    pattern = with_ranges_for_classes(pattern)  # Git supports POSIX character classes, but pathspec does not.
     last_name = _DIRECTORY if pattern.endswith("/") else "\0?"
     pattern = pattern.removesuffix("/")
     if "/" not in pattern:

@@ -1,4 +1,4 @@
-"""Gets files from the directories that workers keep for commands. This module blocks."""
+"""Fetches files from the task directories that workers retain. Blocking."""
 
 from __future__ import annotations
 
@@ -30,21 +30,21 @@ from taskd.schema.directories import LOCATED_MAX, DirectoryView, PackedFiles
 from taskd.schema.tasks import TaskDetail
 from taskd.util.formats.placeholders import Placeholders, as_pattern, fill_item
 
-TRIES_MAX = 3  # A transfer breaks off if the leader fails, or if the command shortens a file meanwhile.
+TRIES_MAX = 3  # A transfer is interrupted if the leader fails, or if the command truncates a file meanwhile.
 _WITHOUT_DIRECTORY = (DirectoryGone.code, WorkerUnreachable.code, Forbidden.code)
 
 _decode_packed = msgspec.json.Decoder(PackedFiles).decode
 
 
 class KeptFiles:
-    """Writes the files that match the patterns of `fetched`, whether their tasks have returned them or not.
+    """Writes the files that match the patterns of `fetched`, whether or not their tasks returned them.
 
-    A directory also has the returned files. The file store is used only if the directory cannot be read. It has the
-    returned files, and with `resume` a copy of all others. Methods raise TaskdError and OSError.
+    A task's directory also contains its result files, so the file store is used only if the directory cannot be read.
+    The store has the result files and, with `resume`, a snapshot of all others. Methods raise TaskdError and OSError.
 
     Args:
-        task: The task, or the array of the tasks.
-        attempt: Read only the directory of this attempt.
+        task: The task, or the tasks' array.
+        attempt: Read only this attempt's directory.
     """
 
     def __init__(
@@ -59,11 +59,11 @@ class KeptFiles:
         self._wants_only_results = all(_is_covered_by(pattern, task.fetch) for pattern in self._patterns)
 
     def take(self, results: Iterable[Result]) -> None:
-        """Write the files of these tasks, and note in `fetched` why some cannot be had."""
+        """Write these tasks' files, and record in `fetched` why any are unavailable."""
         remaining = iter(results)
         while group := list(islice(remaining, LOCATED_MAX)):
             wanted = [result.id for result in group if self._needs_directory(result)]
-            # Ask for all at once, so that a machine that is off is waited for only once.
+            # Locate them in one batch, so that an offline machine times out only once.
             locations = {}
             if len(wanted) > 1 and self._attempt is None:
                 locations = locate(self._api, wanted)
@@ -72,18 +72,18 @@ class KeptFiles:
                     self._take_from_worker(result, locations.get(result.id))
                 elif result.is_success and result.files is None:
                     self._note_no_match(result)
-                elif not self._take_from_copy(result):  # A retry that has not started may have inherited a copy.
+                elif not self._take_from_copy(result):  # A retry that has not started may have inherited a snapshot.
                     self._fetched.take(replace(result, snapshot=None))
 
     def _needs_directory(self, result: Result) -> bool:
-        """Whether to ask the worker for a task's directory, instead of using only the file store."""
+        """Whether to request a task's directory from its worker, instead of using only the file store."""
         if result.is_success and result.leftover is None and self._attempt is None:
-            # No directory is kept. A single task without files asks anyway, because the error says where its files are.
+            # No directory is retained. For a single task without files, ask anyway: the error says where its files are.
             return result.files is None and not self._is_sweep
         return result.attempts > 0
 
     def _note_no_match(self, result: Result) -> None:
-        """Register a task that has none of the wanted files."""
+        """Register a task that has none of the requested files."""
         self._fetched.compare(replace(result, files=None))
         self._fetched.note_no_match()
 
@@ -115,9 +115,9 @@ class KeptFiles:
                     )
 
     def _fall_back_to_store(self, result: Result, why: str) -> None:
-        """Write what the file store has of a task whose directory cannot be read: its returned files, and its copy.
+        """Write a task's result files and snapshot from the file store, because its directory cannot be read.
 
-        If wanted files may still be missing, `why` is reported to the user.
+        If requested files may still be missing, `reason` is reported to the user.
         """
         has_returned = result.files is not None and self._attempt is None
         has_left_nothing = result.leftover is not None and not result.leftover.count
@@ -130,13 +130,13 @@ class KeptFiles:
             self._fetched.compare(replace(result, files=None))
 
     def _take_from_copy(self, result: Result) -> bool:
-        """Write the matching files from the stored copy of a task's directory, and return whether there were any."""
+        """Write the matching files from a task's snapshot, and return whether there were any."""
         if result.snapshot is None or self._attempt is not None:
             return False
         return self._fetched.take_from_copy(result, [_filled(pattern, result) for pattern in self._patterns])
 
     def _write(self, result: Result, packed: PackedFiles) -> None:
-        """Download and write the archive that a worker has packed, and note what is missing from it."""
+        """Download and write the archive that a worker packed, and record what is missing from it."""
         if self._attempt not in (None, result.attempts):  # The files of an earlier attempt may be incomplete.
             result = replace(result, state="failed")
         if packed.data is None and packed.stream is None:
@@ -154,7 +154,7 @@ class KeptFiles:
 
     @contextmanager
     def _open(self, packed: PackedFiles, directory: str) -> Iterator[BinaryIO]:
-        """Open a packed archive. A small one is in the answer; a large one is downloaded to a file in `directory`."""
+        """Open a packed archive. A small one is inline in the response; a large one is downloaded to `directory`."""
         if packed.stream is None:
             yield io.BytesIO(decompress(packed.data or b""))
             return
@@ -170,7 +170,7 @@ class KeptFiles:
 
 
 def _filled(pattern: str, result: Result) -> str:
-    """Fill a pattern's placeholders with the values of an entry, as the leader does for the patterns of `fetch`."""
+    """Fill a pattern's placeholders with an array task's values, as the leader does for `fetch` patterns."""
     if result.index is None:
         return pattern
     if result.parameters.keys() <= {"item"} and "{item" not in pattern:

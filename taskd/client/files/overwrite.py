@@ -1,4 +1,4 @@
-"""Decides what a fetch does with one returned file. Pure.
+"""Decides what a fetch does with one result file. No I/O.
 
 See docs/decisions/0114-recoverable-file-conflicts.md.
 """
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 class FileAction(Enum):
-    """What happens at the path where the user expects a returned file."""
+    """What to do at a result file's destination."""
 
     CREATE = auto()
     SKIP = auto()  # The local file already has the same content.
@@ -18,7 +18,7 @@ class FileAction(Enum):
 
 
 class WhyAside(Enum):
-    """Why a file goes into the directory of its task instead. Each value follows the word "because"."""
+    """Why a file is diverted to its task's conflict directory. Each value follows the word "because" in messages."""
 
     SAME_NAME = "several tasks have returned the same name"
     UNDECIDED = "other tasks of the sweep may still return the same name"
@@ -30,15 +30,15 @@ class WhyAside(Enum):
 
 
 class LocalFile(NamedTuple):
-    """The file that is at the path of a returned file."""
+    """The existing local file at a result file's destination."""
 
     is_identical: bool
     is_changed: bool  # since the latest submission or retry of the task
-    is_from_task: bool  # A fetch of this task wrote it, and it is unmodified.
+    is_from_task: bool  # written by a fetch of this task, and unmodified since
 
 
 def decide(guard: WhyAside | None, local: LocalFile | None, *, force: bool) -> FileAction | WhyAside:
-    """Decide for one file. `guard` is a reason against its path that does not depend on the local file's content."""
+    """Decide what to do with one file. `conflict_reason` is a conflict that applies whatever the local content."""
     if guard is not None:
         return guard
     if local is None:

@@ -1,4 +1,4 @@
-"""Names the archives for the files and the input of new tasks, and records the paths that they came from."""
+"""Hashes the file and input archives of new tasks, and records the paths that they came from."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ from taskd.client.transport import Transport
 from taskd.files.archive import Sink
 from taskd.util.formats.limits import INPUT_BYTES_MAX, PROCESSOR_PATTERN
 
-ENTRY_INPUT_BYTES_MAX = 32 << 10  # The limit is lower for arrays, because each entry has a copy.
-PENDING_MAX = 10_000  # The most records that wait for the ids of their tasks.
+ENTRY_INPUT_BYTES_MAX = 32 << 10  # Lower for arrays, because each array task has a copy.
+PENDING_MAX = 10_000  # most records waiting for their task IDs
 _PYTHON_LABEL = re.compile(r"python\.(3\.(?:9|1[0-9]))")
 PROCESSORS_MAX = 8
 
 
 class Packer:
-    """Adds the files of tasks to `archives`. It uploads nothing: `TaskFiles` does that when the leader asks."""
+    """Adds the files of tasks to `archives`. Uploading is left to `TaskFiles`, when the leader requests it."""
 
     def __init__(self, api: Transport, archives: Archives) -> None:
-        self.has_named_files = False  # False: no submission so far can have files to upload or to return.
+        self.has_named_files = False  # whether any submission so far can have files to upload or fetch
         self._api = api
         self._archives = archives
-        self._pending: dict[tuple[str, ...], SubmissionRecord] = {}  # by `archives_key` and the command's words
+        self._pending: dict[tuple[str, ...], SubmissionRecord] = {}  # by `archives_key` and command arguments
 
     def name_input(self, given: bytes | BinaryIO | None, *, is_array: bool) -> dict[str, str]:
-        """The field of the API for a standard input: `input` if it is small, `input_file` if large, none if empty."""
+        """Return the API field for standard input: `input` if it is small, `input_file` if large, none if empty."""
         if not given:
             return {}
         bytes_max = ENTRY_INPUT_BYTES_MAX if is_array else INPUT_BYTES_MAX
@@ -69,11 +69,11 @@ class Packer:
         choice: EnvironmentChoice = NO_CHOICE,
         retry: RetryInputs | None = None,
     ) -> TaskInputs:
-        """Find the files of a task, and name their archives. See `task_inputs.gather` for arguments and errors."""
+        """Find a task's files and hash their archives. See `task_inputs.gather` for arguments and errors."""
         return task_inputs.gather(task, directory, words, self._archives, self._workers, choice=choice, retry=retry)
 
     def _workers(self) -> WorkerSystems:
-        """Ask the daemon which versions of Python and which processors the nodes have, according to their labels."""
+        """Query the daemon for the nodes' Python versions and CPU architectures, according to their labels."""
         nodes = decode_nodes(self._api.request(endpoints.nodes())).nodes
         labels = {label for node in nodes for label in node.labels}
         pythons = {found[1] for label in labels if (found := _PYTHON_LABEL.fullmatch(label))}
@@ -81,7 +81,7 @@ class Packer:
         return WorkerSystems(pythons, {name for name in processors if re.fullmatch(PROCESSOR_PATTERN, name)})
 
     def add_pending(self, task: TaskDraft, inputs: TaskInputs, words: Sequence[str], directory: str, to: str) -> None:
-        """Keep the record of a task's paths until `on_accepted` knows the id of the task."""
+        """Hold the record of a task's paths until `on_accepted` receives the task's ID."""
         if task.fetch or names_files(inputs.fields):
             self.has_named_files = True
         record = SubmissionRecord.at(directory, to).sending(task, words, inputs)
@@ -94,7 +94,7 @@ class Packer:
     def on_accepted(self, body: bytes, answer: bytes) -> None:
         """Save the pending records of newly accepted tasks in the user's cache, for later fetches and retries.
 
-        `body` is the JSON of the request, and `answer` is the daemon's response with the ids of its tasks.
+        `body` is the request JSON, and `response` is the daemon's response with the task IDs.
         """
         submitted = json.loads(body)
         ids = json.loads(answer)["ids"]
@@ -104,12 +104,12 @@ class Packer:
             if any(task.get(name) for name in ("fetch", *task_inputs.FIELDS)):
                 archives = archives_key(task)
                 words = words_of(task.get("argv") or task.get("shell") or ())
-                # With --from-json, the files are named once for all commands.
+                # With --from-json, the files are hashed once for all commands.
                 record = self._pending.get((archives, *words)) or self._pending.get((archives,))
                 accepted[task_id] = replace(record or SubmissionRecord.at(), fetch=tuple(task.get("fetch", ())))
         records.remember(accepted)
 
 
 def names_files(fields: Mapping[str, Any]) -> bool:
-    """Whether a task with these fields of the API has files to upload or to return."""
+    """Whether a task with these API fields has files to upload or fetch."""
     return any(fields.get(name) for name in ("fetch", "input_file", *task_inputs.FIELDS))

@@ -1,4 +1,4 @@
-"""Divides the files of a task into archives, so that a change sends only the part that has it.
+"""Splits a task's files into archives, so that a change re-uploads only the part that contains it.
 
 The cuts depend only on names and sizes. So no record of an earlier submission is needed, and a new file moves at most
 two cuts. They are chosen by priority sampling (Duffield, Lund and Thorup, 2007), with the hash of a name as its random
@@ -18,12 +18,12 @@ from taskd.files.archive import Member
 from taskd.files.tar import name_bytes
 from taskd.schema.tasks import FILES_MAX, SEND_EACH_MAX
 
-NAME_BYTES = 4096  # What a member weighs in addition to its content.
-LARGE_BYTES = 1 << 20  # Files of this size share no part with smaller ones. Parts weigh at least this much on average.
-WHOLE_BYTES_MAX = 8 << 20  # A source up to this weight is not divided.
+NAME_BYTES = 4096  # added to each member's size to get its weight
+LARGE_BYTES = 1 << 20  # Files this large never share a part with smaller ones. Also the minimum average part weight.
+WHOLE_BYTES_MAX = 8 << 20  # A source up to this weight is not split.
 PARTS_MAX = 16
-# The archives of `send` and `data` together. The others are for the list of packages, and for the files of an array's
-# entry or the arguments of a function.
+# For `send` and `data` combined. The remaining archives are for the package list, and for an array task's files or a
+# function's arguments.
 ARCHIVES_MAX = FILES_MAX - 1 - SEND_EACH_MAX
 _HASHES = 1 << 32
 _MIXER = 2654435761  # Knuth's multiplier. The CRCs of similar names have a pattern, which it removes.
@@ -32,12 +32,12 @@ Members = Sequence[Member]
 
 
 def weight_of(members: Collection[Member]) -> int:
-    """About the bytes that these members take on a disk. The time to move them grows in the same way."""
+    """Return the approximate disk usage of these members in bytes. Transfer time scales the same way."""
     return size_of(members) + NAME_BYTES * len(members)
 
 
 def divide(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Members], list[list[Members]]]:
-    """Divide the members of each source into parts, so that the task has at most ARCHIVES_MAX archives.
+    """Split the members of each source into parts, so that the task has at most ARCHIVES_MAX archives.
 
     Returns one list of parts for all of `sent`, and one list for each source of `data`. The small sources of `sent`
     share its first part.
@@ -58,7 +58,7 @@ def divide(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Membe
 
 
 class _SortedSource:
-    """The members of one file or directory, in the order of its parts: small ones first, and then by name."""
+    """The members of one file or directory in part order: small files first, then by name."""
 
     def __init__(self, members: Members) -> None:
         by_name = sorted(members, key=attrgetter("name"))
@@ -69,7 +69,7 @@ class _SortedSource:
             self._cuts = [position for _, position in heapq.nsmallest(PARTS_MAX - 1, self._possible_cuts())]
 
     def count(self, parts_max: int) -> int:
-        """How many parts `parts` would return."""
+        """Return how many parts `parts` would return."""
         return min(len(self._cuts) + 1, parts_max)
 
     def parts(self, parts_max: int) -> list[Members]:
@@ -78,10 +78,10 @@ class _SortedSource:
         return [self._members[start:end] for start, end in pairwise(bounds)]
 
     def _possible_cuts(self) -> Iterator[tuple[float, int]]:
-        """Yield the rank and the position of each candidate for a cut. A lower rank is better.
+        """Yield (rank, position) for each candidate cut. A lower rank is better.
 
-        The border between small and large files comes first. Any other rank is a pseudo-random number divided by the
-        weight of the two neighbours, so a huge file tends to get a part of its own.
+        The boundary between small and large files comes first. Every other rank is a pseudo-random number divided by
+        the weight of the two neighbors, so a huge file tends to get its own part.
         """
         for position, (before, after) in enumerate(pairwise(self._members), 1):
             if before.size < LARGE_BYTES <= after.size:
@@ -89,6 +89,6 @@ class _SortedSource:
                 continue
             chance = zlib.crc32(name_bytes(after.name)) * _MIXER % _HASHES / _HASHES
             rank = chance / (before.size + after.size + 2 * NAME_BYTES)
-            # This gives about one cut for each LARGE_BYTES, because each file counts for two positions.
+            # This gives about one cut per LARGE_BYTES, because each file counts toward two positions.
             if rank < 0.5 / LARGE_BYTES:
                 yield rank, position

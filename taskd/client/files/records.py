@@ -1,7 +1,8 @@
-"""One record for each submission with files: where it was made, and what the user has typed.
+"""Stores a local record of each submission with files: where it was made, and the paths that the user specified.
 
-A retry sends these paths again, and only these patterns let `taskd fetch` write among the user's files. The records are
-in the user's own cache. They never come from the daemon, which could then read or replace any file of the user.
+A retry sends these paths again, and only these patterns allow `taskd fetch` to write among the user's files. The
+records live in the user's own cache. They never come from the daemon, which could otherwise read or replace any of the
+user's files.
 """
 
 from __future__ import annotations
@@ -26,23 +27,23 @@ from taskd.client.user_cache import Records
 from taskd.errors import Forbidden
 from taskd.files.archive import Member
 
-_RECORDS = Records("submissions")  # by the id of a task or an array
-_FETCHED = Records("fetched")  # a FetchRecord for each file that a fetch has written, by `_fetched_key`
+_RECORDS = Records("submissions")  # by task or array ID
+_FETCHED = Records("fetched")  # a FetchRecord for each file that a fetch wrote, by `_fetched_key`
 
 
 class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The options of a submission that name files on this machine."""
+    """The options of a submission that refer to local files."""
 
-    directory: str  # the absolute path at which relative paths start
-    to: str  # the absolute path for the results
-    owners: frozenset[int]  # the users who owned these two directories, and those above them
+    directory: str  # absolute base directory for relative paths
+    to: str  # absolute path for the results
+    owners: frozenset[int]  # UIDs that owned these two directories and their parents
     submitted_ns: int  # also identifies the submission, together with its retries
     fetch: tuple[str, ...] = ()
     send: tuple[str, ...] = ()
-    entry_paths: tuple[str, ...] = ()  # what the paths with placeholders have become
+    entry_paths: tuple[str, ...] = ()  # the paths with placeholders, expanded
     data: tuple[str, ...] = ()
     project: bool = False
-    words: tuple[str, ...] = ()  # the command, if the task has a project: it may name a script with its own packages
+    words: tuple[str, ...] = ()  # only with a project: it may run a script with inline dependencies
     choice: EnvironmentChoice = NO_CHOICE
     resume: bool = False
     archives: str = ""  # the `archives_key` of the files that were sent
@@ -50,13 +51,13 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def at(cls, directory: str = "", to: str = "") -> SubmissionRecord:
-        """The record of a submission that is made now, and sends nothing."""
+        """Return the record of a submission that is made now and sends nothing."""
         directory = os.path.abspath(directory)
         to = os.path.abspath(to or directory)
         return cls(directory, to, frozenset(owner for _, owner in _owners(directory, to)), time.time_ns())
 
     def sending(self, task: TaskDraft, words: Sequence[str], inputs: TaskInputs) -> SubmissionRecord:
-        """This record, with the paths of the task from which `inputs` were gathered."""
+        """Return this record with the paths of the task from which `inputs` were gathered."""
         entries = inputs.entries.wanted
         return msgspec.structs.replace(
             self,
@@ -78,25 +79,25 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class FetchRecord(NamedTuple):
-    """A local file as a fetch has left it."""
+    """The state of a local file right after a fetch wrote it."""
 
     size: int
     modified_ns: int
     submitted_ns: int  # identifies the task: see SubmissionRecord
-    fetched_ns: int  # by this machine's clock, unlike the times of a file on a network file system
+    fetched_ns: int  # by the local clock, unlike file times on a network file system
 
 
 def remember(records: Mapping[str, SubmissionRecord]) -> None:
-    """Remember records by the ids of their tasks."""
+    """Save records by task ID."""
     if records:
         _RECORDS.remember(msgspec.to_builtins(records))
 
 
 def recall(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
-    """The records of those tasks that this user has submitted or retried on this machine.
+    """Load the records of those tasks that this user submitted or retried on this machine.
 
-    `tasks` maps each id to the id of its original (`sweep` or `retry_of`), or to None. The original's record is used
-    for a retry that has none, for example because it was made in the dashboard.
+    `tasks` maps each ID to the ID of its original (`sweep` or `retry_of`), or to None. A retry without a record, such
+    as one made in the dashboard, uses the original's.
     """
     known = _RECORDS.recall_many({*tasks, *filter(None, tasks.values())})
     found = {}
@@ -110,7 +111,7 @@ def recall(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
 
 
 def recall_one(task_id: str) -> SubmissionRecord | None:
-    """The record of exactly this task or array."""
+    """Load the record of exactly this task or array."""
     record = _RECORDS.recall(task_id)
     return _decode(record) if record else None
 
@@ -121,7 +122,7 @@ def _decode(record: dict[str, Any]) -> SubmissionRecord:
 
 
 def add_fetched(submitted_ns: int, files: Mapping[str, os.stat_result]) -> None:
-    """Remember that a fetch of this submission has just written the files at these paths."""
+    """Record that a fetch of this submission just wrote the files at these paths."""
     now_ns = time.time_ns()
     records = {
         _fetched_key(path): FetchRecord(status.st_size, status.st_mtime_ns, submitted_ns, now_ns)
@@ -132,20 +133,20 @@ def add_fetched(submitted_ns: int, files: Mapping[str, os.stat_result]) -> None:
 
 
 class FetchHistory:
-    """What `add_fetched` has recorded. It is read on first use."""
+    """The records written by `add_fetched`, loaded on first use."""
 
     @cached_property
     def _records(self) -> dict[str, Any]:
         return _FETCHED.recall_many()
 
     def of(self, path: str, size: int, modified_ns: int) -> FetchRecord | None:
-        """The record of the file at this path, if a fetch has written it and it is unmodified since."""
+        """Return the record of the file at this path, if a fetch wrote it and it is unmodified since."""
         record = self._records.get(_fetched_key(path))
         return FetchRecord(*record) if record and record[:2] == [size, modified_ns] else None
 
 
 def fetched_among(submitted_ns: int, files: Iterable[Member]) -> dict[str, bool]:
-    """The names of the files that a fetch has written, each with whether it came from this submission."""
+    """Map the name of each of `files` that a fetch wrote to whether it came from this submission."""
     history = FetchHistory()
     records = {file.name: history.of(file.path, file.size, file.modified_ns) for file in files}
     return {name: record.submitted_ns == submitted_ns for name, record in records.items() if record is not None}
@@ -156,13 +157,13 @@ def _fetched_key(path: str) -> str:
 
 
 def archives_key(fields: Mapping[str, Any]) -> str:
-    """A short text that is equal for tasks with the same files. `fields` are those of the API."""
+    """Return a short hash of the API `fields` that is equal for tasks with the same files."""
     archives = json.dumps([fields.get(name) for name in FIELDS], sort_keys=True)
     return hashlib.sha256(archives.encode()).hexdigest()[:16]
 
 
 def _owners(*directories: str) -> Iterator[tuple[Path, int]]:
-    """Yield these directories and all their parents, each with its owner's uid. For a link, the target's counts too."""
+    """Yield (path, owner UID) for these directories and all their parents. A symlink also yields its target's UID."""
     for directory in map(Path, directories):
         for path in (*reversed(directory.parents), directory):
             with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Writes the files of retries as they end, each where its first submission asked for them. This module blocks."""
+"""Fetches the files of retries as they finish, to the destinations of their original submissions. Blocking."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from taskd.client.left_files import may_have_results
 
 
 class RetriedFiles:
-    """Passes each result of a retry to the writer for its directory. Methods raise TaskdError and OSError.
+    """Passes each retry's result to the writer for its directory. Methods raise TaskdError and OSError.
 
     Args:
-        writers: By the id of each retry that has `fetch`. Retries with the same directory share their writer.
-        results_of: Gives the results of a task, or of the whole sweep of an array.
+        writers: The writer for each retry that has `fetch`, by ID. Retries with the same directory share a writer.
+        results_of: Returns the results of a task, or of an array's whole sweep.
     """
 
     def __init__(self, writers: dict[str, FetchedFiles], results_of: Callable[[str], Iterable[Result]]) -> None:
@@ -25,7 +25,7 @@ class RetriedFiles:
         self._seen_ids: set[str] = set()
 
     def take(self, result: Result) -> None:
-        """Write the files of a task that has ended, if it is one of the retries or an entry of one."""
+        """Write a finished task's files, if it is one of the retries or an array task of one."""
         writer = self.writers.get(result.array or result.id)
         if writer is None or result.id in self._seen_ids or is_array(result.id):
             return
@@ -34,9 +34,10 @@ class RetriedFiles:
             writer.take(result)
 
     def finish(self) -> list[FetchedFiles]:
-        """Write the files that `take` has not seen yet, close the writers, and return them.
+        """Write the files that `fetch_result` has not seen yet, then close and return the writers.
 
-        Entries that were not retried are only compared, so that a retry does not overwrite their files.
+        Array tasks that were not retried are only checked for conflicts, so that a retry does not overwrite their
+        files.
         """
         results = {it.id: (it, writer) for task_id, writer in self.writers.items() for it in self._results_of(task_id)}
         for result, _ in results.values():
@@ -51,7 +52,7 @@ class RetriedFiles:
 
     @contextmanager
     def aborting_on_error(self) -> Iterator[None]:
-        """If the block raises, each writer logs what it has displaced so far."""
+        """If the block raises, abort the writers, which log the files that they have backed up so far."""
         try:
             yield
         except BaseException:

@@ -1,9 +1,9 @@
-"""Retries tasks with the present state of the files that this user has sent with them.
+"""Retries tasks with the current contents of the files that this user sent with them.
 
 This module blocks, so AsyncClient calls it in a thread.
 
-A retry takes two requests. The first asks which tasks would be repeated, because only the daemon knows the earlier
-retries and the dependencies. The second brings new archives for the tasks that have a record here (records.py).
+A retry takes two requests. The first asks which tasks would be rerun, because only the daemon knows about earlier
+retries and dependencies. The second supplies new archives for the tasks that have a local record (records.py).
 """
 
 from __future__ import annotations
@@ -35,23 +35,23 @@ _log = logging.getLogger("taskd")
 
 
 class _CurrentFiles(NamedTuple):
-    fields: dict[str, Any]  # of the API, which name the archives
+    fields: dict[str, Any]  # the API fields that reference the archives
     key: str  # the `archives_key` of the user's files, without the list of fetched files
 
 
 class Retry:
-    """The retry of one selection of tasks.
+    """A retry of one selection of tasks.
 
     Args:
-        files: Names and uploads the archives.
-        same_files_option: How the user asks for the old files, for messages.
-        options: Further fields of the API's request, such as `memory`. Those that are None are left out.
+        files: Hashes and uploads the archives.
+        same_files_option: The option that reuses the old files, for messages.
+        options: Additional API request fields, such as `memory`. None values are omitted.
     """
 
     def __init__(self, files: TaskFiles, same_files_option: str, **options: object) -> None:
         self.ids: list[str] = []  # the new tasks, and those in `_ongoing_ids`
         self.added_ids: set[str] = set()  # those that retry a prerequisite or a dependent of the selection
-        self.not_retried: dict[str, dict[str, str]] = {}  # the other dependents by id, as in SkippedDependent
+        self.not_retried: dict[str, dict[str, str]] = {}  # skipped dependents by ID, as in SkippedDependent
         self._ongoing_ids: list[str] = []  # earlier retries of the selected tasks that have not finished
         self._files = files
         self._same_files_option = same_files_option
@@ -61,20 +61,20 @@ class Retry:
         self._directories: set[str] = set()  # where the tasks were submitted
         self._ids_with_old_files: list[
             str
-        ] = []  # new tasks that have the old files, although the user has not asked so
+        ] = []  # new tasks that reuse the old files although the user did not ask for that
         self._without_state_count = 0  # new tasks with `resume` that start from the beginning
         self._lacks_upstream = False
-        self._gone_paths: list[str] = []  # paths of entries that do not exist any more
+        self._gone_paths: list[str] = []  # per-task paths that no longer exist
         self._files_by_record: dict[SubmissionRecord, _CurrentFiles] = {}
 
     def run(self, selection: Mapping[str, Any], *, same_files: bool) -> None:
         """Retry the tasks, with as many requests as needed.
 
         Raises:
-            InvalidRequest: The files cannot be sent, for example because a path does not exist any more.
-            Forbidden: The directory of the submission has another owner now.
+            InvalidRequest: The files cannot be sent, for example because a path no longer exists.
+            Forbidden: The submission's directory has changed owner.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         request = dict(selection)
         while True:
@@ -83,7 +83,7 @@ class Retry:
             self._ongoing_ids += answer["ongoing"]
             self.added_ids.update(answer["added"])
             self.not_retried |= {dependent["id"]: dependent for dependent in answer["not_retried"]}
-            for old in answer["retry_of"]:  # A later page may retry a dependent that an earlier page has skipped.
+            for old in answer["retry_of"]:  # A later page may retry a dependent that an earlier page skipped.
                 self.not_retried.pop(old, None)
             if not answer["cursor"]:
                 return
@@ -91,18 +91,18 @@ class Retry:
 
     @property
     def selected_ids(self) -> list[str]:
-        """The retries of the selected tasks, without those of prerequisites and dependents."""
+        """The retries of the selected tasks, excluding those of prerequisites and dependents."""
         return [task_id for task_id in self.ids if task_id not in self.added_ids]
 
     def added_text(self) -> str:
-        """One line about the prerequisites and dependents that were retried too. Empty if there are none."""
+        """Return a line about the prerequisites and dependents that were also retried, or ""."""
         if not self.added_ids:
             return ""
         ids = [short_id(task_id) for task_id in self.ids if task_id in self.added_ids]
         return f"also retrying failed prerequisites and cancelled dependents: {short_list(ids, NAMED_MAX)}"
 
     def not_retried_lines(self) -> list[str]:
-        """The dependents that were not retried, with one line per reason."""
+        """Describe the dependents that were not retried, with one line per reason."""
         names_by_text: dict[str, list[str]] = {}
         for task_id, dependent in self.not_retried.items():
             name = f"{short_id(task_id)} ({dependent['name']})" if dependent["name"] else short_id(task_id)
@@ -114,7 +114,7 @@ class Retry:
         return lines
 
     def changes_text(self) -> str:
-        """One line about the files that were sent again, and their directory if it is another one. May be empty."""
+        """Return a line about the resent files, and their directory if it is not the current one. May be empty."""
         parts = []
         if others := sorted(self._directories and self._directories - {os.getcwd()}):
             parts.append(f"submitted in {short_list(others, NAMED_MAX)}")
@@ -125,7 +125,7 @@ class Retry:
         return "; ".join(parts)
 
     def warning_text(self) -> str:
-        """One line about the new tasks that have old files, or lack something. Empty if there are none."""
+        """Return a warning about new tasks that have old files or are missing something, or ""."""
         parts = [self._ongoing_text(), self._gone_paths_text(), self._unknown_paths_text(), self._lost_state_text()]
         if self._lacks_upstream:
             parts.append("a task in --after is no longer listed, so the retry does not get its result in TASKD_INPUTS")
@@ -138,7 +138,7 @@ class Retry:
         return f"already being retried as {tasks}, which is left as it is. To send changed files, cancel that first"
 
     def _lost_state_text(self) -> str:
-        """The warning about retries with `resume` whose saved state is gone; empty if there are none."""
+        """Return the warning about `resume` retries whose saved state is gone, or ""."""
         if not self._without_state_count:
             return ""
         who = "1 task starts" if self._without_state_count == 1 else f"{self._without_state_count:,} tasks start"
@@ -162,7 +162,7 @@ class Retry:
         )
 
     def _retry_page(self, selection: dict[str, Any], *, same_files: bool) -> Any:
-        """Retry one page of the selection, with the present files unless `same_files`. Return the daemon's answer.
+        """Retry one page of the selection, with current files unless `same_files`. Return the daemon's response.
 
         Each new task inherits the record of the task that it retries.
         """
@@ -174,7 +174,7 @@ class Retry:
             if not record.archives:
                 continue
             fields, archives = self._current_files(record, task_id)
-            if fields:  # There are none if the task had only a directory for its results, which is gone here.
+            if fields:  # Empty if the task only had a directory for its results, which no longer exists locally.
                 replacements.setdefault(archives_key(fields), {"ids": [], **fields})["ids"].append(task_id)
                 present[task_id] = replace(record, archives=archives)
                 self._has_replaced_files = True
@@ -193,12 +193,9 @@ class Retry:
         return answer
 
     def _current_files(self, record: SubmissionRecord, task_id: str) -> _CurrentFiles:
-        """Gather the files of a record as they are now.
-
-        Raises InvalidRequest, Forbidden.
-        """
-        # Clear what differs between submissions of the same paths, so that they share their archive fields.
-        # With `resume` the time stays, because each submission has fetched other files.
+        """Gather the current contents of a record's files. Raises InvalidRequest and Forbidden."""
+        # Clear what differs between submissions of the same paths, so that they share their archive fields. With
+        # `resume`, keep the time, because each submission fetched different files.
         record = replace(record, submitted_ns=record.submitted_ns if record.resume else 0, archives="", retried_ns=0)
         if record in self._files_by_record:
             return self._files_by_record[record]
@@ -220,10 +217,10 @@ class Retry:
         return self._files_by_record[record]
 
     def _existing_entry_paths(self, record: SubmissionRecord) -> EntryPaths:
-        """The recorded paths of entries that still exist. Missing paths are noted for a warning.
+        """Return the recorded per-task paths that still exist, and record the missing ones for a warning.
 
-        Users delete the inputs of entries that have succeeded, so that is not an error. But if all paths are missing,
-        all are returned, and reading them fails.
+        Users delete the inputs of array tasks that succeeded, so a missing path is not an error. But if all paths are
+        missing, all are returned, so that reading them fails.
         """
         paths = record.entry_paths
         gone = {path for path in paths if not os.path.exists(os.path.join(record.directory, path))}
@@ -234,7 +231,7 @@ class Retry:
 
 
 def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: object) -> str:
-    """Retry one task for the Python client, and return the new id. Raises ValueError, and what `Retry.run` raises."""
+    """Retry one task for the Python client and return the new ID. Raises ValueError, and `Retry.run`'s errors."""
     retry = Retry(files, "same_files=True", **options)
     retry.run({"ids": [task_id]}, same_files=same_files)
     if not retry.selected_ids:
@@ -243,5 +240,5 @@ def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: o
         _log.info("%s", text)
     for text in filter(None, (retry.warning_text(), *retry.not_retried_lines())):
         _log.warning("%s", text)
-    # An entry is retried in a new array, under the same number: the last six hexadecimal digits of its id.
+    # An array task is retried in a new array under the same index: the last six hex digits of its ID.
     return entry_id(retry.selected_ids[0], int(task_id[-6:], 16)) if is_entry(task_id) else retry.selected_ids[-1]

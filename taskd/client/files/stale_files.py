@@ -1,4 +1,4 @@
-"""Finds the local files that a fetch has mixed with a newer result.
+"""Finds old local files that a fetch left mixed in with newer results.
 
 A program may replace its whole output directory. If the old directory was not sent, taskd cannot know that, and the
 old files remain. They are only reported, because users also collect several runs in one directory.
@@ -16,7 +16,7 @@ from taskd.files.patterns import expand_braces, is_literal, matches, may_contain
 
 
 def named_directories(patterns: Iterable[str]) -> set[str]:
-    """The part of each pattern before its first wildcard, unless that is only `.` or `..`. It may be a file, too."""
+    """Return each pattern's path before its first wildcard, unless that is only `.` or `..`. It may be a file."""
     prefixes = set()
     for word in expand_braces(patterns):
         parents, rest = split_parents(word)
@@ -28,7 +28,7 @@ def named_directories(patterns: Iterable[str]) -> set[str]:
 def matching_files(name: str, patterns: Sequence[str], path_of: Callable[[str], str]) -> Iterator[str]:
     """Yield the names of the local files below the directory `name` that match the patterns, in order.
 
-    `path_of` converts a name to its local path. Caches and the files of git, such as `.gitkeep`, are skipped.
+    `path_of` converts a name to its local path. Caches and git's files, such as `.gitkeep`, are skipped.
     """
     entries = []
     with suppress(OSError), os.scandir(path_of(name)) as found:

@@ -1,4 +1,4 @@
-"""The files of tasks: uploads those that a command needs, and writes those that it returns.
+"""Uploads the input files of tasks and fetches their result files.
 
 This module blocks, so AsyncClient calls it in threads.
 """
@@ -49,13 +49,13 @@ from taskd.files.patterns import expand_braces
 from taskd.schema.tasks import TaskDetail
 from taskd.util.system.paths import files_socket
 
-# The most rounds of uploads for one submission. Several are needed if the leader changes meanwhile.
+# Maximum upload rounds per submission. Several are needed if the leader changes meanwhile.
 UPLOAD_ROUNDS_MAX = 6
-# The pause before files are uploaded again, multiplied by the number of earlier rounds. After a change of leaders,
-# uploads briefly go to the former leader.
+# Delay before re-uploading files, multiplied by the number of earlier rounds. After a failover, uploads briefly go to
+# the former leader.
 RESEND_PAUSE_S = 0.5
-# A node that finds its copy of an archive damaged breaks off the download, and uses another copy for the next one. The
-# copies of this machine and of the schedulers may each cost one try.
+# A node that finds its replica of an archive corrupt aborts the download, and uses another replica next time. The
+# replicas on this machine and on the schedulers may each cost one try.
 DOWNLOADS_MAX = 3
 
 _NO_ROOM = (TooLarge.code, DiskFull.code)
@@ -67,13 +67,13 @@ class TaskFiles:
 
     Args:
         api: The transport to the daemon.
-        on_bytes: Called during a transfer with the number of bytes moved so far, and its total.
+        on_bytes: Called during a transfer with the number of bytes transferred so far and the total.
     """
 
     def __init__(self, api: Transport, on_bytes: OnBytes = lambda moved, size: None) -> None:
         self.api = api
-        self.choice = NO_CHOICE  # what is already decided about the environment of a project
-        self.is_sending = False  # whether files of a task that is not accepted yet are being uploaded
+        self.choice = NO_CHOICE  # decisions already made about a project's environment
+        self.is_sending = False  # whether files are being uploaded for a task that has not been accepted yet
         self._on_bytes = on_bytes
         self._archives = Archives(self._check_size)
         self.packer = Packer(api, self._archives)
@@ -88,27 +88,27 @@ class TaskFiles:
         on_inputs: Callable[[task_inputs.TaskInputs], object] = task_inputs.warn_of_notes,
         to: str = "",
     ) -> dict[str, Any]:
-        """Replace `send`, `data`, `project` and a large `input` by the names of archives. Nothing is uploaded yet.
+        """Replace `send`, `data`, `project` and a large `input` with archive names. Nothing is uploaded yet.
 
         Args:
-            options: The options of a task. `input` is bytes, or a file that can seek.
-            directory: The directory that relative paths start from. The default is the current directory.
-            command: The task's arguments, or its line for the shell. With `project`, it may name a script that lists
-                its own packages.
-            is_array: The task is an array, which has a lower limit for an input inside the task.
+            options: A task's options. `input` is bytes or a seekable file.
+            directory: The base for relative paths. Defaults to the current directory.
+            command: The task's arguments or shell command line. With `project`, it may run a script with inline
+                dependencies.
+            is_array: The task is an array, which has a lower limit for inline input.
             on_inputs: Called with the files that were found, before this method returns.
-            to: Where `taskd retry --wait` writes the results. The default is `directory`.
+            to: Where `taskd retry --wait` writes the results. Defaults to `directory`.
 
         Returns:
-            The options as the API takes them.
+            The options in API format.
 
         Raises:
             OSError: A file cannot be read.
-            InvalidRequest: The files cannot be packed, for example because two have the same name. Or workers could not
-                install the packages of the project.
-            ApiError: The files exceed the file store. Or the daemon did not list the workers, whose versions of Python
-                a project needs.
-            NoDaemon: No daemon answers.
+            InvalidRequest: The files cannot be packed, for example because two have the same name, or workers would be
+                unable to install the project's packages.
+            ApiError: The files exceed the file store's limit, or the daemon did not list the workers, whose Python
+                versions a project needs.
+            NoDaemon: No daemon is responding.
         """
         named = {name: value for name, value in options.items() if name not in task_inputs.OPTIONS}
         named |= self.packer.name_input(named.pop("input", None), is_array=is_array)
@@ -125,13 +125,13 @@ class TaskFiles:
     def gather(
         self, options: Mapping[str, Any], directory: str, words: Sequence[str], choice: EnvironmentChoice | None = None
     ) -> task_inputs.TaskInputs:
-        """Find the files of `send`, `data` and `project`, and name their archives.
+        """Find the files of `send`, `data` and `project`, and hash their archives.
 
         Args:
             options: See `named`.
             directory: See `named`.
-            words: The words of the task's command.
-            choice: Replaces the attribute `choice`.
+            words: The task's command, split into arguments.
+            choice: Overrides the `choice` attribute.
 
         Returns:
             The files, and the fields for the API.
@@ -142,10 +142,10 @@ class TaskFiles:
         return self.packer.gather(TaskDraft.from_options(options), directory, words, choice or self.choice)
 
     def _check_size(self, size: int, codes: Sequence[str] = (TooLarge.code,)) -> None:
-        """Raise ApiError if the file store would refuse an upload of `size` bytes with one of these codes.
+        """Raise ApiError if the file store would reject an upload of `size` bytes with one of these codes.
 
-        This announces an upload, and aborts it when the daemon asks for the body. By default a full store is not an
-        error, because it may already have the archives.
+        This starts an upload and aborts it when the daemon asks for the body. By default a full store is not an error,
+        because it may already have the archives.
         """
 
         def give_up(_: BinaryIO) -> None:
@@ -161,7 +161,7 @@ class TaskFiles:
                 raise
 
     def submit(self, call: HttpRequest) -> bytes:
-        """Submit tasks as `request` does, and remember the paths and patterns that the user has typed for them.
+        """Submit tasks as `request` does, and record the paths and patterns that the user specified.
 
         Args:
             call: The request that submits the tasks.
@@ -178,7 +178,7 @@ class TaskFiles:
         return answer
 
     def request(self, call: HttpRequest, tries_left: int = UPLOAD_ROUNDS_MAX) -> bytes:
-        """Send a request that names archives, and upload those that the leader lacks.
+        """Send a request that references archives, uploading any that the leader is missing.
 
         Args:
             call: The request that submits or retries tasks.
@@ -188,9 +188,9 @@ class TaskFiles:
             The body of the response.
 
         Raises:
-            InvalidRequest: A file cannot be read any more, or keeps changing during the upload.
+            InvalidRequest: A file can no longer be read, or keeps changing during the upload.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         try:
             return self.api.request(call)
@@ -206,7 +206,9 @@ class TaskFiles:
         renamed: dict[str, str] = {}
 
         def upload_or_name_again(name: str) -> None:
-            """Upload an archive. If its files have changed, note its new name instead, but only in the first round."""
+            """Upload an archive. If its files have changed, record its new name instead, but only in the first
+            round.
+            """
             try:
                 self._upload(name, progress)
             except FilesChanged:
@@ -225,18 +227,18 @@ class TaskFiles:
         """Upload an archive.
 
         Args:
-            name: A name that `named` has returned.
+            name: An archive name returned by `named`.
 
         Raises:
-            InvalidRequest: A file cannot be read any more, or has changed.
+            InvalidRequest: A file can no longer be read, or has changed.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         with TransferProgress(self._archives.known[name].size_bytes, self._on_bytes) as progress:
             self._upload(name, progress)
 
     def _upload(self, name: str, progress: TransferProgress) -> None:
-        """Pack a known archive straight into an upload. Raises FilesChanged if it no longer has its size or its hash.
+        """Pack a known archive straight into an upload. Raises FilesChanged if its size or hash has changed.
 
         The daemon checks the hash, so the bytes are not hashed again here.
         """
@@ -249,7 +251,7 @@ class TaskFiles:
                 pack(body)
             except OSError as error:
                 if error.filename is None:
-                    raise  # The daemon has stopped reading the upload. Its response says why.
+                    raise  # The daemon stopped reading the upload. Its response gives the reason.
                 raise InvalidRequest(f"{error.filename} cannot be sent: {error.strerror}") from None
             if body.sent_bytes < size:
                 raise changed
@@ -263,7 +265,7 @@ class TaskFiles:
             raise
 
     def store(self, data: bytes) -> str:
-        """Upload bytes as a file that tasks can name. The daemon does not read a file that it already has.
+        """Upload bytes as a file that tasks can reference. The daemon does not read a file that it already has.
 
         Args:
             data: The contents of the file.
@@ -273,7 +275,7 @@ class TaskFiles:
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         name = hashlib.sha256(data).hexdigest()
         with self._files_transport() as transport:
@@ -284,7 +286,7 @@ class TaskFiles:
         return name
 
     def _files_transport(self) -> AbstractContextManager[Transport]:
-        """The transport for archives: a new one to the local file server's socket, or that of the API over HTTPS."""
+        """Return the transport for archives: a new one to the local file server, or the API's own over HTTPS."""
         if self.api.is_remote:
             return nullcontext(self.api)
         path = files_socket(self.api.path)
@@ -293,7 +295,7 @@ class TaskFiles:
     def fetch(
         self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
     ) -> list[str]:
-        """Write the returned files as `collect` does, and raise an error if a file could not take its place.
+        """Fetch files as `collect` does, but raise an error if a file could not be written to its destination.
 
         Args:
             task: See `collect`.
@@ -305,7 +307,7 @@ class TaskFiles:
             The paths of the files that were written.
 
         Raises:
-            Conflict: A file could not take its place. The errors of `collect` are raised too.
+            Conflict: A file could not be written to its destination. The errors of `collect` are raised too.
         """
         returned = self.collect(task, to, patterns, force=force)
         for sentence in returned.displacements():
@@ -323,15 +325,18 @@ class TaskFiles:
         force: bool = False,
         attempt: int | None = None,
     ) -> FetchedFiles:
-        """Write the files of a task, or of all entries of an array. Of a retried task, the newest retry counts.
+        """Fetch the files of a task, or of all tasks of an array. For a retried task, the latest retry is used.
 
         Args:
-            task: An id, or tasks of a sweep: ID.17, ID.1-20 or "ID lr=0.1".
-            to: The directory. "{#}" in it becomes the number of the entry, and "{name}" the value of its parameter.
-            patterns: Any files in the task's directory, also while it runs. The default is what it has returned.
-            force: Write all files into `to` and replace those that are there, even if this user has not typed the
-                patterns on this machine, or the task has not succeeded.
-            attempt: With `patterns`, read the directory of this attempt of this very task, and not of its retry.
+            task: A task ID, or tasks of a sweep: ID.17, ID.1-20 or "ID lr=0.1".
+            to: The destination directory. "{#}" expands to the array task's index, and "{name}" to the value of that
+                parameter.
+            patterns: Any files in the task's directory, even while it is running. Defaults to the files that it
+                returned.
+            force: Write all files into `to`, replacing existing ones, even if this user did not specify the patterns on
+                this machine or the task did not succeed.
+            attempt: With `patterns`, read this attempt's directory. It refers to the given task itself, not to its
+                retry.
 
         Returns:
             The paths that were written, and what is missing.
@@ -339,13 +344,13 @@ class TaskFiles:
         Raises:
             Forbidden: The task belongs to another user.
             OSError: A file or the directory cannot be written.
-            ProtocolError: The files have arrived damaged.
+            ProtocolError: The files were corrupted in transit.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
-        expand_braces(patterns)  # Too many words would match nothing.
+        expand_braces(patterns)  # Raises if there are too many expansions, which would match nothing.
         lines = map(decode_result, self.api.lines(endpoints.results(task, with_array=True)))
-        first = next(lines)  # For a whole array, this is the array itself, and its entries follow.
+        first = next(lines)  # For a whole array, this is the array itself, and its tasks follow.
         results: Iterable[Result] = lines if is_array(first.id) else [first, *lines]
         is_single = results == [first]
         if attempt is not None and not (is_single and patterns):
@@ -358,7 +363,7 @@ class TaskFiles:
             detail = self._detail(detail.newest_retry)
             results = self._results(detail.id)
         if not detail.type:
-            raise Forbidden(NOT_OWN)  # The setting [api] read hides whether the task has files.
+            raise Forbidden(NOT_OWN)  # The [api] read setting hides whether the task has files.
 
         name = short_id(task_id) if first.index is None else task
         selection = shlex.join([name, *patterns]) + (f" --attempt {attempt}" if attempt else "")
@@ -378,14 +383,14 @@ class TaskFiles:
         return fetched
 
     def collect_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> list[FetchedFiles]:
-        """Write the files of retries that have ended, without the entries that they left out.
+        """Fetch the files of finished retries, skipping array tasks that were not retried.
 
         Args:
-            task_ids: The whole ids of the retries.
-            since_ns: Files that the user has changed after this time are kept, like those changed after the retry.
+            task_ids: The full IDs of the retries.
+            since_ns: Files that the user changed after this time are preserved, like those changed after the retry.
 
         Returns:
-            For each directory what `collect` returns.
+            What `collect` returns, for each destination directory.
 
         Raises:
             OSError: A file cannot be written. The errors of `of_retries` and `collect` are raised too.
@@ -395,23 +400,23 @@ class TaskFiles:
             return retried.finish()
 
     def of_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> RetriedFiles:
-        """Prepare to write the files of retries where their submissions asked for them.
+        """Prepare to fetch the files of retries to the destinations of their original submissions.
 
         Args:
-            task_ids: The whole ids of the retries.
-            since_ns: Files that the user has changed after this time are kept, like those changed after the retry.
+            task_ids: The full IDs of the retries.
+            since_ns: Files that the user changed after this time are preserved, like those changed after the retry.
 
         Returns:
-            The writer of their files.
+            The writer for their files.
 
         Raises:
-            Forbidden: The directory has another owner than at the submission.
+            Forbidden: The directory has changed owner since the submission.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         details = [detail for detail in map(self._detail, task_ids) if detail.fetch]
         known = _records_of(details)
-        # One writer for each directory, so that equal names are noticed.
+        # One writer per directory, so that name conflicts are detected.
         by_place: dict[tuple[str, bool], dict[str, Destination]] = {}
         for detail in details:
             if record := known.get(detail.id):
@@ -436,17 +441,17 @@ class TaskFiles:
         return map(decode_result, self.api.lines(endpoints.results(task_id)))
 
     def resumes(self, task_id: str) -> bool:
-        """Ask whether a task or an array has the option `resume`.
+        """Return whether a task or array has the `resume` option.
 
         Args:
-            task_id: Its id.
+            task_id: Its ID.
 
         Returns:
             The value of the option.
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         return self._detail(task_id).resume
 
@@ -458,7 +463,7 @@ class TaskFiles:
 
         Raises:
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         if not self.api.is_remote:
             with self._files_transport() as transport:
@@ -473,9 +478,9 @@ class TaskFiles:
             file: Where to write the archive. Its position is 0 afterwards.
 
         Raises:
-            ProtocolError: The archive has arrived damaged.
+            ProtocolError: The archive was corrupted in transit.
             ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         for tries_left in reversed(range(DOWNLOADS_MAX)):
             # Later tries wait until the node has the whole archive, because only then can it explain a failure.
@@ -490,7 +495,7 @@ class TaskFiles:
             file.truncate()
 
     def _download(self, name: str, size: int, file: BinaryIO, *, follows: bool) -> None:
-        """With `follows`, the file process passes the archive on while it is still fetching it."""
+        """Download an archive once. With `should_follow`, the file server streams it while still fetching it."""
         query = f"?{WHILE_FETCHING_QUERY}" if follows else ""
         received = HashingWriter(file)
         call = HttpRequest("GET", f"/v1/files/{quote(name)}{query}", timeout_s=None)
@@ -508,7 +513,7 @@ class TaskFiles:
 
 
 def _records_of(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
-    """The submission records of these tasks, by id. The record of an entry is under the id of its array."""
+    """Load these tasks' submission records by ID. An array task's record is under its array's ID."""
     originals = {}
     for detail in details:
         submitted_id = detail.array or detail.id
@@ -517,9 +522,9 @@ def _records_of(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
 
 
 def _destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destination:
-    """The destination for a task's files, with the patterns that the user has typed according to `record`.
+    """Return the destination for a task's files, with the patterns that the user specified according to `record`.
 
-    Without such a record the daemon's patterns are used, and `start=None` marks them as not trusted.
+    Without a record, the daemon's patterns are used, and `start=None` marks them as untrusted.
     """
     if record is None or not record.fetch:
         return Destination(detail.fetch, start=None, submitted_ns=round(detail.submitted * 1e9))
@@ -527,7 +532,7 @@ def _destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destina
 
 
 def _renamed(document: Any, old: str, new: str) -> Any:
-    """The JSON of a request, with another name for one archive."""
+    """Return a request's JSON document with one archive name replaced."""
     if isinstance(document, dict):
         return {_renamed(key, old, new): _renamed(value, old, new) for key, value in document.items()}
     if isinstance(document, list):
@@ -536,4 +541,4 @@ def _renamed(document: Any, old: str, new: str) -> Any:
 
 
 class _Accepted(Exception):
-    """The daemon has asked for the body of an upload."""
+    """The daemon asked for the body of an upload."""

@@ -1,4 +1,4 @@
-"""Turns the options `send`, `data` and `project` of a task into archives, and into the fields of the API."""
+"""Turns a task's `send`, `data` and `project` options into archives and API fields."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ if TYPE_CHECKING:
     from taskd.client.project.environment import ProjectEnvironment
 
 OPTIONS = ("send", "data", "project")
-FIELDS = (*OPTIONS, "per_task_archives")  # The fields of the API that name their archives.
+FIELDS = (*OPTIONS, "per_task_archives")  # the API fields that reference their archives
 NAMED_MAX = 3
 
 
 class TaskInputs(NamedTuple):
-    """The files that go with one task."""
+    """The files sent with one task."""
 
-    fields: dict[str, Any]  # `send`, `data` and `project` as the API takes them
-    sent: FileSet  # the files of which each attempt gets a copy
-    data: dict[str, FileSet]  # the files that attempts share, by the path of their link
-    root: str  # the root of the project on this machine; empty without a project
+    fields: dict[str, Any]  # `send`, `data` and `project` in API format
+    sent: FileSet  # files that are copied for each attempt
+    data: dict[str, FileSet]  # files shared between attempts, by symlink path
+    root: str  # the local project root; empty without a project
     start: str  # the task's working directory, relative to its files
     environment: ProjectEnvironment | None
-    entries: EntryFiles  # the files that only some entries of an array get
-    notes: ProjectNotes  # for the user: what the project has here, and will not have on a worker
-    warning: str = ""  # for the user, at each submission
+    entries: EntryFiles  # files that only some tasks of an array get
+    notes: ProjectNotes  # for the user: what the project has locally but will not have on a worker
+    warning: str = ""  # shown to the user on every submission
     fetched_list: str = ""  # for a retry with `resume`: the archive that lists the sent files that a fetch wrote
 
     @property
@@ -60,7 +60,7 @@ class TaskInputs(NamedTuple):
     def has(self, path: str) -> bool:
         """Whether this path, relative to the task's working directory, will exist on the worker.
 
-        Any path below `data`, below an entry's own files or below a link is assumed to exist.
+        Any path below `data`, a per-task path or a symlink is assumed to exist.
         """
         name = posixpath.normpath(posixpath.join(self.start, path))
         if name == "." or name in self.sent.members:
@@ -77,7 +77,7 @@ class TaskInputs(NamedTuple):
         return not posixpath.isabs(name) and matches(name, [from_root(self.start, pattern) for pattern in fetch])
 
     def arrival_of(self, path: str) -> str:
-        """The path at which the command finds a file of this machine; empty if the file is not sent."""
+        """Return the path at which the command will find a local file, or "" if the file is not sent."""
         real = os.path.realpath(path)
         for link, files in (("", self.sent), *self.data.items()):
             for member in files.members.values():
@@ -87,7 +87,7 @@ class TaskInputs(NamedTuple):
 
     @property
     def ignored(self) -> list[str]:
-        """The paths in the sent directories that are left out, relative to the command's working directory."""
+        """The ignored paths in the sent directories, relative to the command's working directory."""
         names = list(self.sent.left_out)
         is_repository = bool(self.root) and os.path.isdir(os.path.join(self.root, ".git"))
         if is_repository and ".git" not in self.sent.members:
@@ -96,9 +96,9 @@ class TaskInputs(NamedTuple):
 
 
 class RetryInputs(NamedTuple):
-    """What a retry knows about its files from the record of the first submission."""
+    """File information for a retry, from the record of the original submission."""
 
-    entry_paths: EntryPaths  # A retry has no `array` from which these could be found.
+    entry_paths: EntryPaths  # A retry has no `array` to derive these from.
     fetched_among: Callable[[Collection[Member]], dict[str, bool]] | None  # only with `resume`; see records.py
 
 
@@ -112,16 +112,16 @@ def gather(
     choice: EnvironmentChoice = NO_CHOICE,
     retry: RetryInputs | None = None,
 ) -> TaskInputs:
-    """Find the files of a task, and name their archives. Nothing is uploaded.
+    """Find a task's files and hash their archives. Nothing is uploaded.
 
     Args:
         task: The task, with its paths in `send` and `data`.
-        directory: Where relative paths start. For a project, the task starts at the same place.
-        words: The words of the task's command, among which a script with its own dependencies may be.
-        archives: Gets the archives.
-        workers: Returns what the workers have. Called only for a project.
-        choice: What is already decided about the project's environment.
-        retry: Given if the task is a retry.
+        directory: The base for relative paths. In a project, the task starts in the same directory.
+        command_args: The task's command, which may run a script with inline dependencies.
+        archives: Receives the archives.
+        workers: Returns the workers' Python versions and architectures. Called only for a project.
+        choice: Decisions already made about the project's environment.
+        retry: Set if the task is a retry.
 
     Raises:
         InvalidRequest: The files cannot be packed, or the project's packages cannot be resolved.
@@ -133,7 +133,7 @@ def gather(
     environment = None
     notes = ProjectNotes()
     if _wants_project(task.project):
-        # Imported here, because other tasks do not have to wait for the libraries that read projects.
+        # Imported lazily, so that other tasks do not pay for loading the libraries that read projects.
         from taskd.client.project.sent_project import sent_project  # noqa: PLC0415
 
         project = sent_project(
@@ -202,7 +202,7 @@ def is_within(name: str, roots: Collection[str]) -> bool:
 def warn_of_notes(inputs: TaskInputs) -> None:
     """Issue the notes about a task's files as Python warnings.
 
-    Ignored files inside Python packages get a warning too, because a program shows no list of what was left out.
+    Ignored files inside Python packages get a warning too, because the Python API shows no list of excluded files.
     """
     notes = inputs.notes.take_due()
     packages = {posixpath.dirname(name) for name in inputs.sent.members if name.endswith("/__init__.py")}
@@ -214,7 +214,7 @@ def warn_of_notes(inputs: TaskInputs) -> None:
 
 
 def _packed_bytes(files: FileSet) -> int:
-    """A lower bound for the size of the archives of these files: their contents, and one tar header each."""
+    """Return a lower bound for the archived size of these files: their contents plus one tar header each."""
     return size_of(files.members.values()) + BLOCK_BYTES * len(files.members)
 
 
@@ -227,7 +227,7 @@ def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[str]
         parents, rest = split_parents(pattern.replace(os.sep, "/"))
         base = layout.start.split("/") if layout.start else []
         if parents > len(base) or pattern.startswith("/"):
-            continue  # The daemon refuses this pattern.
+            continue  # The daemon rejects this pattern.
         name = "/".join(base[: len(base) - parents])
         path = os.path.join(layout.directory, *[".."] * parents)
         for component in rest.split("/"):
@@ -242,7 +242,7 @@ def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[str]
 
 
 def _shared_checkpoint_warning(inputs: TaskInputs, task: TaskDraft) -> str:
-    """The warning for a sweep with `resume` whose `fetch` matches sent files; empty if it matches none."""
+    """Return a warning if the `fetch` patterns of a `resume` sweep match sent files, else ""."""
     # A pattern for the whole directory also matches the code, so it does not show what the checkpoint is.
     specific = [pattern for pattern in task.fetch_patterns if pattern.strip("./*")]
     patterns = [from_root(inputs.start, pattern) for pattern in with_plain_parents(specific)]
@@ -273,10 +273,10 @@ def _paths(given: object, name: str) -> list[str]:
 
 
 class _Layout(NamedTuple):
-    """Where the user's files are in the task's directory."""
+    """Maps the user's files to names in the task's directory."""
 
     directory: str  # the user's working directory
-    root: str = ""  # the root of the project; empty without a project
+    root: str = ""  # the project root; empty without a project
 
     @property
     def start(self) -> str:
@@ -284,9 +284,9 @@ class _Layout(NamedTuple):
         return self._in_project(self.directory) or ""
 
     def source(self, path: str) -> Source:
-        """Work out where a path that the user has typed is on this machine, and its name in the task's directory.
+        """Resolve a user-specified path to its local path and its name in the task's directory.
 
-        A path inside the project keeps its position there. Any other path arrives in the task's working directory.
+        A path inside the project keeps its relative position. Any other path arrives in the task's working directory.
         """
         whole = os.path.join(self.directory, path)
         name = self._in_project(whole)
@@ -295,7 +295,7 @@ class _Layout(NamedTuple):
         return Source(os.path.normpath(whole) if name and ".." not in path else whole, name)
 
     def _in_project(self, path: str) -> str | None:
-        """The path relative to the project's root, with forward slashes; None if it is not in a project."""
+        """Return the path relative to the project root, with forward slashes, or None if it is not in a project."""
         normal = PurePath(os.path.normpath(path))
         if self.root and normal.is_relative_to(self.root):
             return "/".join(normal.relative_to(self.root).parts)
@@ -303,7 +303,7 @@ class _Layout(NamedTuple):
 
 
 def _arriving_name(path: str) -> str:
-    """The name under which a sent path arrives in the task's working directory.
+    """Return the name under which a sent path arrives in the task's working directory.
 
     As in `rsync -R`, a relative path keeps its name, or its part after `/./`. An absolute path, or one that begins with
     `..`, keeps only its last component. The name is empty if the contents of a directory are meant, as with `.`.
@@ -315,9 +315,9 @@ def _arriving_name(path: str) -> str:
 
 
 def _shared_data(sources: Iterable[Source], sent: Iterable[Source]) -> dict[str, FileSet]:
-    """Collect the files of each source of `data`, by the path at which the task gets a link to them.
+    """Collect the files of each `data` source, keyed by the path of the task's symlink to them.
 
-    Raises InvalidRequest if a source has no name, shares its name, or contains one of the `sent` sources.
+    Raises InvalidRequest if a source has no name, has a duplicate name, or contains one of the `sent` sources.
     """
     shared: dict[str, FileSet] = {}
     for source in dict.fromkeys(sources):

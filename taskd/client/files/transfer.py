@@ -1,4 +1,4 @@
-"""The mechanics of uploads and downloads: their progress, their announced size, and two uploads at a time."""
+"""Transfer helpers: progress reporting, size checks, and concurrent uploads."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from taskd.client.windows import WAIT_STEP_S
 from taskd.errors import InvalidRequest
 from taskd.files.archive import Sink
 
-# Gets how many bytes of a transfer were moved, and its size. Gets (0, 0) when the transfer has ended or failed.
+# Called with the bytes transferred and the total size, and with (0, 0) once the transfer finishes or fails.
 OnBytes = Callable[[int, int], object]
 
 
@@ -20,11 +20,11 @@ class _GivenUp(Exception):
 
 
 class FilesChanged(InvalidRequest):
-    """Files do not give the archive that was named after them."""
+    """Files changed after their archive was hashed."""
 
 
 class UploadBody:
-    """The body of an upload, whose size was announced. Raises `too_long` instead of writing more."""
+    """An upload body with a declared size. Raises `too_long_error` instead of exceeding it."""
 
     def __init__(self, connection: Sink, size: int, too_long: Exception, on_sent: Callable[[int], object]) -> None:
         self.sent_bytes = 0
@@ -43,7 +43,7 @@ class UploadBody:
 
 
 class TransferProgress:
-    """Reports the bytes of one transfer, which may have several archives in several threads."""
+    """Reports the progress of one transfer, which may span several archives in several threads."""
 
     def __init__(self, total_bytes: int, on_bytes: OnBytes) -> None:
         self._total_bytes = total_bytes
@@ -54,9 +54,9 @@ class TransferProgress:
         self._lock = threading.Lock()
 
     def update(self, name: str, moved_bytes: int) -> None:
-        """Record how many bytes of one archive were moved, and report the total. It falls if an upload restarts.
+        """Record the bytes transferred of one archive and report the total, which drops if an upload restarts.
 
-        Raises _GivenUp if the transfer has already ended. That stops an upload that still runs in another thread.
+        Raises _TransferAborted if the transfer is already closed. That stops an upload still running in another thread.
         """
         with self._lock:
             if self._has_ended:
@@ -75,10 +75,10 @@ class TransferProgress:
 
 
 def two_at_a_time(upload: Callable[[str], None], names: Sequence[str]) -> None:
-    """Call `upload` for each name, and raise the first error.
+    """Call `upload` for each name, two at a time, and raise the first error.
 
-    One archive is packed and sent while the leader syncs and copies the other. A pool of threads would keep the program
-    from ending at Ctrl-C, until its uploads have been answered.
+    One archive is packed and sent while the leader fsyncs and replicates the other. A thread pool would prevent the
+    process from exiting on Ctrl-C until its uploads had received responses.
     """
     waiting = deque(names)
     errors: list[BaseException] = []
@@ -103,7 +103,7 @@ def two_at_a_time(upload: Callable[[str], None], names: Sequence[str]) -> None:
 
 
 def _pop_next(names: deque[str]) -> str:
-    """Remove and return the first name; empty if none is left. Two threads may call this at once."""
+    """Remove and return the first name, or "" if none is left. Thread-safe."""
     with suppress(IndexError):
         return names.popleft()
     return ""

@@ -1,1 +1,1 @@
-"""Functions of a program or a notebook on all machines, as with `concurrent.futures`."""
+"""Runs the functions of a script or notebook across the cluster, with the `concurrent.futures` interface."""

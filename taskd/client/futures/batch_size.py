@@ -1,4 +1,4 @@
-"""How many calls of a `map` go into the next task: few if they are long, many if they are short. Pure."""
+"""Chooses how many calls to batch into the next task: few if they are slow, many if they are fast. No I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from statistics import median
 # The target duration of a task: long enough to hide the round trip to the worker, and short enough that all slots
 # finish together.
 TASK_S = 0.2
-TASK_STDERR_BYTES = 64 << 10  # The target size of a task's stderr: far below the size at which a worker cuts it.
+TASK_STDERR_BYTES = 64 << 10  # Target stderr size per task, far below the size at which a worker truncates it.
 RECENT = 8
 GROWTH_MAX = 8
 SHRINKAGE_MAX = 4
@@ -26,20 +26,20 @@ class BatchSizer:
     def __init__(self, slots: int, fixed_size: int | None = None) -> None:
         self._slots = slots
         self._fixed_size = fixed_size
-        self._size = 1  # the number of calls in the task that ended last
+        self._size = 1  # number of calls in the most recently finished task
         self._call_s: deque[float] = deque(maxlen=RECENT)  # seconds per call in the most recent tasks
         self.open_calls = 0  # unfinished calls from `submit`
-        self._submit_tasks = 0  # tasks that were made for calls from `submit`
+        self._submit_tasks = 0  # tasks created for calls from `submit`
 
     @property
     def tasks_max(self) -> int:
-        """How many tasks may be submitted and not ended."""
+        """The maximum number of tasks in flight."""
         return 4 * self._slots
 
     def next_size(self, left: int) -> int:
-        """The number of calls in the next task, when `left` calls remain.
+        """Return the number of calls for the next task, given that `remaining` calls are left.
 
-        A task takes only a small part of them, so that all slots stay busy even if the calls turn out to be long.
+        A task takes only a small share of them, so that all slots stay busy even if the calls turn out to be slow.
         """
         if self._fixed_size is not None:
             return self._fixed_size
@@ -62,7 +62,8 @@ class BatchSizer:
         return PAUSE_S if rest == 0 and period <= PAUSES else 0.0
 
     def on_ended(self, size: int, took_s: float, stderr_bytes: int = 0) -> None:
-        """Record that a task with `size` calls took `took_s` seconds."""
-        took_s = max(took_s, TASK_S * stderr_bytes / TASK_STDERR_BYTES)  # Calls that write much count as long ones.
+        """Record that a task with `size` calls took `duration_s` seconds."""
+        # Calls with a lot of stderr output count as slow.
+        took_s = max(took_s, TASK_S * stderr_bytes / TASK_STDERR_BYTES)
         self._size = size
         self._call_s.append(took_s / size)

@@ -1,4 +1,4 @@
-"""The futures of calls, and the batches that calls travel in. Each batch is one task."""
+"""Futures for calls, and the batches in which calls are sent. Each batch is one task."""
 
 from __future__ import annotations
 
@@ -18,43 +18,43 @@ from taskd.client.futures.serialization import BUFFERS_MAX, Pickled
 
 Value = TypeVar("Value")
 
-BYTES_MAX = 16 << 20  # The total size of the calls in one batch. The first call can have any size.
+BYTES_MAX = 16 << 20  # Total size of the calls in one batch. The first call may be any size.
 BLOBS_MAX = 1 + BUFFERS_MAX  # A batch may have as many blobs as a single call can have.
 
 
 class PickledCall(Struct, frozen=True, gc=False):
-    """A call as it was when it was submitted."""
+    """A call, pickled at the time of submission."""
 
-    name: str  # the name of the function, shown in the list of tasks
+    name: str  # the function's name, shown in task lists
     function: Pickled
     arguments: Pickled  # positional and keyword arguments
     variables: VariableSnapshot
-    new_bytes: int  # the memory of the call, without what it shares with earlier calls
+    new_bytes: int  # memory used by the call, excluding what it shares with earlier calls
 
 
 class CallBatch(futures.Future[Outcomes]):
-    """Some calls of one function. They are added until the batch is sent."""
+    """A batch of calls to one function. Calls can be added until it is sent."""
 
     def __init__(self, sizer: BatchSizer, on_cancel: Callable[[CallBatch], None]) -> None:
-        """`on_cancel` ends the task of a batch that was cancelled."""
+        """`on_cancel` stops the task of a cancelled batch."""
         super().__init__()
         self.sizer = sizer
         self.task_id = ""
         self.submissions = 0
         self.new_bytes = 0
-        # The blobs are held until the task has ended, so that their files are not released.
+        # Hold the blobs until the task finishes, so that their files are not released.
         self.task_blobs: list[Blob] = []
         self._on_cancel = on_cancel
         self._lock = threading.Lock()  # guards the attributes below
-        # The calls are kept until the task has ended, because the task may have to be submitted again.
+        # Keep the calls until the task finishes, because it may have to be resubmitted.
         self._calls: list[PickledCall] = []
-        self._futures: list[Future[Any]] = []  # One future for each call, except in a `map`.
+        self._futures: list[Future[Any]] = []  # one per call, except in a `map`
         self._cancelled: set[Future[Any]] = set()  # futures that were cancelled after the batch was sent
         self._blobs: set[Blob] = set()
         self._is_closed = False
 
     def add(self, call: PickledCall, size_max: int, future: Future[Any] | None = None) -> bool:
-        """Add a call. Returns False if the batch is closed or full, or if the call does not go with the others."""
+        """Add a call. Return False if the batch is closed or full, or the call is incompatible with the others."""
         with self._lock:
             if self._is_closed or (self._calls and not self._can_take(call, size_max)):
                 return False
@@ -100,7 +100,7 @@ class CallBatch(futures.Future[Outcomes]):
             self.cancel()
 
     def cancel(self) -> bool:
-        """End the task. Returns False if it has already ended."""
+        """Cancel the batch's task. Return False if it has already finished."""
         is_cancelled = super().cancel()
         if is_cancelled:
             self._on_cancel(self)
@@ -109,7 +109,7 @@ class CallBatch(futures.Future[Outcomes]):
     def finish(self, ending: Outcomes | BaseException | None) -> None:
         """Resolve this batch and the futures of its calls, and release their pickles.
 
-        `ending` is the outcomes of the calls, one error for all of them, or None if the task was cancelled.
+        `outcome` is the calls' outcomes, one error for all of them, or None if the task was cancelled.
         """
         with self._lock:
             self._is_closed = True
@@ -123,7 +123,7 @@ class CallBatch(futures.Future[Outcomes]):
             self.task_blobs = []
             self.sizer.open_calls -= len(waiting)
         if ending is None:
-            futures.Future.cancel(self)  # Our own `cancel` would try to end the task again.
+            futures.Future.cancel(self)  # Our override of `cancel` would try to stop the task again.
         elif isinstance(ending, Outcomes):
             self.sizer.on_ended(len(ending), ending.took_s, ending.stderr_bytes)
         if self.set_running_or_notify_cancel():
@@ -135,7 +135,7 @@ class CallBatch(futures.Future[Outcomes]):
             self._finish_call(future)
 
     def _finish_call(self, future: Future[Any]) -> None:
-        """Resolve a call's future with the next outcome of the batch. A cancelled call uses up its outcome too."""
+        """Resolve a call's future with the next outcome of the batch. A cancelled call still consumes its outcome."""
         if self.cancelled():
             futures.Future.cancel(future)
         try:
@@ -149,26 +149,26 @@ class CallBatch(futures.Future[Outcomes]):
 
 
 class Future(futures.Future[Value]):
-    """The future of one call, as `Executor.submit` returns it.
+    """The future of one call, as returned by `Executor.submit`.
 
-    The methods `result`, `exception` and `add_done_callback` are those of `concurrent.futures.Future`, with timeouts in
-    seconds. `result` raises the exception of the function, or one of these:
-    BrokenProcessPool if the process crashed or the initializer failed, TimeoutError if the call ran longer than the
-    option `timeout`, or a TaskdError if the cluster could not run the task.
+    `result`, `exception` and `add_done_callback` work as in `concurrent.futures.Future`, with timeouts in seconds.
+    `result` raises the function's exception, or one of these: BrokenProcessPool if the process crashed or the
+    initializer failed, TimeoutError if the call exceeded the `timeout` option, or a TaskdError if the cluster could not
+    run the task.
     """
 
     batch: CallBatch | None = None
 
     @property
     def task_id(self) -> str:
-        """The id of its task, for `taskd show` and `taskd logs`. Empty until the call is sent."""
+        """The ID of the call's task, for `taskd show` and `taskd logs`. Empty until the call is sent."""
         return self.batch.task_id if self.batch else ""
 
     def cancel(self) -> bool:
         """Cancel the call, even if it is running. A task with several calls is stopped when all of them are cancelled.
 
         Returns:
-            False if the call has already ended with a result or an exception.
+            False if the call has already finished with a result or an exception.
         """
         is_cancelled = super().cancel()
         if is_cancelled and self.batch is not None:

@@ -1,4 +1,4 @@
-"""Large byte strings that travel as files. A file is named by its content, so each machine gets it once."""
+"""Large byte strings that are sent as content-addressed files, so that each machine receives them once."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 
 class Blob:
-    """The bytes of one file. They are kept while a call needs them, because a new leader may lack the file."""
+    """The bytes of one file. Kept while a call needs them, because a new leader may not have the file."""
 
     def __init__(self, name: str, data: bytes) -> None:
         self.name = name
@@ -18,7 +18,7 @@ class Blob:
 
 
 class BlobCache:
-    """The blobs of one Executor: one for each content. Any thread may use it."""
+    """The blobs of one Executor, deduplicated by content. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -26,7 +26,7 @@ class BlobCache:
         self._unused: deque[str] = deque()
 
     def get(self, data: bytes | memoryview) -> tuple[Blob, bool]:
-        """The blob with these bytes, and whether it is new. Later changes of `data` do not affect the blob."""
+        """Return the blob with these bytes, and whether it is new. Later changes to `data` do not affect it."""
         name = hashlib.sha256(data).hexdigest()
         with self._lock:
             if (blob := self._in_use.get(name)) is not None:
@@ -39,12 +39,12 @@ class BlobCache:
         return blob, True
 
     def take_unused(self) -> Iterator[str]:
-        """The names of the blobs that were dropped since the last call of this method."""
+        """Yield the names of the blobs that were dropped since the last call."""
         while self._unused:
             if (name := self._unused.popleft()) not in self._in_use:
                 yield name
 
     def in_use(self) -> list[str]:
-        """The names of the blobs that still exist."""
+        """Return the names of the blobs that still exist."""
         with self._lock:
             return list(self._in_use)

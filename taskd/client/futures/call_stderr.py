@@ -1,4 +1,4 @@
-"""Writes the stderr of calls to the stderr of this program, where that of a process pool appears too."""
+"""Forwards the stderr of remote calls to this process's stderr, as a process pool would."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from taskd.client.errors import TaskdError
 
 
 def print_stderr(result: Result, client: Client) -> None:
-    """Print what all attempts of a task have written to stderr.
+    """Print what all attempts of a task wrote to stderr.
 
     A result contains the stderr of its own attempt. After a crash, a timeout or a retry, the rest is requested from the
     daemon.
@@ -34,7 +34,7 @@ def _print_recorded(result: Result, client: Client) -> None:
         return
     for attempt in attempts:
         if result.result is None or attempt.number != result.attempts:
-            # The daemon has put a character of three bytes in the place of each byte that is not UTF-8.
+            # The daemon replaced each invalid UTF-8 byte with a three-byte character.
             kept_bytes = len(attempt.stderr_tail.replace("\N{REPLACEMENT CHARACTER}", "?").encode())
             _print_tail(result.id, attempt.stderr_tail, attempt.stderr_bytes - kept_bytes)
 

@@ -1,4 +1,4 @@
-"""`ProcessPoolExecutor` for all machines of the cluster."""
+"""A `ProcessPoolExecutor` that spans all machines of the cluster."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from taskd.util.system.running_task import parent_field
 Value = TypeVar("Value")
 PickleCall = Callable[..., PickledCall]  # Takes the positional arguments, and optionally the keyword arguments.
 
-RETRY_TIMEOUT_S = 60.0  # How long a daemon or a leader may be missing. A long computation should outlast a reboot.
+RETRY_TIMEOUT_S = 60.0  # How long the daemon or leader may be unavailable. A long computation should survive a reboot.
 UNSUPPORTED_OPTIONS = {
     "fetch": "return the contents of the files from the function",
     "input": "pass the data as an argument",
@@ -59,11 +59,11 @@ class Executor(futures.Executor):
                 ...
 
     Each call gets its own copy of its arguments. If a machine is lost, its calls run again elsewhere, unless
-    `on_lost="fail"` is given. docs/how-to/notebooks.md lists what differs from the standard pool.
+    you pass `on_lost="fail"`. docs/how-to/notebooks.md lists what differs from the standard pool.
 
     Args:
         max_workers: How many calls run at the same time. By default, as many as the cluster has slots.
-        mp_context: Processes are always new, as with "spawn". The context "fork" is refused.
+        mp_context: Processes are always new, as with "spawn". The "fork" context is rejected.
         initializer: Called once in each process, before its first call.
         initargs: The arguments of `initializer`.
         python: The path of Python on the workers, such as `sys.executable` on a shared disk. By default, the one in
@@ -76,10 +76,10 @@ class Executor(futures.Executor):
             With `project=True`, the calls run in the project's environment and import its modules from there.
 
     Raises:
-        TypeError: An option is unknown, or could not have an effect.
+        TypeError: An option is unknown, or would have no effect.
         ValueError: `max_workers` is below 1, or options contradict each other.
         InvalidRequest: No worker has this version of Python, or workers could not install the project's packages.
-        NoDaemon: No daemon answers.
+        NoDaemon: No daemon is responding.
         OSError: A file to send cannot be read.
     """
 
@@ -107,7 +107,7 @@ class Executor(futures.Executor):
             task_options["constraints"] = [*task_options.get("constraints", ()), self._label]
         if max_workers is not None:
             task_options["limits"] = [*task_options.get("limits", ()), f"own/executor-{executor_id[:8]}:{max_workers}"]
-        # A task is timed and retried as a whole, so with these options each call is a task.
+        # Timeouts and retries apply to a whole task, so with these options each call gets its own task.
         self._batch_size = 1 if task_options.get("timeout") or task_options.get("retries") else None
         self._workers_wanted = max_workers
         self._max_workers = 1  # Dask reads this attribute.
@@ -151,7 +151,7 @@ class Executor(futures.Executor):
 
         Raises:
             RuntimeError: The Executor was shut down.
-            BrokenProcessPool: The initializer has raised an error.
+            BrokenProcessPool: The initializer raised an exception.
         """
         self._check_usable()
         future = Future[Value]()
@@ -177,24 +177,24 @@ class Executor(futures.Executor):
             fn: The function.
             *iterables: Its arguments. Each item is copied when it is read. While the copies of unfinished calls take
                 more than 256 MiB, this method waits.
-            timeout: Seconds from now until the iterator raises TimeoutError. None waits for ever.
+            timeout: Seconds from now until the iterator raises TimeoutError. None waits forever.
             chunksize: How many calls share a task. By default, short calls share one and long calls do not. It never
                 changes a result.
             buffersize: How many items are read ahead of the results. By default, all are read before this returns.
 
         Returns:
-            An iterator of the results, in order. It raises the exception of the first call that has raised one. Then,
+            An iterator of the results, in order. It raises the exception of the first call that failed. Then,
             or when it is closed, the remaining calls are cancelled.
 
         Raises:
             ValueError: `chunksize` or `buffersize` is below 1, or `chunksize` is above 1 for an Executor that has
                 `timeout` or `retries`.
             RuntimeError: The Executor was shut down.
-            BrokenProcessPool: The initializer has raised an error.
+            BrokenProcessPool: The initializer raised an exception.
             PicklingError: The function, or a global variable that it uses, cannot be pickled. Objects can also raise
                 their own errors, such as TypeError.
             InvalidRequest: No worker has this version of Python.
-            NoDaemon: No daemon answers.
+            NoDaemon: No daemon is responding.
         """
         self._check_usable()
         if chunksize is not None and chunksize < 1:
@@ -211,10 +211,10 @@ class Executor(futures.Executor):
         return calls.values()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Accept no more calls. When the last call has ended, the processes on the workers end.
+        """Stop accepting calls. The processes on the workers exit once the last call has finished.
 
         Args:
-            wait: Return only when all calls have ended.
+            wait: Block until all calls have finished.
             cancel_futures: Cancel the calls that have not started.
         """
         self._is_shut_down = True
@@ -252,7 +252,7 @@ class Executor(futures.Executor):
                 f"no worker has Python {self._version}; they have {versions or 'none'}. Is your "
                 "environment on a shared disk? Executor(python=sys.executable)"
             )
-        if slots := sum(node.slots for node in able):  # A new leader knows no workers for a moment.
+        if slots := sum(node.slots for node in able):  # A new leader briefly knows of no workers.
             self._max_workers = min(slots, self._workers_wanted or slots)
 
     # -- From calls to batches -----------------------------------------------------------------------------------------
@@ -260,7 +260,7 @@ class Executor(futures.Executor):
     def _prepare(self, fn: Callable[..., Any], *, checks_large_variables: bool) -> PickleCall:
         """Pickle a function, and return a function that pickles its calls.
 
-        `checks_large_variables` also looks for in-place changes in large global variables, which means hashing them.
+        `should_check_large_variables` also detects in-place changes to large globals, which requires hashing them.
         """
         self._prepare_initializer()
         self._main_program.look_for_changes(in_large_variables=checks_large_variables)
@@ -289,7 +289,7 @@ class Executor(futures.Executor):
                 self._unsent_initializer = None
 
     def _pickle(self, value: object, inline_bytes_max: int) -> tuple[Pickled, set[str], int]:
-        """The pickle, the variables of the main program that it needs, and the bytes of memory that it adds."""
+        """Return the pickle, the main program's globals that it needs, and the bytes of memory that it adds."""
         output = PickleOutput(self._blobs)
         pickler = CallPickler(output.file, output.on_buffer)
         pickler.dump(value)
@@ -297,7 +297,7 @@ class Executor(futures.Executor):
         return pickled, pickler.names, output.new_bytes
 
     def _send(self, call: PickledCall, future: Future[Any]) -> None:
-        """Add a call to the last batch if that batch is unsent and has room. Otherwise send it in a new batch."""
+        """Add a call to the last batch if that batch is unsent and not full. Otherwise send it in a new batch."""
         last_batch, last_function = self._last_batch or (None, None)
         if last_batch is not None and last_function == call.function:
             sizer = last_batch.sizer
@@ -329,7 +329,7 @@ def _check_pool_arguments(
 
 
 def _task_options(options: Mapping[str, Any], python: str) -> dict[str, Any]:
-    """The options of all tasks, in the form of the API. Raises TypeError, ValueError."""
+    """Return the options common to all tasks, in API format. Raises TypeError and ValueError."""
     given = {name: value for name, value in options.items() if value is not None}
     for name, advice in UNSUPPORTED_OPTIONS.items():
         if name in given:

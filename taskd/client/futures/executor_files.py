@@ -1,4 +1,4 @@
-"""The files that all processes of an Executor get: its options `send`, `data` and `project`."""
+"""Uploads the files that all of an Executor's processes get: its `send`, `data` and `project` options."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class ExecutorFiles(NamedTuple):
     """The uploaded files of one Executor."""
 
     options: dict[str, Any]  # the options of all tasks, with archives instead of paths, and without `send`
-    send: list[str]  # the archives that each process gets unpacked
+    send: list[str]  # the archives that are unpacked for each process
     archives: list[str]  # all archives, including those of `data` and `project`
-    root: str  # the root of the project on this machine; empty without a project
+    root: str  # the local project root; empty without a project
     path: list[str]  # the directories of `sys.path` that are in the project, relative to the working directory
 
 

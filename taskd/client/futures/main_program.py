@@ -1,11 +1,10 @@
-"""Snapshots of the main program's global variables: its functions, its classes and the data that they use.
+"""Snapshots the main program's globals: its functions, its classes and the data that they use.
 
-A process of the standard pool has a copy of the main program. A process on a worker gets a snapshot of the variables
-that its calls need, and loads it into its own `__main__`. It keeps them from call to call, until the main program
+A process in the standard pool has a copy of the main program. A process on a worker instead gets a snapshot of the
+variables that its calls need, and loads it into its own `__main__`. It keeps them across calls, until the main program
 changes one of them or calls need more.
 
-The variables that the initializer needs are sent once, and never replaced. Otherwise its work would be undone.
-They are called *fixed* here.
+The variables that the initializer needs are sent once and never replaced, because that would undo its work.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from taskd.client.futures.serialization import (
 
 SMALL_BYTES_MAX = 64 << 10  # A variable up to this size is compared with its snapshot at each `submit`.
 
-_UNDEFINED = object()  # The value of a name that the main program does not have, such as `len`.
+_UNDEFINED = object()  # the value of a name that the main program does not define, such as `len`
 _LOCKS = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
 
 
@@ -44,43 +43,43 @@ class Variable(Struct, frozen=True):
     """A global variable at the time of a snapshot."""
 
     value: object
-    digest: bytes  # a hash of the variable's contents, to notice changes in place
+    digest: bytes  # hash of the variable's contents, to detect in-place changes
     is_small: bool
 
 
 class VariableSnapshot(Struct, eq=False):
-    """Some global variables. `pickled` is a series of dictionaries from one pickler, with None at the end."""
+    """A set of global variables. `pickled` is a series of dictionaries from one pickler, terminated by None."""
 
     pickled: Pickled | None = None
     names: frozenset[str] = frozenset()  # the global names that calls can use with this snapshot
-    variables: dict[str, Variable] = {}  # the variables in this snapshot
-    has_failed: bool = False  # Perhaps workers cannot load one of its variables, which other calls do not need.
+    variables: dict[str, Variable] = {}
+    has_failed: bool = False  # Workers may be unable to load one of its variables, which other calls may not need.
 
 
 NO_VARIABLES = VariableSnapshot()
 
 
 class MainProgram:
-    """The snapshots of one Executor. Any thread may use it."""
+    """The variable snapshots of one Executor. Thread-safe."""
 
     def __init__(self, blobs: BlobCache) -> None:
         self._blobs = blobs
         self._lock = threading.RLock()
         self._current_snapshot = NO_VARIABLES
-        self._initializer_variables: dict[str, object] = {}  # the variables of the initializer
-        self._redefined_names: set[str] = set()  # functions and classes of the initializer that were defined again
+        self._initializer_variables: dict[str, object] = {}
+        self._redefined_names: set[str] = set()  # functions and classes of the initializer that were redefined
 
     def snapshot_for_initializer(self, names: Set[str]) -> VariableSnapshot:
-        """Take the snapshot that each process loads first, and fix its variables. Raises pickle.PicklingError."""
+        """Take the snapshot that each process loads first, and freeze its variables. Raises pickle.PicklingError."""
         with self._lock:
             snapshot = self._take_snapshot(names)
             self._initializer_variables = {name: variable.value for name, variable in snapshot.variables.items()}
             return snapshot
 
     def look_for_changes(self, *, in_large_variables: bool) -> None:
-        """Drop the current snapshot if the main program has changed one of its variables, or a task with it failed.
+        """Drop the current snapshot if the main program changed one of its variables, or a task that used it failed.
 
-        A new assignment is always noticed. A change in place is found by hashing, which is done for large variables
+        Reassignment is always detected. In-place changes are detected by hashing, which is done for large variables
         only if `in_large_variables` is set.
         """
         with self._lock:
@@ -89,7 +88,7 @@ class MainProgram:
             present = main_globals()
             for name, value in list(self._initializer_variables.items()):
                 if isinstance(value, FunctionType | type) and present.get(name, value) is not value:
-                    del self._initializer_variables[name]  # A cell of a notebook was run again.
+                    del self._initializer_variables[name]  # A notebook cell was rerun.
                     self._redefined_names.add(name)
                     self._current_snapshot = NO_VARIABLES
             for name, variable in self._current_snapshot.variables.items():
@@ -100,7 +99,7 @@ class MainProgram:
                     break
 
     def snapshot_with(self, names: Set[str]) -> VariableSnapshot:
-        """A snapshot for a call that needs these variables. Raises pickle.PicklingError."""
+        """Return a snapshot that includes these variables. Raises pickle.PicklingError."""
         with self._lock:
             if not names <= self._current_snapshot.names:
                 self._current_snapshot = self._take_snapshot(
@@ -109,7 +108,7 @@ class MainProgram:
             return self._current_snapshot
 
     def _take_snapshot(self, names: Set[str]) -> VariableSnapshot:
-        """Pickle these global variables and all that they use, except the fixed ones. Raises pickle.PicklingError.
+        """Pickle these globals and all that they use, except the initializer's. Raises pickle.PicklingError.
 
         One pickler writes all variables, so objects that they share stay shared.
         """
@@ -119,7 +118,7 @@ class MainProgram:
         pickler.names.update(names)
         values: dict[str, object] = {}
         try:
-            # Functions that are written add the names that they use.
+            # Pickling a function adds the names that it uses.
             while missing := sorted(pickler.names - values.keys() - self._initializer_variables.keys()):
                 values |= {name: present.get(name, _UNDEFINED) for name in missing}
                 pickler.dump({name: values[name] for name in missing if values[name] is not _UNDEFINED})
@@ -131,7 +130,7 @@ class MainProgram:
 
 
 def _explain(error: Exception, names: Set[str]) -> str:
-    """The message for an error in pickling these global variables. It names those that cannot be pickled."""
+    """Return the message for a pickling error in these globals, listing those that cannot be pickled."""
     present = main_globals()
     defined = sorted(name for name in names if name in present)
     culprits = [repr(name) for name in defined if not _inspect(present[name]).digest]
@@ -152,11 +151,11 @@ class _VariablePickler(CallPickler):
         self._references |= {id(value): name for name, value in fixed.items()}
 
     def persistent_id(self, value: object) -> object:
-        """Called by pickle for each object. Returns how the process finds an object that it already has, or None."""
+        """Pickle hook: return a reference to an object that the remote process already has, or None."""
         return self._references.get(id(value))
 
     def brings_value_of(self, name: str) -> bool:
-        """Whether a function is pickled together with this global variable: always, unless the variable is fixed.
+        """Whether this global is pickled along with a function that uses it: always, unless it is the initializer's.
 
         The function may run before the snapshot has finished loading, as `__init_subclass__` does.
         """
@@ -183,7 +182,7 @@ class _DigestPickler(CallPickler):
 
 
 class _Digest:
-    """Takes a pickle and its buffers, and keeps only their hash and size."""
+    """A sink for a pickle and its buffers that keeps only their hash and size."""
 
     def __init__(self) -> None:
         self.hash = hashlib.sha256()
@@ -213,7 +212,7 @@ def _inspect(value: object) -> Variable:
 
 
 def _contents(value: Any) -> object:
-    """The parts of a value that can change in place, for its digest. None if there are none.
+    """Return the parts of a value that can change in place, for its digest, or None if there are none.
 
     That is the value itself, except for functions and classes of the main program, of which pickle would write only the
     name. Methods are compared by identity.

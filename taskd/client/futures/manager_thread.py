@@ -1,6 +1,6 @@
 """Submits batches and reads their results, in a thread. Batches that arrive together go into one request.
 
-A *stream* is one HTTP request whose response delivers the results of some tasks. Opening the stream of new tasks is
+A stream is one HTTP request whose response delivers the results of some tasks. Opening the stream of new tasks is
 what submits them.
 """
 
@@ -33,21 +33,20 @@ from taskd.client.submission import groups_of
 
 Value = TypeVar("Value")
 
-SILENCE_S = 3.0  # Whenever no result has arrived for this long, ask whether any machine can run the tasks.
-STREAMS_MAX = 40  # Above this number of open responses, one request asks for all missing results.
-SUBMISSIONS_MAX = 10  # The most submissions of one batch, if the cluster keeps losing its task or its files.
-# The pause before a batch is submitted again, multiplied by the number of earlier resubmissions. After a change of
-# leaders, uploads briefly go to the former leader.
+SILENCE_S = 3.0  # After this long without a result, check whether any machine can run the tasks.
+STREAMS_MAX = 40  # Above this many open responses, they are merged into requests for all outstanding results.
+SUBMISSIONS_MAX = 10  # Maximum submissions of one batch, if the cluster keeps losing its task or its files.
+# Delay before resubmitting a batch, multiplied by the number of earlier resubmissions. After a failover, uploads
+# briefly go to the former leader.
 RESUBMIT_PAUSE_S = 0.5
-# The timeout of the request that ends the processes. If it fails, idle processes end by themselves after a minute.
+# Timeout of the request that stops the processes. If it fails, idle processes exit on their own after a minute.
 END_PROCESSES_S = 3.0
 
 
 class ManagerThread:
-    """Sends the batches of one Executor to the daemon, and finishes them.
+    """Sends an Executor's batches to the daemon, and resolves them.
 
-    The thread lives only while results are missing. So the interpreter waits for them when it exits, and for nothing
-    else.
+    The thread runs only while results are outstanding, so at exit the interpreter waits for those and nothing else.
     """
 
     def __init__(self, client: Client, codec: TaskCodec, executor_id: str, *, may_run_twice: bool) -> None:
@@ -59,14 +58,14 @@ class ManagerThread:
         self._process_id = os.getpid()
         self._streams: list[ResultStream[Result]] = []
         self._paused_until = 0.0  # No stream is opened before this monotonic time.
-        self._last_warning = ""  # about the present wait, so that it is not repeated
+        self._last_warning = ""  # about the current wait, so that it is not repeated
         self._has_submitted = False
-        self._in_flight: dict[str, CallBatch] = {}  # the batches whose task has not ended, by task id
+        self._in_flight: dict[str, CallBatch] = {}  # batches whose task has not finished, by task ID
         self._closed = threading.Event()
-        # This lock guards all attributes below, and each `map`. It is the only lock, and it is reentrant, because the
-        # garbage collector can close an Executor or the iterator of a `map` at any moment.
+        # Guards all attributes below, and each `map`. It is the only lock, and is reentrant because the garbage
+        # collector can close an Executor or a `map` iterator at any time.
         self.lock = threading.RLock()
-        self._unfinished_batches: set[object] = set()  # the batches that have not ended, and are not cancelled
+        self._unfinished_batches: set[object] = set()  # batches that are neither finished nor cancelled
         self._batches_to_submit: list[CallBatch] = []
         self._batches_to_cancel: list[CallBatch] = []
         self._must_cancel_queued = False
@@ -77,7 +76,7 @@ class ManagerThread:
 
     @property
     def is_idle(self) -> bool:
-        """Whether all batches have ended or were cancelled."""
+        """Whether all batches have finished or were cancelled."""
         return not self._unfinished_batches
 
     @property
@@ -104,9 +103,9 @@ class ManagerThread:
             self._unfinished_batches.discard(batch)
 
     def cancel(self, batch: CallBatch) -> None:
-        """End the task of a cancelled batch."""
+        """Stop the task of a cancelled batch."""
         with self.lock:
-            if self._thread is not None:  # Otherwise all tasks have ended, and the interpreter may be exiting.
+            if self._thread is not None:  # Otherwise all tasks have finished, and the interpreter may be exiting.
                 self._batches_to_cancel.append(batch)
                 self._wake()
 
@@ -118,7 +117,7 @@ class ManagerThread:
                 self._wake()
 
     def close(self, wait: bool, *, is_interrupted: bool = False) -> None:
-        """End the processes and close the client when all tasks have ended. Ctrl-C cancels these tasks."""
+        """Stop the processes and close the client once all tasks have finished. Ctrl-C cancels those tasks."""
         if self.is_forked:
             return
         with self.lock:
@@ -129,7 +128,7 @@ class ManagerThread:
                 return
             self._wake()
         try:
-            self._closed.wait(None if wait else 0)  # Not `join`: after Ctrl-C, `join` treats a thread as ended.
+            self._closed.wait(None if wait else 0)  # Not `join`: after Ctrl-C, `join` treats a thread as finished.
         except KeyboardInterrupt:
             self.close(wait=False, is_interrupted=True)
             raise
@@ -144,7 +143,7 @@ class ManagerThread:
             self._wakeup_socket = None
 
     def _clean_up(self) -> None:
-        """Ask the cluster to end this Executor's processes and release its files. Then close the client."""
+        """Ask the cluster to stop this Executor's processes and release its files. Then close the client."""
         if self._has_submitted and not self._closed.is_set():
             with suppress(TaskdError, TimeoutError):
                 call = endpoints.end_executor(self._executor_id)
@@ -156,7 +155,9 @@ class ManagerThread:
     # -- In the thread -------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """Submit batches and read results until none is missing. An unexpected error fails all batches in flight."""
+        """Submit batches and read results until none is outstanding. An unexpected error fails all in-flight
+        batches.
+        """
         reader, writer = socket.socketpair()
         with reader, writer:
             while True:
@@ -164,12 +165,12 @@ class ManagerThread:
                     while self._handle_requests():
                         self._read(reader, writer)
                     return
-                except Exception as error:  # The daemon does not answer, or not as it should.
+                except Exception as error:  # The daemon is not responding, or sent an invalid response.
                     self._close_streams(self._streams)
                     self._fail(self._in_flight, error)
 
     def _handle_requests(self) -> bool:
-        """Submit and cancel what other threads have requested. Returns whether results are still missing."""
+        """Process other threads' submit and cancel requests. Return whether results are still outstanding."""
         if self._is_interrupted:
             for batch in [*self._in_flight.values(), *self._batches_to_submit]:
                 batch.cancel()
@@ -243,7 +244,7 @@ class ManagerThread:
                 self._try_stream(stream, stream.open)
 
     def _unsubmitted_batches(self) -> list[CallBatch]:
-        """The batches that the cluster has not accepted yet. A batch that is submitted again may already be running."""
+        """Return the batches that the cluster has not accepted yet, except resubmitted ones, which may be running."""
         task_ids = chain.from_iterable(stream.unsubmitted for stream in self._streams)
         batches = [self._in_flight[task_id] for task_id in task_ids if task_id in self._in_flight]
         return [batch for batch in batches if batch.submissions == 1]
@@ -289,13 +290,13 @@ class ManagerThread:
         self._streams = [stream for stream in self._streams if not stream.is_done]
 
     def _sleep_s(self) -> float:
-        """How long to sleep: until a stream is to be opened again, or `_explain_waiting` is due."""
+        """Return how long to sleep: until a stream must be reopened, or `_warn_if_unschedulable` is due."""
         if not all(stream.is_open for stream in self._streams):
             return FULL_DELAY_S
         return SILENCE_S
 
     def _explain_waiting(self) -> None:
-        """Warn if no machine can run the tasks. Otherwise the program would wait for ever without a message."""
+        """Warn if no machine can run the tasks. Otherwise the program would wait forever without a message."""
         task_id = next(iter(self._in_flight))
         try:
             why = decode_explanation(self._client.transport.request(endpoints.explain(task_id)))
@@ -309,11 +310,11 @@ class ManagerThread:
             self._last_warning = warning
             logging.getLogger("taskd").warning(warning)
 
-    # -- Results, and what a change of leaders can lose ----------------------------------------------------------------
+    # -- Results, and recovery after a failover ------------------------------------------------------------------------
 
     def _on_result(self, batch: CallBatch, result: Result) -> None:
-        """Finish a batch whose task has ended, or submit it again if the worker could not get its files."""
-        # Another program has cancelled the task, or `shutdown` did before the task had started.
+        """Resolve a batch whose task finished, or resubmit it if the worker could not get its files."""
+        # Another client cancelled the task, or `shutdown` did before it started.
         if result.state == "cancelled":
             self._finish(batch, None)
             return
@@ -331,7 +332,7 @@ class ManagerThread:
         try:
             outcomes = self._codec.decode(result)
         except Exception as error:
-            if isinstance(error, TaskdError) and self._may_run_twice:  # The file with the results is lost.
+            if isinstance(error, TaskdError) and self._may_run_twice:  # The results file is lost.
                 self._send_again(batch, error, is_new_task=True)
             else:
                 self._finish(batch, error)
@@ -339,7 +340,7 @@ class ManagerThread:
             self._finish(batch, outcomes)
 
     def _on_task_error(self, batch: CallBatch, error: Exception) -> None:
-        """Fail a batch. An error of the initializer breaks the whole Executor, so all other batches fail too."""
+        """Fail a batch. An initializer error breaks the whole Executor, so all other batches fail too."""
         if isinstance(error, InitializerRaised):
             self.broken = error
             others = list(self._in_flight)
@@ -349,7 +350,7 @@ class ManagerThread:
         self._finish(batch, error)
 
     def _try_stream(self, stream: ResultStream[Result], call: Callable[[], Value]) -> Value | None:
-        """Open or read a stream. Returns None if the daemon has rejected the request."""
+        """Open or read a stream. Return None if the daemon rejected the request."""
         try:
             return call()
         except ApiError as error:
@@ -361,7 +362,7 @@ class ManagerThread:
         return None
 
     def _on_rejected(self, ids: list[str], error: ApiError) -> None:
-        """Submit the tasks of a rejected request again if the cluster has lost them or their files. Else fail them."""
+        """Resubmit a rejected request's tasks if the cluster lost them or their files. Otherwise fail them."""
         if error.code == "files_missing":
             self._codec.on_files_lost(error.details["archives"])
         # "not_found" means that a former leader had the only copy of a task.
@@ -372,7 +373,7 @@ class ManagerThread:
                 self._send_again(batch, error, is_new_task=False)
 
     def _send_again(self, batch: CallBatch, error: Exception, *, is_new_task: bool) -> None:
-        """Submit a batch again. If it keeps its id and the cluster still has the task, it does not run twice."""
+        """Resubmit a batch. If it keeps its ID and the cluster still has the task, it does not run twice."""
         if batch.submissions >= SUBMISSIONS_MAX:
             self._finish(batch, error)
             return

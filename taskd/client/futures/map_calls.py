@@ -1,4 +1,4 @@
-"""The calls of one `map`: reads them, sends them in batches, and yields their values in order."""
+"""Reads the calls of one `map`, sends them in batches, and yields their values in order."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ from taskd.client.futures.batches import CallBatch, PickledCall
 from taskd.client.futures.manager_thread import ManagerThread
 from taskd.client.futures.outcomes import Outcomes
 
-HELD_BYTES_MAX = 256 << 20  # While the pickles of unfinished calls take more memory than this, reading waits.
+HELD_BYTES_MAX = 256 << 20  # Reading blocks while the pickles of unfinished calls use more memory than this.
 
 
 class MapCalls:
-    """Each item is pickled when it is read, so an iterator may reuse its objects. Only the caller's thread reads."""
+    """The calls of one `map`.
+
+    Each item is pickled as it is read, so an iterator may reuse its objects. Only the caller's thread reads items.
+    """
 
     def __init__(
         self,
@@ -38,7 +41,7 @@ class MapCalls:
         self._batch_ended = threading.Condition(manager.lock)  # Its lock guards the attributes below.
         self._unsent_calls: deque[PickledCall] = deque()
         self._batches: deque[CallBatch] = deque()  # batches whose values were not yielded yet
-        self._running_batch_count = 0  # the number of running batches
+        self._running_batch_count = 0
         self._held_bytes = 0
         self._is_reading = False
         self._is_stopped = False
@@ -70,9 +73,9 @@ class MapCalls:
             self._send()
 
     def values(self) -> Iterator[Any]:
-        """Yield the values in order, and read one new item for each. An early end cancels the remaining calls.
+        """Yield the values in order, reading one new item for each. Closing early cancels the remaining calls.
 
-        Raises the exception of the first call that has raised one, and TimeoutError.
+        Raises the exception of the first call that failed, and TimeoutError.
         """
         try:
             while (batch := self._next_batch()) is not None:
@@ -101,9 +104,9 @@ class MapCalls:
             return None
 
     def _next_batch(self) -> CallBatch | None:
-        """The oldest batch whose values have not been yielded yet, or None if no calls are left."""
+        """Return the oldest batch whose values have not been yielded yet, or None if no calls are left."""
         with self._batch_ended:
-            # A batch has its result a moment before its callback sends the next one.
+            # A batch gets its result just before its callback sends the next one.
             self._batch_ended.wait_for(lambda: self._batches or not self._unsent_calls)
             return self._batches[0] if self._batches else None
 
@@ -122,7 +125,7 @@ class MapCalls:
             batch.add_done_callback(self._on_ended)
 
     def _on_ended(self, batch: futures.Future[Outcomes]) -> None:
-        """Send more batches now that one has ended, and wake the reader. A cancelled batch stops the whole `map`."""
+        """Send more batches now that one has finished, and wake the reader. A cancelled batch stops the whole `map`."""
         assert isinstance(batch, CallBatch)
         with self._batch_ended:
             self._running_batch_count -= 1

@@ -1,4 +1,4 @@
-"""The user's own modules, which travel to the workers with the calls. Libraries must be installed on the workers."""
+"""Packs the user's own modules, which are sent to workers with the calls. Libraries must be installed there."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from taskd.client.futures.blobs import Blob
 from taskd.client.futures.executor_files import is_in_project
 from taskd.errors import TooLarge
 
-CHECK_INTERVAL_S = 0.1  # The time between two checks for changed files, unless a module was imported.
+CHECK_INTERVAL_S = 0.1  # Interval between checks for changed files, unless a module was imported.
 BYTES_MAX = 32 << 20
 LARGEST_SHOWN = 3
-# cloudpickle is needed to read functions of the main program, in the version that packed them.
+# Loading the main program's functions requires the cloudpickle version that pickled them.
 ALWAYS = ("cloudpickle",)
 MAIN = ("__main__", "__mp_main__")
 ROOTS_MEMBER = "roots.json"
@@ -39,11 +39,13 @@ _LIBRARY = os.path.dirname(os.__file__)
 
 
 class OwnModules:
-    """The archive of the modules. It is made again when a module was changed or loaded."""
+    """The archive of the user's modules, rebuilt when a module is changed or loaded."""
 
     def __init__(self, ship: Iterable[str] | bool, project_root: str = "") -> None:
-        """`ship`: the names of modules; True for the loaded ones, and False for none. Loaded modules below
-        `project_root` are left out, because they travel with the project."""
+        """`ship` is a list of module names, True for all loaded modules, or False for none.
+
+        Loaded modules below `project_root` are excluded, because they are sent with the project.
+        """
         self._project_root = project_root
         self._sent_ns = time.time_ns()
         self._edited: set[str] = set()
@@ -54,7 +56,7 @@ class OwnModules:
         self._checked_at = -math.inf
 
     def archive(self) -> Blob:
-        """The zip archive of the modules to send, packed again if they have changed since the last check.
+        """Return the zip archive of the modules to send, repacking it if they changed since the last check.
 
         Raises TooLarge, ModuleNotFoundError.
         """
@@ -73,7 +75,7 @@ class OwnModules:
         return self._archive
 
     def _outside_of_project(self, loaded: dict[str, int]) -> dict[str, int]:
-        """The modules that are not part of the project, and so need to be in the archive.
+        """Return the modules that are not part of the project, and so must be in the archive.
 
         The project is sent only once. So this also warns, once per module, about project modules edited since then.
         """
@@ -89,13 +91,13 @@ class OwnModules:
 
 
 def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, int]:
-    """The user's own modules, with the modification times of their files in nanoseconds.
+    """Return the user's own modules, with the mtimes of their files in nanoseconds.
 
     These are the loaded modules, and the modules that their functions would import, without the standard library and
     installed packages.
     """
     modules = dict(modules)  # Another thread may import meanwhile.
-    cells = getattr(modules.get("__main__"), "_ih", ())  # What was typed into a notebook.
+    cells = getattr(modules.get("__main__"), "_ih", ())  # the source of a notebook's cells
     own = {}
     names = [*modules, *_IMPORT.findall("\n".join(cells))]
     for name in names:
@@ -108,7 +110,7 @@ def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, int]:
 
 
 def _path_of(name: str, modules: Mapping[str, ModuleType]) -> str:
-    """The file of a module, loaded or not. For a module without a file, the directory of the standard library."""
+    """Return the file of a module, loaded or not, or the standard library directory if it has no file."""
     if name in modules:
         return getattr(modules[name], "__file__", None) or _LIBRARY
     return getattr(importlib.util.find_spec(name), "origin", None) or _LIBRARY
@@ -116,12 +118,12 @@ def _path_of(name: str, modules: Mapping[str, ModuleType]) -> str:
 
 @lru_cache(maxsize=4096)
 def _imported_by(path: str, _changed_ns: int) -> list[str]:
-    """The top-level names that a source file imports. `_changed_ns` only makes an edited file miss the cache."""
+    """Return the top-level names that a source file imports. `_changed_ns` only serves as a cache key."""
     return _IMPORT.findall(Path(path).read_text(errors="replace")) if path.endswith(".py") else []
 
 
 def loaded_own_modules() -> dict[str, ModuleType]:
-    """The loaded modules that are neither in the standard library nor installed, without the main program."""
+    """Return the loaded modules, excluding the standard library, installed packages and the main program."""
     found = {}
     for name, module in list(sys.modules.items()):
         path = vars(module).get("__file__") if isinstance(module, ModuleType) else None
@@ -141,10 +143,10 @@ def _is_installed(path: str) -> bool:
 
 
 def pack(names: Iterable[str]) -> bytes:
-    """A zip archive of these modules and packages, with everything below a package. Equal files give equal bytes.
+    """Return a reproducible zip archive of these modules and packages, including everything below a package.
 
-    Each file has its absolute path as its name. ROOTS_MEMBER has the directories for `sys.path`, each with its inode
-    number, by which a worker recognises a shared directory. Raises TooLarge, ModuleNotFoundError.
+    Each file is stored under its absolute path. ROOTS_MEMBER lists the directories for `sys.path`, each with its inode
+    number, by which a worker recognizes a shared directory. Raises TooLarge and ModuleNotFoundError.
     """
     roots: dict[str, int] = {}
     paths: dict[str, str] = {}  # the path of each file, by its name in the archive
@@ -178,12 +180,12 @@ def _zip_archive(roots: dict[str, int], paths: dict[str, str]) -> bytes:
 
 
 def _for_linux(directory: str) -> str:
-    """An absolute path in the form of Linux. A drive of Windows becomes the first directory."""
+    """Convert an absolute path to POSIX form. A Windows drive becomes the first directory."""
     return "/" + directory.replace(os.sep, "/").lstrip("/")
 
 
 def _files(location: str, name: str, followed: tuple[str, ...]) -> Iterator[tuple[str, str]]:
-    """The name and the path of a file, or of each file below a directory. Links are followed, except in a circle."""
+    """Yield (name, path) for a file, or for each file below a directory. Follows symlinks, except in cycles."""
     target = os.path.realpath(location)
     if os.path.isfile(target):
         yield name, target
@@ -194,7 +196,7 @@ def _files(location: str, name: str, followed: tuple[str, ...]) -> Iterator[tupl
 
 
 def _check_size(paths: Iterable[str]) -> None:
-    """Raise TooLarge, naming the largest files, if these files together exceed BYTES_MAX."""
+    """Raise TooLarge, listing the largest files, if these files together exceed BYTES_MAX."""
     sizes = sorted(((os.path.getsize(path), path) for path in paths), reverse=True)
     if sum(size for size, _ in sizes) > BYTES_MAX:
         largest = ", ".join(f"{path} ({size >> 20} MiB)" for size, path in sizes[:LARGEST_SHOWN])

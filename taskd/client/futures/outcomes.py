@@ -1,4 +1,4 @@
-"""Reads how the calls of a task have ended: their values, exceptions and warnings."""
+"""Decodes the outcomes of a task's calls: their values, exceptions and warnings."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from taskd.client.answers import Result
 from taskd.client.errors import TaskFailed
 
 # worker/runner/python_program.py writes these three forms.
-WireError = tuple[bytes, str, str, str]  # a pickle or nothing, the type, the message and the traceback
-WireWarning = tuple[bytes, str, str, int, str]  # a pickle or nothing, the text, the file, the line and the module
-WireOutcome = tuple[bytes | WireError, list[WireWarning]]  # with the pickle of the value if the call has returned
+WireError = tuple[bytes, str, str, str]  # pickle (or empty), type, message, traceback
+WireWarning = tuple[bytes, str, str, int, str]  # pickle (or empty), text, file, line, module
+WireOutcome = tuple[bytes | WireError, list[WireWarning]]  # has the pickled value if the call returned
 
 READ_ONLY_NOTE = (
     "taskd: if this array is a memmap or in shared memory, a call on another machine cannot write to it. "
@@ -29,20 +29,20 @@ READ_ONLY_NOTE = (
 )
 
 _FRAME_WITHOUT_CODE = re.compile(r'(?m)^  File "(.+)", line (\d+), in .+$(?!\n    )')
-# For each source file, the registry in which `warnings` notes what it has shown.
+# The `warnings` registry for each source file, which tracks the warnings already shown.
 _shown_warnings: dict[str, dict[Any, Any]] = {}
 
 
 class WorkerCrashed(BrokenProcessPool):
-    """The process of a call crashed, ended itself or used too much memory. Other calls continue."""
+    """A call's process crashed, exited or used too much memory. Other calls continue."""
 
 
 class InitializerRaised(BrokenProcessPool):
-    """The initializer raised an error."""
+    """The initializer raised an exception."""
 
 
 class Outcomes:
-    """How the calls of one task have ended, in their order. They took `took_s` seconds together."""
+    """The outcomes of one task's calls, in order. `duration_s` is their total run time."""
 
     def __init__(self, task_id: str, took_s: float, calls: Iterable[WireOutcome], stderr_bytes: int = 0) -> None:
         self.took_s = took_s
@@ -62,7 +62,7 @@ class Outcomes:
             raise self._exception(*ending)
         try:
             return _load(ending)
-        except (Exception, SystemExit) as error:  # SystemExit would only end the thread that reads results.
+        except (Exception, SystemExit) as error:  # SystemExit would only kill the thread that reads results.
             raise BrokenProcessPool(f"the result cannot be read here: {error!r}") from error
 
     def _exception(self, pickled: bytes, kind: str, message: str, traceback: str) -> BaseException:
@@ -81,7 +81,7 @@ class Outcomes:
 
 
 def error_of_task(result: Result) -> Exception:
-    """The error for all calls of a task that has ended without their outcomes."""
+    """Return the error for all calls of a task that finished without outcomes."""
     error = result.exception()
     assert error is not None
     if result.state == "timed_out":
@@ -92,12 +92,12 @@ def error_of_task(result: Result) -> Exception:
 
 
 def _with_source_line(frame: re.Match[str]) -> str:
-    """Add the source line to a frame of a traceback. Workers do not have the text of scripts and notebooks."""
+    """Add the source line to a traceback frame. Workers do not have the source of scripts and notebooks."""
     return f"{frame[0]}\n    {getline(frame[1], int(frame[2])).strip()}".rstrip()
 
 
 def _issue(pickled: bytes, text: str, file: str, line: int, module: str) -> None:
-    """Issue a warning from a worker. The filters of this program decide whether it is shown, ignored or raised."""
+    """Reissue a worker's warning. The local warning filters decide whether it is shown, ignored or raised."""
     try:
         warning = _load(pickled)
     except Exception:  # The user's warning class may raise anything.
@@ -110,9 +110,9 @@ def _load(pickled: bytes) -> Any:
 
 
 class _ResultUnpickler(pickle.Unpickler):
-    """Leaves the classes of this program as they are.
+    """An unpickler that leaves this process's existing classes untouched.
 
-    A local class comes back by value. cloudpickle would recognise it, and overwrite its attributes with the copies.
+    A local class comes back by value. cloudpickle would recognize it and overwrite its attributes with the copies.
     """
 
     _known_classes: set[type] | None = None

@@ -15,7 +15,7 @@ from cloudpickle import cloudpickle
 
 
 def make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
-    """The function behind a new, empty `functools.lru_cache`."""
+    """Wrap the function in a new, empty `functools.lru_cache`."""
     return functools.lru_cache(**parameters)(function)
 
 
@@ -24,7 +24,7 @@ def make_class(
 ) -> Any:
     """Create an empty class for unpickling, without running the user's own metaclass or `__init_subclass__`.
 
-    Those have already run at the client, and their effects arrive with the attributes. Running them again would, for
+    Those already ran on the client, and their effects arrive with the attributes. Running them again would, for
     example, register the class twice. This replaces cloudpickle's `_make_skeleton_class`.
     """
     copied = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS  # the user's classes, which were pickled by value
@@ -49,7 +49,7 @@ def make_class(
 
 
 def fill_enum(enum: Any, state: tuple[Any, dict[str, dict[str, Any]]]) -> None:
-    """Give an enum its methods, and each member the attributes that `__init__` has set."""
+    """Restore an enum's methods, and the attributes that `__init__` set on each member."""
     class_state, attributes_by_member = state
     cloudpickle._class_setstate(enum, class_state)
     for name, attributes in attributes_by_member.items():

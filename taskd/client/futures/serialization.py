@@ -1,7 +1,7 @@
 """Pickles functions and arguments for the processes on workers.
 
-Functions and classes of the main program are pickled by name, as the standard pool does it. main_program.py sends what
-these names stand for. Lambdas, nested functions and local classes are pickled by value, with cloudpickle.
+Functions and classes of the main program are pickled by name, as in the standard pool. main_program.py sends the
+objects that these names refer to. Lambdas, nested functions and local classes are pickled by value, with cloudpickle.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from taskd.client.futures import rebuild
 from taskd.client.futures.blobs import Blob, BlobCache
 from taskd.files.archive import Sink
 
-PROTOCOL = 5  # Python 3.9 can read protocol 5, which keeps the data of arrays apart from the pickle.
+PROTOCOL = 5  # Python 3.9 can read protocol 5, which keeps array data out of band.
 FUNCTION_BYTES_MAX = 8 << 10  # The largest pickle that is repeated in each task. A larger pickle is sent as a file.
-# A pickle or an array that is in one task only is sent as a file if it is larger than this.
+# A pickle or array used by only one task is sent as a file if it is larger than this.
 ARGUMENTS_BYTES_MAX = 256 << 10
-BUFFERS_MAX = 8  # The most arrays of one pickle that are sent as files, because a task has a limited number of files.
+BUFFERS_MAX = 8  # Maximum arrays per pickle that are sent as files, because a task has a limited number of files.
 
-# Objects of libraries that must not be copied, by module and name: the generators behind functions such as
-# `random.gauss`, of which each process has its own, and markers that are compared by identity.
+# Library objects that must not be copied, by module and name: the per-process generators behind functions such as
+# `random.gauss`, and sentinels that are compared by identity.
 SINGLETONS = (
     ("random", "_inst"),
     ("numpy.random.mtrand", "_rand"),
@@ -45,8 +45,8 @@ SINGLETONS = (
 NOTEBOOK_PACKAGES = ("IPython", "ipykernel")
 
 CachedFunction = type(functools.cache(abs))
-Reduced = Any  # What `__reduce__` returns, or NotImplemented for the way of the standard library.
-WirePickle = tuple[bytes | str, tuple[str, ...]]  # Data or the name of a file, and the names of the files of buffers.
+Reduced = Any  # What `__reduce__` returns, or NotImplemented for default pickling.
+WirePickle = tuple[bytes | str, tuple[str, ...]]  # (data or file name, file names of the buffers)
 
 _GLOBAL_OPERATIONS = {"LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
 _LOOKS_UP_TEXT = {"globals", "eval", "exec", "query"}  # as in `globals()["rate"]` and `frame.query("a > @limit")`
@@ -56,17 +56,17 @@ cloudpickle.register_pickle_by_value(rebuild)
 
 
 class Pickled(Struct, frozen=True, gc=False):
-    """A value as it was when it was pickled."""
+    """A pickled value with its out-of-band buffers."""
 
     data: bytes | Blob
     buffers: tuple[Blob, ...] = ()
 
     def blobs(self) -> tuple[Blob, ...]:
-        """The files that a process needs to load it."""
+        """Return the files that a process needs to load this pickle."""
         return self.buffers if isinstance(self.data, bytes) else (self.data, *self.buffers)
 
     def for_process(self) -> WirePickle:
-        """The form that worker/runner/python_program.py reads."""
+        """Return the format that worker/runner/python_program.py reads."""
         data = self.data if isinstance(self.data, bytes) else self.data.name
         return data, tuple([buffer.name for buffer in self.buffers])
 
@@ -76,7 +76,7 @@ class PickleOutput:
 
     def __init__(self, blobs: BlobCache) -> None:
         self.file = BytesIO()
-        self.new_bytes = 0  # How much more memory is in use because of this pickle.
+        self.new_bytes = 0  # additional memory in use because of this pickle
         self._blobs = blobs
         self._buffers: list[Blob] = []
 
@@ -89,7 +89,7 @@ class PickleOutput:
         return False
 
     def finish(self, inline_bytes_max: int) -> Pickled:
-        """The finished pickle. It becomes a blob if it is larger than `inline_bytes_max`."""
+        """Return the finished pickle, as a blob if it is larger than `inline_bytes_max`."""
         data = self.file.getvalue()
         if len(data) > inline_bytes_max:
             return Pickled(self._blob(data), tuple(self._buffers))
@@ -104,19 +104,19 @@ class PickleOutput:
 
 
 def main_globals() -> dict[str, Any]:
-    """The global variables of the main program, or of the notebook."""
+    """Return the globals of the main program or notebook."""
     return vars(sys.modules["__main__"])
 
 
 def name_in_main(value: object) -> str:
-    """The global variable of the main program through which pickle finds a function or class; empty if it does not."""
+    """Return the name of the `__main__` global through which pickle finds a function or class, or ""."""
     if not isinstance(value, FunctionType | type | CachedFunction | typing.NewType) or value.__module__ != "__main__":
         return ""
     return value.__qualname__.partition(".")[0] if _is_found_by_name(value) else ""  # type: ignore[union-attr]
 
 
 def _is_found_by_name(value: Any) -> bool:
-    """Whether looking up the value's module and qualified name, as pickle does, leads to this very object."""
+    """Whether looking up the value's module and qualified name, as pickle does, leads to this same object."""
     found: object = sys.modules.get(value.__module__)
     for part in getattr(value, "__qualname__", "").split("."):
         found = getattr(found, part, None)
@@ -137,7 +137,7 @@ def _reduce_weak_dictionary(dictionary: Any) -> Reduced:
 class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
     """Pickles a function or arguments. Afterwards, `names` has the variables of the main program that they need.
 
-    `dump` raises whatever an object raises that cannot be pickled.
+    `dump` propagates any exception from an unpicklable object.
     """
 
     dispatch_table: ClassVar = ChainMap(
@@ -165,11 +165,11 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return self.reduce_by_value(value)
 
     def brings_value_of(self, name: str) -> bool:
-        """Whether a function is pickled together with this global variable. Never here: the snapshot has its value."""
+        """Whether this global is pickled along with a function that uses it. Never here: the snapshot has its value."""
         return False
 
     def reduce_by_value(self, value: Any) -> Reduced:
-        """How to make a copy of an object. What can be imported is still pickled by name."""
+        """Reduce an object so that it is copied. Importable objects are still pickled by name."""
         if isinstance(value, FunctionType) and value.__globals__ is main_globals():
             return self._reduce_main_function(value)
         if isinstance(value, CachedFunction | typing.NewType):
@@ -201,7 +201,7 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
 
 
 class _MainGlobals:
-    """Becomes the global variables of `__main__` in the process that loads it."""
+    """Unpickles as the globals of `__main__` in the loading process."""
 
     def __reduce__(self) -> Reduced:
         return vars, (sys.modules["__main__"],)
@@ -209,7 +209,7 @@ class _MainGlobals:
 
 @functools.lru_cache(maxsize=4096)
 def _global_names(code: CodeType) -> frozenset[str]:
-    """The global variables that a function reads or writes, with the functions and classes inside it."""
+    """Return the globals that a function reads or writes, including its nested functions and classes."""
     return frozenset(_find_global_names(code))
 
 
@@ -238,7 +238,7 @@ def _reduce_wrapper(value: Any) -> Reduced:
 
 
 def _reduce_class(cls: Any, reduced: Reduced) -> Reduced:
-    """Complete cloudpickle's copy of a class: with slots, and for an enum with aliases and attributes of members."""
+    """Extend cloudpickle's reduction of a class with slots, and for an enum with aliases and member attributes."""
     if reduced is NotImplemented:
         return reduced
     make, arguments, *rest = reduced
@@ -263,8 +263,11 @@ def is_reserved(attribute: str) -> bool:
 
 
 def _is_warning_of_notebook(value: Any) -> bool:
-    """Whether this is a category of warnings of the notebook's kernel. scikit-learn sends all filters of warnings with
-    each call, and the kernel's filters name packages that a worker need not have."""
+    """Whether this is a warning category of the notebook kernel.
+
+    scikit-learn sends all warning filters with each call, and the kernel's filters reference packages that a worker may
+    not have.
+    """
     is_category = issubclass(type(value), type) and issubclass(value, Warning)
     return is_category and value.__module__.partition(".")[0] in NOTEBOOK_PACKAGES
 
@@ -281,7 +284,7 @@ def _is_shared_array(value: Any) -> bool:
 
 
 def _read_only(array: Any) -> Any:
-    """A read-only view of a shared array. A call gets a copy, so its writes would be lost without an error."""
+    """Return a read-only view of a shared array. A call gets a copy, so its writes would be silently lost."""
     numpy = sys.modules["numpy"]
     view = numpy.asarray(array, order=None if array.flags.f_contiguous else "C").view()
     view.flags.writeable = False

@@ -1,4 +1,4 @@
-"""Turns a batch into a task with its files, and the result of that task into outcomes."""
+"""Encodes a batch as a task with its files, and decodes that task's result into outcomes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 # Matches the name of a file. A pickle in base64 begins with a "g", so it never matches.
 FILE_NAME = re.compile(ARCHIVE_NAME_PATTERN)
-DOWNLOADS_MAX = 3  # Attempts to download one result. A change of leaders breaks a download off.
+DOWNLOADS_MAX = 3  # Tries per result. A failover interrupts a download.
 
 
 class Initializer(Struct, frozen=True):
@@ -38,7 +38,7 @@ class Initializer(Struct, frozen=True):
 
 
 class TaskCodec:
-    """The tasks of one Executor. Its methods block while files move, and raise TaskdError."""
+    """Encodes and decodes an Executor's tasks. Methods block during file transfers, and raise TaskdError."""
 
     def __init__(
         self,
@@ -58,9 +58,9 @@ class TaskCodec:
         self._uploaded_names: set[str] = set(common.archives)  # the names of the files that the cluster should have
 
     def encode(self, calls: list[PickledCall], task_id: str) -> tuple[bytes, list[Blob]]:
-        """Upload the files of a task that the cluster lacks, and return the JSON of the task and its blobs.
+        """Upload the task's files that the cluster is missing, and return the task's JSON and its blobs.
 
-        The caller must keep the blobs until the task has ended, because the file of a dropped blob is released.
+        The caller must hold the blobs until the task has finished, because a dropped blob's file is released.
         """
         first = calls[0]
         shared = {"function": first.function, "variables": first.variables.pickled}
@@ -87,10 +87,10 @@ class TaskCodec:
         blobs = list(dict.fromkeys(blobs))
         names = self._upload(blobs)
         options = {"name": first.name, **self._executor_files.options, "id": task_id, "send": names}
-        return submission.head("python", options, params=params) + b"}", blobs  # `head` leaves the object open.
+        return submission.head("python", options, params=params) + b"}", blobs  # `encode_head` leaves the object open.
 
     def _upload(self, blobs: Iterable[Blob]) -> list[str]:
-        """Upload the files that the cluster lacks. Returns the names for the task's field `send`."""
+        """Upload the files that the cluster is missing, and return the names for the task's `send` field."""
         names = [*self._executor_files.send]
         for name in self._executor_files.archives:
             if name not in self._uploaded_names:
@@ -104,14 +104,14 @@ class TaskCodec:
         return names
 
     def on_files_lost(self, names: Iterable[str] | None) -> None:
-        """Note that the cluster lacks these files, so that they are uploaded again. None means any file."""
+        """Mark these files as missing from the cluster, so that they are uploaded again. None means all files."""
         if names is None:
             self._uploaded_names.clear()
         else:
             self._uploaded_names.difference_update(names)
 
     def decode(self, result: Result) -> Outcomes:
-        """The outcomes in the result of a task. Large results are downloaded."""
+        """Decode the outcomes in a task's result, downloading them if they are large."""
         text = result.result["calls"]
         data = self._download(text) if FILE_NAME.fullmatch(text) else b64decode(text)
         calls = pickle.loads(data)  # noqa: S301  # see docs/explanation/security.md
@@ -130,11 +130,11 @@ class TaskCodec:
         return file.getvalue()
 
     def release_unused_files(self) -> None:
-        """Let the cluster delete the files that no call needs any more."""
+        """Let the cluster delete the files that no call still needs."""
         self._release(self._blobs.take_unused())
 
     def release_all_files(self) -> None:
-        """Release the files of an Executor that has ended. The archive of its modules stays for the next run."""
+        """Release the files of an Executor that has shut down. Its module archive is kept for the next run."""
         self._release([*self._blobs.take_unused(), *self._blobs.in_use()])
 
     def _release(self, names: Iterable[str]) -> None:

@@ -1,4 +1,4 @@
-"""What applications import to declare handlers, and to submit them."""
+"""The API that applications import to declare and submit handlers."""
 
 from taskd.client.handler.declaration import (
     Current,

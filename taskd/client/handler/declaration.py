@@ -43,17 +43,17 @@ Duration = float | str | timedelta
 
 
 class HandlerError(Exception):
-    """The declaration of a handler is wrong."""
+    """A handler's declaration is invalid."""
 
 
 class Retry(Exception):
-    """Raise this in a handler to run the task again later, for example when a service has answered with 429.
+    """Raise this in a handler to run the task again later, for example when a service responds with 429.
 
-    The attempt counts as failed and uses one of the task's `retries`, whatever `retry_on` says.
+    The attempt counts as failed and uses one of the task's `retries`, regardless of `retry_on`.
 
     Args:
-        message: Why the task is tried again.
-        after: The wait: seconds, text such as "60s", or the value of an HTTP header Retry-After. The default is the
+        message: The reason for the retry.
+        after: The delay: seconds, a string such as "60s", or the value of an HTTP Retry-After header. Defaults to the
             task's `backoff`.
 
     Raises:
@@ -73,12 +73,12 @@ class HandlerOptions(TypedDict, total=False):
     """The options of `@task`. All but `retry_on` and `concurrency` are defaults, which a single task can override.
 
     Attributes:
-        retries: How often a failed task is tried again, from 0 to 10,000. The default is 0, or 3 with `retry_on`.
+        retries: How many times a failed task is retried, from 0 to 10,000. The default is 0, or 3 with `retry_on`.
         retry_on: Only these exceptions lead to a retry. By default all do. A timeout or a crash always does.
-        backoff: The wait before the first retry, which doubles with each further retry. Or a dict with `initial`,
+        backoff: The delay before the first retry, which doubles with each further retry. Or a dict with `initial`,
             `factor`, `max` and `jitter`.
-        timeout: The longest time of one attempt: seconds, or text such as "10m". 0 means no limit.
-        queue: The queue of the tasks.
+        timeout: The time limit per attempt: seconds, or a string such as "10m". 0 means no limit.
+        queue: The queue to submit the tasks to.
         concurrency: For an `async def` handler: how many calls run in one process at the same time, up to 1,000.
     """
 
@@ -91,15 +91,15 @@ class HandlerOptions(TypedDict, total=False):
 
 
 class Input(msgspec.Struct, frozen=True):
-    """The outcome of a task that the running task waited for. An array gives one Input for each entry.
+    """The outcome of a task that the running task depended on. An array yields one Input per array task.
 
     Attributes:
-        id: The id of the task.
-        name: The name of the task.
-        index: For an entry of an array, its number.
+        id: The task's ID.
+        name: The task's name.
+        index: The index, for an array task.
         state: The final state, such as "succeeded" or "failed".
-        exit_code: The exit code of a command.
-        result: The value that the handler or the HTTP service returned.
+        exit_code: A command's exit code.
+        result: The value that the handler or HTTP service returned.
     """
 
     id: str = ""
@@ -110,22 +110,22 @@ class Input(msgspec.Struct, frozen=True):
     result: Any = None
 
 
-progress_reports: dict[str, tuple[float | None, str]] = {}  # For handler processes: the newest report, by fence.
+progress_reports: dict[str, tuple[float | None, str]] = {}  # In handler processes: the latest report, by fence.
 _read_input = msgspec.json.Decoder(Input).decode
 
 
 class Current(msgspec.Struct, frozen=True):
-    """The running attempt, as `taskd.current()` returns it. Commands get TASKD_TASK_ID, TASKD_ATTEMPT and so on.
+    """The running attempt, as returned by `taskd.current()`. Commands get TASKD_TASK_ID, TASKD_ATTEMPT and so on.
 
     Attributes:
-        task_id: The id of the task.
-        attempt: The number of this attempt, counted from 1.
-        fence: A token that no other attempt has. Store it with what you write if a second run could do harm.
-        index: In an array, the number of this entry.
-        item: In an array of numbers, the number as text.
+        task_id: The task's ID.
+        attempt: The attempt number, starting at 1.
+        fence: A token unique to this attempt. Store it with your writes if a second run could do harm.
+        index: In an array, this task's index.
+        item: In an array of numbers, the number as a string.
         inputs_file: The path of the file that `inputs` reads.
-        type: The type of the task, which is the name of its handler.
-        labels: The labels of the task.
+        type: The task's type, which is the name of its handler.
+        labels: The task's labels.
     """
 
     task_id: str
@@ -138,20 +138,20 @@ class Current(msgspec.Struct, frozen=True):
     labels: Mapping[str, str] = {}
 
     def inputs(self) -> Iterator[Input]:
-        """Read the results of the tasks that this task waited for. They are read one by one, so there can be very many.
+        """Read the results of the tasks that this task depended on. They are streamed, so there can be very many.
 
         Yields:
-            How each task ended, in the order of the option `after`.
+            Each task's outcome, in the order of the `after` option.
         """
         if self.inputs_file:
             with open(self.inputs_file, "rb") as lines:
                 yield from map(_read_input, lines)
 
     def progress(self, fraction: float | None, text: str = "") -> None:
-        """Report the progress of the task. Call this as often as you like: the newest report is sent once a second.
+        """Report the progress of the task. Call this as often as you like: the latest report is sent once a second.
 
         Args:
-            fraction: The part that is done, from 0 to 1. None if that is unknown.
+            fraction: The fraction completed, from 0 to 1. None if that is unknown.
             text: A description. Its first 200 characters are shown.
 
         Raises:
@@ -163,13 +163,13 @@ class Current(msgspec.Struct, frozen=True):
         """Get a secret of the task. Secrets are not in environment variables, and printing this object hides them.
 
         Args:
-            name: A key of the task's option `secrets`.
+            name: A key of the task's `secrets` option.
 
         Returns:
             The value of the secret.
 
         Raises:
-            LookupError: The task has not asked for this secret.
+            LookupError: The task did not request this secret.
         """
         try:
             return _secrets.get()[name]
@@ -178,14 +178,14 @@ class Current(msgspec.Struct, frozen=True):
 
 
 def take_progress() -> Iterator[tuple[str, tuple[float | None, str]]]:
-    """For handler processes: the new reports of progress, each with the fence of its attempt."""
+    """Remove and yield the new progress reports, each with its attempt's fence. For handler processes."""
     with contextlib.suppress(KeyError):
         while True:
             yield progress_reports.popitem()
 
 
 def checked_fraction(fraction: float | None) -> float | None:
-    """The fraction of a progress report as a float. Raises ValueError for NaN and infinity."""
+    """Return a progress fraction as a float. Raises ValueError for NaN and infinity."""
     if fraction is None:
         return None
     if not math.isfinite(fraction):
@@ -204,10 +204,10 @@ def current() -> Current:
     """Get the attempt that is running this code.
 
     Returns:
-        The id of the task and the number of the attempt, with methods for progress, inputs and secrets.
+        The task ID and attempt number, with methods for progress, inputs and secrets.
 
     Raises:
-        LookupError: No task is running. This is also raised in a thread that the handler has started, unless the thread
+        LookupError: No task is running. This is also raised in a thread that the handler started, unless the thread
             runs in `contextvars.copy_context().run`.
     """
     try:
@@ -226,7 +226,7 @@ class TaskHandler:
     Attributes:
         type: The name under which clients submit tasks.
         retries: See `taskd.client.handler.HandlerOptions`. A class can set all these options as attributes.
-        timeout: The longest time of one attempt: seconds, or text such as "10m". 0 means no limit.
+        timeout: The time limit per attempt: seconds, or a string such as "10m". 0 means no limit.
     """
 
     type: ClassVar[str]
@@ -241,7 +241,7 @@ class TaskHandler:
                 what is accepted. Without a hint, any JSON value is accepted.
 
         Returns:
-            The result of the task. It must have a JSON form (see docs/how-to/python-tasks.md).
+            The result of the task. It must be JSON-serializable (see docs/how-to/python-tasks.md).
 
         Raises:
             NotImplementedError: The subclass does not override this method.
@@ -272,7 +272,7 @@ class Handler:
         self.concurrency = _checked_concurrency(type, options.get("concurrency", 1), is_async=self.is_async)
         self.summary = _summary(function)
         self.version = _version_of(function)
-        # Whether a function has made several handlers of this type. Tests do that, so only a worker refuses it.
+        # Whether one function created several handlers of this type. Tests do that, so only workers reject it.
         self.is_ambiguous = False
         self._takes_params = takes_params
         if not takes_params:
@@ -288,7 +288,7 @@ class Handler:
 
     @property
     def task_options(self) -> dict[str, Any]:
-        """The declared defaults as options of a task. The leader knows them only while a worker is connected."""
+        """The declared defaults as task options. The leader knows them only while a worker is connected."""
         declared = {"retries": self.retries, "timeout": self.timeout_s, "queue": self.queue, "backoff": self.backoff}
         return {name: value for name, value in declared.items() if value}
 
@@ -363,12 +363,12 @@ def _checked_concurrency(type: str, concurrency: int, *, is_async: bool) -> int:
 
 
 def _summary(target: Any) -> str:
-    """The first line of the docstring of a function or class."""
+    """Return the first line of a function's or class's docstring."""
     return (target.__doc__ or "").strip().partition("\n")[0][:4096]
 
 
 def _version_of(function: Callable[..., Any]) -> str:
-    """The version of the module or distribution of a handler, if it has one."""
+    """Return the version of a handler's module or distribution, or ""."""
     module = inspect.getmodule(function)
     package = (module.__name__ if module is not None else "").partition(".")[0]
     version = getattr(module, "__version__", None)
@@ -406,7 +406,7 @@ def register(handler: Handler) -> None:
 
 
 def _origin(function: Callable[..., Any]) -> tuple[str, str]:
-    """Where a function is defined. This is the same if its module is imported twice under two names."""
+    """Return a function's file and qualified name, which match even if its module is imported under two names."""
     code = getattr(inspect.unwrap(function), "__code__", None)
     return getattr(code, "co_filename", ""), getattr(function, "__qualname__", repr(function))
 
@@ -453,7 +453,7 @@ def task(type: Any = None, /, **options: Unpack[HandlerOptions]) -> Any:
 
 
 Hook = TypeVar("Hook", bound=Callable[[Current], Iterator[None]])
-# The hooks by the place where each is defined.
+# Keyed by definition site.
 hooks: dict[tuple[str, str], Callable[[Current], contextlib.AbstractContextManager[None]]] = {}
 
 
@@ -486,12 +486,12 @@ def around_calls(hook: Hook) -> Hook:
 
 
 def find_handler(type: str) -> Handler | None:
-    """The handler of this type that this process has declared, if any."""
+    """Return the handler of this type declared in this process, if any."""
     return _registry.get(type)
 
 
 class LoadProblem(NamedTuple):
-    """Something that could not be loaded. `error` comes from the user's code, and may contain a password."""
+    """A loading step that failed. `error` comes from the user's code, and may contain a password."""
 
     step: str  # such as "module a.b"
     error: str = ""
@@ -510,8 +510,8 @@ def load(
 
     Args:
         modules: The names of the modules.
-        skipped: Steps to leave out, because they crashed the process before.
-        entering: Called before each step with its name, such as "module a.b".
+        skipped: Steps to skip, because they crashed the process before.
+        on_step: Called before each step with its name, such as "module a.b".
 
     Returns:
         All handlers by type, and what could not be loaded.
@@ -555,7 +555,7 @@ def _run_step(
 ) -> None:
     """Run one step of `load`, unless it is to be skipped.
 
-    An exception is added to `problems` instead of being raised.
+    An exception is added to `failures` instead of being raised.
     """
     if step in skipped:
         return

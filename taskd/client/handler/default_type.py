@@ -1,4 +1,4 @@
-"""The type of a handler that was given no name. A program that submits and a worker must arrive at the same one."""
+"""Derives the default type of an unnamed handler. Submitters and workers must derive the same one."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _SCRIPT_NAMES = ("__main__", "__mp_main__")  # multiprocessing runs the script a
 
 
 def default_type(function: Callable[..., Any]) -> str:
-    """`module.function`, as in Celery. A script counts as the module that a worker would import."""
+    """Return `module.function`, as in Celery. A script counts as the module that a worker would import."""
     module = function.__module__ or "__main__"
     if module in _SCRIPT_NAMES:
         # The function's own globals come first, because under a profiler the main module is the profiler.
@@ -22,13 +22,13 @@ def default_type(function: Callable[..., Any]) -> str:
 
 
 def _import_name(script_variables: Mapping[str, Any]) -> str:
-    """The dotted name under which a script can be imported, given its globals. "__main__" if it cannot be imported."""
+    """Return the dotted name under which a script can be imported, given its globals, or else "__main__"."""
     spec = script_variables.get("__spec__")
     if spec is not None and spec.name not in _SCRIPT_NAMES:  # python -m shop.tasks
         return str(spec.name)
     path = os.path.realpath(script_variables.get("__file__") or "")
     name = inspect.getmodulename(path)
-    if name is None or not os.path.isfile(path):  # No worker can import a notebook, or the text of `python -c`.
+    if name is None or not os.path.isfile(path):  # A worker cannot import a notebook or `python -c` code.
         return "__main__"
     directory = os.path.dirname(path)
     while _is_package(directory):

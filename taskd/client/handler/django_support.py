@@ -1,4 +1,4 @@
-"""What handler processes do for Django. Django is never imported unless the application uses it."""
+"""Django support for handler processes. Django is never imported unless the application uses it."""
 
 from __future__ import annotations
 

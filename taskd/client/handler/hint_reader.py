@@ -1,6 +1,6 @@
-"""Reads the JSON of one parameter into a value, according to its type hint.
+"""Decodes one parameter's JSON according to its type hint.
 
-msgspec reads the JSON, unless the hint uses pydantic; then pydantic does. A hint that neither can use is an error.
+msgspec does the decoding, unless the hint uses pydantic. A hint that neither supports is an error.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SCALAR_NAMES = {str: "string", int: "integer", float: "number"}  # the names of
 
 
 class HintReader:
-    """Reads the JSON of one parameter. `kind` is its type for msgspec, which is Raw if pydantic reads it."""
+    """Decodes one parameter's JSON. `msgspec_type` is Raw if pydantic does the decoding."""
 
     def __init__(self, hint: Any) -> None:
         """Choose pydantic or msgspec for this hint. Raises NameError, TypeError, and whatever pydantic raises."""
@@ -47,12 +47,12 @@ class HintReader:
 
 
 def decoder_for(kind: Any) -> Callable[[Any], Any]:
-    """A function that reads JSON text as this type of msgspec, and raises msgspec.DecodeError."""
+    """Return a function that decodes JSON as this msgspec type, and raises msgspec.DecodeError."""
     return msgspec.json.Decoder(kind, dec_hook=_from_json).decode
 
 
 def schema_for(kind: Any) -> dict[str, Any]:
-    """The JSON Schema of a type of msgspec. Raises TypeError for a class that cannot be made from JSON."""
+    """Return the JSON Schema of a msgspec type. Raises TypeError for a class that cannot be decoded from JSON."""
     return msgspec.json.schema(kind, schema_hook=_schema_of)
 
 
@@ -61,11 +61,11 @@ def is_pydantic_field(value: Any) -> bool:
     return fields is not None and isinstance(value, fields.FieldInfo)
 
 
-# -- The parts of a hint -----------------------------------------------------------------------------------------------
+# -- Walking a hint ----------------------------------------------------------------------------------------------------
 
 
 def _parts_of(hint: Any, seen: list[Any]) -> Iterator[Any]:
-    """A hint and all that it is made of, including the hints of fields. Raises NameError."""
+    """Yield a hint and all its components recursively, including field hints. Raises NameError."""
     yield hint
     if any(hint is other for other in seen):  # A class or an alias can contain itself.
         return
@@ -87,7 +87,7 @@ def _direct_parts_of(hint: Any) -> list[Any]:
 
 
 def _fields_of(kind: type) -> list[Any]:
-    """The hints of the fields of a class, and each `pydantic.Field` that a dataclass has as a default."""
+    """Return the hints of a class's fields, and each `pydantic.Field` that a dataclass has as a default."""
     if _is_from_pydantic(kind):
         return [field.annotation for field in getattr(kind, "__pydantic_fields__", {}).values()]
     if dataclasses.is_dataclass(kind):
@@ -107,11 +107,11 @@ def _is_subclass(part: Any, base: type) -> bool:
     return isinstance(part, type) and issubclass(part, base)
 
 
-# -- Hints that are read as other hints --------------------------------------------------------------------------------
+# -- Hint rewriting ----------------------------------------------------------------------------------------------------
 
 
 def _rewritten(hint: Any, rule: Callable[[Any], Any]) -> Any:
-    """Apply a rule to a hint and to all that is in its brackets. The fields of classes stay as they are."""
+    """Apply a rule to a hint and recursively to its type arguments. Class fields are left unchanged."""
     arguments = typing.get_args(hint)
     new_arguments = tuple(_rewritten(argument, rule) for argument in arguments)
     if new_arguments == arguments:
@@ -125,14 +125,14 @@ def _is_union(hint: Any) -> bool:
 
 
 def _list_for_iterable(hint: Any) -> Any:
-    """`list[int]` for `Iterable[int]`."""
+    """Rewrite `Iterable[int]` to `list[int]`."""
     if (typing.get_origin(hint) or hint) is not Iterable:
         return hint
     return types.GenericAlias(list, typing.get_args(hint) or Any)
 
 
 def _without_paths_next_to_text(hint: Any) -> Any:
-    """`str` for `str | Path`: both are text in JSON, and the function accepts text."""
+    """Rewrite `str | Path` to `str`: both are strings in JSON, and the function accepts strings."""
     members = typing.get_args(hint)
     if not _is_union(hint) or str not in members:
         return hint
@@ -141,14 +141,14 @@ def _without_paths_next_to_text(hint: Any) -> Any:
         kind = typing.get_origin(member) or member  # `PathLike` for `PathLike[str]`
         if not _is_path(kind):
             others.append(member)
-    return typing.Union[tuple(others)]  # noqa: UP007  # made at run time
+    return typing.Union[tuple(others)]  # noqa: UP007 # built at run time
 
 
 class _EnumStandIn(abc.ABC):  # An ABC, because `_stand_in_for_enum` needs `register`.
-    """Replaces an enum that msgspec refuses, so that msgspec asks `_from_json` for the member."""
+    """Stands in for an enum that msgspec rejects, so that msgspec calls `_decode_hook` for the member."""
 
     members: ClassVar[list[enum.Enum]]
-    forms: ClassVar[list[Any]]  # The JSON form of each member.
+    forms: ClassVar[list[Any]]  # one per member
 
     @classmethod
     def member_for(cls, value: Any) -> enum.Enum:
@@ -159,7 +159,7 @@ class _EnumStandIn(abc.ABC):  # An ABC, because `_stand_in_for_enum` needs `regi
 
 
 def _stand_in_for_enum(hint: Any) -> Any:
-    """Replace an enum by an _EnumStandIn unless its values are all text or all integers, as msgspec requires."""
+    """Replace an enum with an _EnumStandIn unless its values are all strings or all integers, as msgspec requires."""
     if not _is_subclass(hint, enum.Enum):
         return hint
     members = list(hint.__members__.values())
@@ -171,7 +171,7 @@ def _stand_in_for_enum(hint: Any) -> Any:
     return stand_in
 
 
-# -- Classes that msgspec does not know --------------------------------------------------------------------------------
+# -- Classes that msgspec does not support -----------------------------------------------------------------------------
 
 
 def _is_path(kind: Any) -> bool:
@@ -179,9 +179,9 @@ def _is_path(kind: Any) -> bool:
 
 
 def _refuse_unknown_classes(hint: Any) -> None:
-    """Raises TypeError if the hint contains a class that `_from_json` cannot make."""
+    """Raise TypeError if the hint contains a class that `_decode_hook` cannot construct."""
     schema_for(hint)  # Building the schema raises for such a class.
-    for part in _parts_of(hint, seen=[]):  # The schema of a dict does not look at its keys.
+    for part in _parts_of(hint, seen=[]):  # A dict's schema ignores its keys.
         arguments = typing.get_args(part)
         if arguments and typing.get_origin(part) in (dict, Mapping, MutableMapping):
             schema_for(arguments[0])
@@ -190,12 +190,12 @@ def _refuse_unknown_classes(hint: Any) -> None:
 
 
 def _schema_of(kind: type) -> dict[str, Any]:
-    """msgspec's hook for the JSON Schema of a class that it does not know.
+    """Return the JSON Schema of a class that msgspec does not support.
 
-    Raises TypeError if `_from_json` cannot make it.
+    Raises TypeError if `_decode_hook` cannot construct it.
     """
     if kind is object or _is_subclass(kind, _EnumStandIn):
-        return {"title": kind.__name__}  # Any value fits. msgspec does not accept an empty schema here.
+        return {"title": kind.__name__}  # Matches any value. msgspec does not accept an empty schema here.
     if _is_path(kind):
         return {"type": "string"}
     if kind is Fraction:
@@ -207,8 +207,10 @@ def _schema_of(kind: type) -> dict[str, Any]:
 
 
 def _from_json(hint: Any, value: Any) -> Any:
-    """msgspec's hook for types that it does not know. Raises TypeError and ValueError, which msgspec reports together
-    with the place."""
+    """Construct a type that msgspec does not support.
+
+    Raises TypeError and ValueError, which msgspec reports together with the location.
+    """
     kind = typing.get_origin(hint) or hint
     if kind is object:
         return value
@@ -230,7 +232,7 @@ def _checked(value: Any, kind: Any) -> Any:
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
-        raise ValueError(str(error)) from None  # msgspec adds the place only to errors other than its own.
+        raise ValueError(str(error)) from None  # msgspec adds the location only to errors other than its own.
 
 
 def _fraction(value: str | int) -> Fraction:
@@ -259,7 +261,7 @@ def _sets_extra(part: Any) -> bool:
 
 
 def _pydantic_reader(hint: Any, parts: list[Any]) -> Callable[[Any], Any]:
-    """A function that reads JSON text as this hint with pydantic, and raises errors in the form of msgspec.
+    """Return a function that decodes JSON as this hint with pydantic, and raises msgspec-style errors.
 
     `parts` are all the types that the hint contains. Raises TypeError or NameError if pydantic cannot use the hint.
     """

@@ -1,6 +1,6 @@
-"""The type hints of a handler: they turn the JSON of params into its arguments.
+"""Uses a handler's type hints to turn JSON params into arguments.
 
-This module deals with the function and its schema; `hint_reader.py` deals with a single hint.
+This module handles the function and its schema; `hint_reader.py` handles a single hint.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from taskd.util.formats.param_schema import SCHEMA_BYTES_MAX, Checker, wrong_par
 
 _NO_PARAMS = b"{}"
 _REQUIRED = inspect.Parameter.empty  # The `default` of a parameter that has no default.
-_OMITTED = object()  # The `default` of a keyword that is not passed to the function if the params lack it.
+_OMITTED = object()  # The `default` of a keyword that is not passed to the function if it is missing from the params.
 _split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class UnusableHint(Exception):
-    """No argument can be made for this type hint."""
+    """A type hint is not supported for a handler's parameter."""
 
 
 class InvalidParams(Exception):
-    """The params do not fit the handler."""
+    """The params do not match the handler's signature."""
 
 
 class Parameters:
@@ -62,7 +62,7 @@ class Parameters:
         self.schema = text if len(text) <= SCHEMA_BYTES_MAX else b"{}"
 
     def bind(self, params: bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """The arguments for the function. Raises InvalidParams, which names the wrong field."""
+        """Decode `params` into the function's (args, kwargs). Raises InvalidParams, which identifies the bad field."""
         params = params or _NO_PARAMS
         if self._checker is not None and (problem := self._checker.check(params)):
             raise InvalidParams(problem)
@@ -103,7 +103,7 @@ class Parameters:
 
 
 def _read(reader: HintReader, name: str, raw: msgspec.Raw) -> Any:
-    """Decode the JSON of the parameter `name`. Raises InvalidParams, which names that parameter."""
+    """Decode the JSON of the parameter `name`. Raises InvalidParams, which identifies that parameter."""
     try:
         return reader.read(raw)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -111,7 +111,7 @@ def _read(reader: HintReader, name: str, raw: msgspec.Raw) -> Any:
 
 
 def _struct_of(parameters: Iterable[_Parameter], *, is_open: bool) -> Any:
-    """A Struct class with one field for each parameter. With `is_open`, it tolerates unknown fields."""
+    """Return a Struct class with one field per parameter. With `allows_extra`, it tolerates unknown fields."""
     required: list[Any] = []
     optional: list[Any] = []
     for parameter in parameters:
@@ -159,11 +159,11 @@ class _Parameter:
     name: str
     reader: HintReader
     default: Any
-    takes_other_names: bool = False  # the parameter accepts any further names, as **keywords does
+    takes_other_names: bool = False  # accepts arbitrary additional names, as **keywords does
 
 
 def _parameters_for(function: Callable[..., Any], declared: inspect.Parameter) -> list[_Parameter]:
-    """One parameter, or those that `**keywords: Unpack[...]` stands for. Raises UnusableHint."""
+    """Return one parameter, or those that `**keywords: Unpack[...]` stands for. Raises UnusableHint."""
     name = declared.name
     annotation = Any if declared.annotation is declared.empty else declared.annotation
     written = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
@@ -193,7 +193,7 @@ def _parameters_for(function: Callable[..., Any], declared: inspect.Parameter) -
 
 
 def _unpacked(typed_dict: Any) -> Iterator[_Parameter]:
-    """A parameter for each key. Raises what `HintReader` raises."""
+    """Yield a parameter for each key. Propagates `HintReader`'s exceptions."""
     if not hasattr(typed_dict, "__required_keys__"):
         raise TypeError("Unpack needs a TypedDict")
     for name, hint in typing.get_type_hints(typed_dict, include_extras=True).items():
@@ -214,9 +214,9 @@ def _first_line(error: Exception) -> str:
 
 
 def _resolved(function: Callable[..., Any], annotation: Any) -> Any:
-    """Evaluate one annotation, which may be a string, with the names of the function's module and class.
+    """Evaluate one annotation, which may be a string, in the namespace of the function's module and class.
 
-    The other hints of the function, such as that of its result, are not evaluated.
+    The function's other hints, such as its return type, are not evaluated.
     """
     defined = inspect.unwrap(function.func if isinstance(function, partial) else function)
     module = inspect.getmodule(defined)

@@ -1,4 +1,4 @@
-"""The methods by which a function with `@task` submits itself: `send_mail.submit(order.id)`."""
+"""The methods that let a `@task` function submit itself: `send_mail.submit(order.id)`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Returned_co = TypeVar("Returned_co", covariant=True)
 
 
 class TaskSubmitter(Generic[Arguments]):
-    """Submits calls of one handler, with some options.
+    """Submits calls of one handler, with a given set of options.
 
     All submitters of a process share one client. It finds the daemon as `taskd.Client()` does, can be used after a
     fork, and waits for up to 20 s while the daemon restarts.
@@ -28,41 +28,41 @@ class TaskSubmitter(Generic[Arguments]):
         self._options = options
 
     def submit(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Handle:
-        """Submit one call. When this returns, the task is on the disk of the scheduler.
+        """Submit one call. When this returns, the task is on the scheduler's disk.
 
         Args:
-            *args: Arguments of the handler. Each needs a JSON form.
-            **kwargs: Arguments by name.
+            *args: The handler's positional arguments. Each must be JSON-serializable.
+            **kwargs: Its keyword arguments.
 
         Returns:
-            The handle of the task.
+            The task's handle.
 
         Raises:
-            TypeError: The arguments do not fit the function's signature, or one has no JSON form.
-            ApiError: The daemon rejected the task, for example because an argument does not fit its type hint.
-            NoDaemon: No daemon has answered for 20 s.
+            TypeError: The arguments do not match the function's signature, or one is not JSON-serializable.
+            ApiError: The daemon rejected the task, for example because an argument does not match its type hint.
+            NoDaemon: No daemon responded for 20 s.
         """
         return _destinations[-1].submit(self._type, self._params(args, kwargs), self._options)
 
     async def asubmit(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> AsyncHandle:
-        """The same as `submit`, for asyncio.
+        """Like `submit`, for asyncio.
 
         Args:
-            *args: Arguments of the handler. Each needs a JSON form.
-            **kwargs: Arguments by name.
+            *args: The handler's positional arguments. Each must be JSON-serializable.
+            **kwargs: Its keyword arguments.
 
         Returns:
-            The handle of the task.
+            The task's handle.
 
         Raises:
-            TypeError: The arguments do not fit the function's signature, or one has no JSON form.
+            TypeError: The arguments do not match the function's signature, or one is not JSON-serializable.
             ApiError: The daemon rejected the task.
-            NoDaemon: No daemon has answered for 20 s.
+            NoDaemon: No daemon responded for 20 s.
         """
         return await _destinations[-1].asubmit(self._type, self._params(args, kwargs), self._options)
 
     def with_options(self, **options: Unpack[Options]) -> TaskSubmitter[Arguments]:
-        """Make a submitter with more options: `send_mail.with_options(delay=60).submit(order.id)`.
+        """Return a submitter with additional options: `send_mail.with_options(delay=60).submit(order.id)`.
 
         Args:
             **options: Options of the task, which override those of `@task`. See `taskd.client.Options`.
@@ -73,7 +73,7 @@ class TaskSubmitter(Generic[Arguments]):
         return TaskSubmitter(self._function, self._type, {**self._options, **options})
 
     def _params(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments by name. Defaults are left out, so those of the worker's code apply."""
+        """Map the arguments to their names. Defaults are omitted, so that those in the worker's code apply."""
         signature = inspect.signature(self._function)
         try:
             bound = signature.bind(*args, **kwargs)
@@ -107,7 +107,7 @@ class TaskFunction(Protocol[Arguments, Returned_co]):
 def add_submitting(
     function: Callable[Arguments, Returned], type: str, options: Mapping[str, Any]
 ) -> TaskFunction[Arguments, Returned]:
-    """Give a function the attributes of a TaskFunction. It stays a plain function for `inspect` and `pickle`."""
+    """Add the attributes of a TaskFunction to a function. It remains a regular function for `inspect` and `pickle`."""
     submitter = TaskSubmitter(function, type, options)
     vars(function).update(
         task_type=type, submit=submitter.submit, asubmit=submitter.asubmit, with_options=submitter.with_options
@@ -119,7 +119,7 @@ def add_submitting(
 
 
 class TaskDestination(NamedTuple):
-    """Two functions that take the type, the params and the options of a task."""
+    """Sync and async submit functions, which take a task's type, params and options."""
 
     submit: Callable[[str, Mapping[str, Any], Mapping[str, Any]], Handle]
     asubmit: Callable[[str, Mapping[str, Any], Mapping[str, Any]], Awaitable[AsyncHandle]]

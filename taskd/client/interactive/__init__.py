@@ -1,4 +1,4 @@
-"""The client's end of streams into a running command: terminals, processes with pipes, and forwarded ports.
+"""The client side of streams to a running command: terminals, piped processes, and forwarded ports.
 
-Slurm's commands use this package too, so it needs only the standard library. It does not work on Windows.
+The Slurm commands use this package too, so it depends only on the standard library. It does not work on Windows.
 """

@@ -1,4 +1,4 @@
-"""Copies between a stream and a local input and output, until the remote process or connection ends."""
+"""Relays data between a stream and local input and output, until the remote process exits or the stream closes."""
 
 from __future__ import annotations
 
@@ -29,13 +29,14 @@ def copy_process(
     on_ready: Mapping[int, Callable[[], None]] | None = None,
     silence_s: float = SILENCE_S,
 ) -> int:
-    """Send the input, pass on the output, and return the exit code. Raises StreamBroken, StreamRefused.
+    """Send the input, relay the output, and return the exit code. Raises StreamBroken and StreamRefused.
 
     Args:
-        stream: It is closed at the end.
-        input_file: The descriptor of the input; None if the input is empty.
-        write: Gets the kind and the content of each frame of output. While it blocks, the remote process has to wait.
-        on_ready: Further descriptors, each with what to call when it is readable.
+        stream: Closed on return.
+        input_file: The input file descriptor; None if there is no input.
+        write: Called with the kind and content of each output frame. Blocking here applies backpressure to the remote
+            process.
+        on_ready: Additional file descriptors, each with a callback for when it is readable.
         silence_s: The stream counts as broken if the shim sends nothing for this long.
     """
     end = stream.end
@@ -87,7 +88,7 @@ def _send_input(input_file: int, end: StreamEnd) -> bool:
 
 
 def _read(file: int) -> bytes | None:
-    """Read the next bytes of the input: empty at its end, and None if there are none yet. Raises StreamBroken."""
+    """Read from the input, returning b"" at EOF and None if no data is available yet. Raises StreamBroken."""
     try:
         return os.read(file, CHUNK_BYTES)
     except BlockingIOError:

@@ -1,4 +1,4 @@
-"""Opens a stream into a running command (stream_frames.py)."""
+"""Opens a stream to a running command (see stream_frames.py)."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from taskd.util.ipc.stream_frames import FrameKind, StreamEnd, request_head
 from taskd.util.system import paths
 
 ANSWER_TIMEOUT_S = 20.0
-STREAM_FAILED = 125  # The exit code if taskd fails, and not the command.
+STREAM_FAILED = 125  # Exit code when taskd itself fails, rather than the command.
 POLL_S_MIN = 0.01
 POLL_S_MAX = 0.5
 _NOT_STARTED = ("queued", "waiting", "scheduled", "retrying", "assigned")
 
 
 class StreamBroken(TaskdError):
-    """A stream has ended early, or could not be opened. Another try may succeed."""
+    """A stream closed early, or could not be opened. A retry may succeed."""
 
     code = "stream_broken"
 
 
 class StreamRefused(TaskdError):
-    """The shim has refused or ended a stream. `exit_code` is what a shell would give, such as 127."""
+    """The shim rejected or closed a stream. `exit_code` is what a shell would return, such as 127."""
 
     code = "stream_refused"
 
@@ -41,7 +41,7 @@ class StreamRefused(TaskdError):
 
 
 class OpenStream(NamedTuple):
-    """A stream that the shim has accepted, with the frames that have come with its answer."""
+    """A stream that the shim accepted, with the frames that arrived along with its response."""
 
     end: StreamEnd
     frames: list[tuple[int, bytes]]
@@ -76,7 +76,7 @@ def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStrea
 
 
 def wait_until_running(transport: Transport, task_id: str, warn: Callable[[str], None]) -> bool:
-    """Wait until a task has started. Returns False if it has ended. `warn` gets each reason why it waits."""
+    """Wait until a task is running. Return False if it has finished. `warn` gets each reason why it is waiting."""
     pause_s = POLL_S_MIN
     notes = WaitNotes("the task")
     while True:
@@ -99,7 +99,7 @@ def read_fields(content: bytes) -> Json:
 
 
 def exit_code_in(fields: Json) -> int:
-    """The exit code in the fields of a frame; STREAM_FAILED if it is missing or invalid."""
+    """Return the exit code in a frame's fields, or STREAM_FAILED if it is missing or invalid."""
     code = fields.get("exit_code")
     if isinstance(code, int) and 0 <= code <= 255:
         return code
@@ -118,7 +118,7 @@ def _first_frames(end: StreamEnd) -> list[tuple[int, bytes]]:
 
 
 def wait_for(readers: list[int], writers: list[int], timeout_s: float | None = None) -> set[int]:
-    """Wait until a descriptor is ready. Returns the readers that have data, or have ended."""
+    """Wait until a file descriptor is ready. Return the readers that have data or were closed."""
     events = dict.fromkeys(readers, select.POLLIN)
     for writer in writers:
         events[writer] = events.get(writer, 0) | select.POLLOUT

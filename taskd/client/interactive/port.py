@@ -1,4 +1,4 @@
-"""Forwards a port of this machine's loopback to the port of a task. Each connection has its own stream."""
+"""Forwards a local loopback port to a task's port. Each connection has its own stream."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from taskd.util.ipc.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, LOOPBACK
 
 CONNECTIONS_MAX = 100  # Further connections wait.
 PAUSE_S_MIN = 0.2
-PAUSE_S_MAX = 5.0  # Each question is a line in the audit log.
+PAUSE_S_MAX = 5.0  # Each poll adds a line to the audit log.
 FINISH_S = 30.0
 
 
 class PortForwarder:
-    """Forwards in threads of its own, which end with the process.
+    """Forwards a port from daemon threads.
 
     Args:
-        on_listening: Gets the local port and the name of the worker, once the task listens.
-        warn: Gets the reason why connections fail, whenever that reason changes.
-        port: The port on the worker; 0 for the one that the task was given.
+        on_listening: Called with the local port and the worker's name, once the task is listening.
+        warn: Called with the reason why connections fail, whenever that reason changes.
+        port: The port on the worker; 0 for the one assigned to the task.
     """
 
     def __init__(
@@ -50,13 +50,13 @@ class PortForwarder:
         threading.Thread(target=self._listen, daemon=True).start()
 
     def finish(self) -> None:
-        """Give local programs some time to read the last data of a task that has ended."""
+        """Give local clients time to read the last data from a finished task."""
         deadline = time.monotonic() + FINISH_S
         while self._forwarding and time.monotonic() < deadline:
             time.sleep(PAUSE_S_MIN)
 
     def _listen(self) -> None:
-        """Wait until the task listens, then listen locally, and forward each connection in a thread of its own."""
+        """Wait until the task is listening, then listen locally and forward each connection in its own thread."""
         described = self._wait_for_task_port()
         if described is None:
             return
@@ -81,7 +81,7 @@ class PortForwarder:
                 time.sleep(PAUSE_S_MIN)
 
     def _wait_for_task_port(self) -> OpenStream | None:
-        """Wait until the task listens, and return the shim's answer with the port. None if the task has ended.
+        """Wait until the task listens, and return the shim's response with the port, or None if it finished.
 
         The local port must not be opened before that: on the worker's own machine, it would take the task's port.
         """
@@ -101,13 +101,13 @@ class PortForwarder:
                         "the task does not listen on its port yet: write {port} where its command takes one"
                     )
             except TaskdError as error:
-                if not (isinstance(error, ApiError) and error.status == 409):  # The task has just ended.
+                if not (isinstance(error, ApiError) and error.status == 409):  # The task just finished.
                     self._warn_if_new(f"the port is not forwarded yet: {error.message}")
             time.sleep(pause_s)
             pause_s = min(pause_s * 1.2, PAUSE_S_MAX)
 
     def _forward(self, connection: socket.socket) -> None:
-        """Forward one local connection over a new stream until it ends, and then free its slot."""
+        """Forward one local connection over a new stream until it closes, then free its slot."""
         try:
             with connection:
                 stream = open_stream(self._transport, self._task_id, kind="port", port=self._port)
@@ -129,22 +129,25 @@ class PortForwarder:
 
 
 class ForwardedConnection:
-    """Copies between a local connection and a stream. Each direction continues while the other one is blocked."""
+    """Relays between a local connection and a stream. Each direction continues while the other is blocked."""
 
     def __init__(self, stream: OpenStream, connection: socket.socket) -> None:
         self._end = stream.end
         self._connection = connection
         self._unwritten = bytearray()
-        self._is_sending = True  # until the local program has ended its data
-        self._is_receiving = True  # until the task has ended its data
+        self._is_sending = True  # until the local client sends EOF
+        self._is_receiving = True  # until the task sends EOF
         self._is_shut_down = False
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setblocking(False)
         self._buffer_frames(stream.frames)
 
     def run(self) -> None:
-        """Copy until both directions have ended. If the stream breaks, the connection is reset, so that the local
-        program does not take a part of an answer for the whole."""
+        """Relay until both directions reach EOF.
+
+        If the stream breaks, the connection is reset, so that the local client does not mistake a partial response for
+        a complete one.
+        """
         end = self._end
         with contextlib.suppress(OSError), contextlib.closing(end):  # The local program may reset its connection.
             while True:
@@ -165,7 +168,7 @@ class ForwardedConnection:
                     self._buffer_frames(end.receive())
 
     def _buffer_frames(self, frames: list[tuple[int, bytes]]) -> None:
-        """Buffer the task's data for the local connection, and note when that data has ended."""
+        """Buffer the task's data for the local connection, and record EOF."""
         for kind, content in frames:
             if kind == FrameKind.DATA and self._is_receiving:
                 self._unwritten += content

@@ -1,4 +1,4 @@
-"""The terminal of a task's own command, for `taskd run -t` and `srun --pty`."""
+"""Attaches to the terminal of a task's main command, for `taskd run -t` and `srun --pty`."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from taskd.util.ipc.stream_frames import TASK_TERMINAL
 
 
 def use_task_terminal(transport: Transport, task_id: str, warn: Callable[[str], None]) -> None:
-    """Wait until the task runs, and use its terminal until its command ends. The task's result says how it has ended.
+    """Wait until the task is running, and attach to its terminal until it exits. Its result has the outcome.
 
-    Raises TaskdError if the terminal cannot be reached. The task is cancelled then, because nobody could use it.
+    Raises TaskdError if the terminal is unreachable. The task is then cancelled, because it would be unusable.
     """
     try:
         if wait_until_running(transport, task_id, warn):

@@ -1,4 +1,4 @@
-"""Connects the user's terminal to a terminal inside an attempt, and attaches again after a broken connection."""
+"""Connects the user's terminal to a terminal inside an attempt, and reattaches after a broken connection."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from taskd.util.ipc.stream_frames import FrameKind
 
 ATTACH_AGAIN_S = 300.0  # as long as the shim keeps a terminal without a client
 FIRST_ATTACH_S = 15.0
-SILENCE_S = 5.0  # Short, because Ctrl-C works again only after that, and attaching again costs little.
+SILENCE_S = 5.0  # Short, because Ctrl-C works again only after this, and reattaching is cheap.
 PAUSE_S = 0.2
-# Undoes what a full-screen program leaves when it is cut off: the mouse, bracketed paste, the keypad, a hidden cursor,
-# colours, and the alternate screen.
+# Resets what a disconnected full-screen program leaves behind: mouse reporting, bracketed paste, keypad mode, a hidden
+# cursor, colors, and the alternate screen.
 _RESET_SCREEN = b"\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[?1l\x1b>\x1b[?25h\x1b[0m\x1b[?1047l\r\n"
 
 
@@ -44,9 +44,10 @@ def is_in_background() -> bool:
 def use_terminal(
     transport: Transport, task_id: str, name: str, argv: Sequence[str], warn: Callable[[str], None]
 ) -> int:
-    """Use the terminal `name` of a task until its program ends, and return the exit code. A new terminal runs `argv`.
+    """Attach to a task's terminal `name` until its program exits, and return the exit code.
 
-    Raises ApiError, also if the task has ended meanwhile; NoDaemon, ConnectionLost, StreamBroken, StreamRefused.
+    A new terminal runs `argv`. Raises ApiError (also if the task finished meanwhile), NoDaemon, ConnectionLost,
+    StreamBroken and StreamRefused.
     """
     kind = "terminal"
     has_exited_normally = False
@@ -59,7 +60,7 @@ def use_terminal(
             with contextlib.suppress(StreamBroken), _raw_mode(), _size_changes() as changes:
                 on_ready = {changes: partial(_send_size, stream, changes)}
                 exit_code = copy_process(stream, input_file=0, write=_write, on_ready=on_ready, silence_s=SILENCE_S)
-                has_exited_normally = exit_code <= 128  # A higher code means that a signal has killed the program.
+                has_exited_normally = exit_code <= 128  # A higher code means that a signal killed the program.
                 return exit_code
             warn("the connection was lost, and the terminal is waiting; connecting again. Ctrl-C gives up")
     finally:
@@ -69,7 +70,7 @@ def use_terminal(
 
 
 def _open(transport: Transport, task_id: str, **request: object) -> OpenStream:
-    """Open a stream to the task's terminal, and try again for a while after errors that may pass."""
+    """Open a stream to the task's terminal, retrying for a while after transient errors."""
     deadline = time.monotonic() + (ATTACH_AGAIN_S if request["kind"] == "attach" else FIRST_ATTACH_S)
     while True:
         try:
@@ -96,7 +97,7 @@ def _raw_mode() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _size_changes() -> Iterator[int]:
-    """A descriptor that becomes readable when the window gets another size."""
+    """Yield a file descriptor that becomes readable when the window is resized."""
     read_end, write_end = os.pipe()
     os.set_blocking(write_end, False)
 
@@ -129,5 +130,5 @@ def _write(kind: int, data: bytes) -> None:
     while data:
         try:
             data = data[os.write(1, data) :]
-        except BlockingIOError:  # Another program has left the terminal in non-blocking mode.
+        except BlockingIOError:  # Another program left the terminal in non-blocking mode.
             select.select([], [1], [])

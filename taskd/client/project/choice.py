@@ -1,4 +1,4 @@
-"""What decides a project's environment, apart from the project itself. This module is cheap to import."""
+"""Inputs that determine a project's environment, besides the project itself. Cheap to import."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from typing import NamedTuple
 
 
 class WorkerSystems(NamedTuple):
-    """The versions of Python and the processors that at least one worker has."""
+    """The Python versions and CPU architectures that at least one worker has."""
 
     pythons: Collection[str] = ()  # minor versions, such as "3.11"
     processors: Collection[str] = ()  # such as "x86_64"
 
 
 class EnvironmentChoice(NamedTuple):
-    """What is already decided. A retry keeps the choice of its task, even in a shell where nothing is activated."""
+    """Decisions already made. A retry keeps its task's choice, even in a shell with no environment activated."""
 
-    python: str = ""  # a minor version; empty: not decided
-    activated: str | None = None  # the path of the environment to take as activated. None: that of this process
+    python: str = ""  # a minor version; empty if undecided
+    activated: str | None = None  # the environment to treat as activated; None for this process's
 
 
 NO_CHOICE = EnvironmentChoice()

@@ -1,4 +1,4 @@
-"""Describes a conda environment by its records in conda-meta. That needs neither conda nor a solver."""
+"""Describes a conda environment from its conda-meta records, without needing conda or a solver."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _NO_PACKAGE = re.compile(
 
 
 class CondaRecord(Struct):
-    """What taskd reads of one file in conda-meta."""
+    """The fields that taskd reads from a conda-meta file."""
 
     name: str
     url: str | None = None
@@ -47,7 +47,7 @@ class _CondaState(Struct):
 
 
 class CondaEnvironment:
-    """The environment in a directory. Raises InvalidRequest, OSError."""
+    """The conda environment in a directory. Raises InvalidRequest and OSError."""
 
     def __init__(self, prefix: Path) -> None:
         self.prefix = prefix
@@ -65,24 +65,24 @@ class CondaEnvironment:
 
     @property
     def glibc(self) -> str:
-        """The oldest version of the C library with which all packages work."""
+        """The oldest glibc version that all packages support."""
         needs = (_GLIBC.match(need) for record in self.records for need in record.depends)
         return max([OLDEST_GLIBC, *(found[1] for found in needs if found)], key=Version)
 
     def has_installed(self, info: Path) -> bool:
-        """Whether conda has installed the package with this .dist-info or .egg-info.
+        """Whether conda installed the package with this .dist-info or .egg-info.
 
-        Conda's own lists of files decide, because the package's file INSTALLER is not reliable.
+        This checks conda's own file lists, because the package's INSTALLER file is not reliable.
         """
         name = Path(os.path.relpath(info, self.prefix)).as_posix()
         return not self._files.isdisjoint((name, f"{name}/METADATA", f"{name}/PKG-INFO"))
 
     def unrecorded_r_packages(self) -> list[str]:
-        """The names of the R packages that conda does not know, because R's `install.packages` has added them."""
+        """Return the R packages that conda does not track, because R's `install.packages` added them."""
         return [path.parent.name for path in self._unrecorded("lib/R/library/*/DESCRIPTION")]
 
     def contents(self) -> dict[str, bytes | Path]:
-        """The files from which a worker rebuilds this environment, by their names in its archive.
+        """Return the files from which a worker rebuilds this environment, by their names in its archive.
 
         They are micromamba, the list of packages, and any package from a local file: see environment_archive.py.
         """
@@ -105,25 +105,27 @@ class CondaEnvironment:
         return contents | {environment_archive.CONDA: msgspec.json.encode(listed)}
 
     def with_logins(self) -> list[str]:
-        """The names of the variables and scripts that have a login in a URL. The login is removed before sending."""
+        """Return the variables and scripts that have credentials in a URL. The credentials are removed before
+        sending.
+        """
         return [name for name, text in (self._variables() | self._scripts()).items() if without_login(text) != text]
 
     def _variables(self) -> dict[str, str]:
-        """The environment variables that `conda env config vars set` has stored."""
+        """Return the environment variables stored by `conda env config vars set`."""
         state = self.prefix / "conda-meta/state"
         return _read(state, _CondaState).env_vars if state.is_file() and state.stat().st_size else {}
 
     def _scripts(self) -> dict[str, str]:
-        """The text of each activation script that belongs to no package, by its file name."""
+        """Return the text of each activation script that belongs to no package, by file name."""
         return {path.name: path.read_text("utf-8", "replace") for path in self._unrecorded("etc/conda/activate.d/*.sh")}
 
     def _unrecorded(self, pattern: str) -> Iterator[Path]:
-        """The files of the environment that match a glob pattern, and belong to no conda package."""
+        """Yield the environment's files that match a glob pattern and belong to no conda package."""
         paths = sorted(self.prefix.glob(pattern))
         return (path for path in paths if path.relative_to(self.prefix).as_posix() not in self._files)
 
     def _in_order_of_installation(self) -> list[CondaRecord]:
-        """The packages, each after its dependencies, because its installation may run them."""
+        """Return the packages, each after its dependencies, because installing it may run them."""
         unvisited = {record.name: record for record in self.records}
         ordered: list[CondaRecord] = []
 
@@ -147,7 +149,7 @@ def _read(path: Path, kind: type[_Content]) -> _Content:
 
 
 def is_base(prefix: Path) -> bool:
-    """Whether this is conda's own environment, which many shells activate without being asked."""
+    """Whether this is conda's base environment, which many shells activate automatically."""
     if os.environ.get("CONDA_PREFIX") == str(prefix) and (name := os.environ.get("CONDA_DEFAULT_ENV")):
         return name == "base"
     return (prefix / "condabin").is_dir()

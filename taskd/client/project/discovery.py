@@ -19,8 +19,8 @@ LOCK = "uv.lock"
 PYPROJECT = "pyproject.toml"
 REQUIREMENTS = "requirements.txt"
 UV_SETTINGS = "uv.toml"
-ENVIRONMENTS = (".venv", "venv", "env")  # the usual names of a project's own virtual environment
-SCRIPT_BYTES_MAX = 1 << 20  # The header of a script is looked for in this part of its file.
+ENVIRONMENTS = (".venv", "venv", "env")  # conventional names of a project's virtual environment
+SCRIPT_BYTES_MAX = 1 << 20  # Only this much of a script is searched for its header.
 # The metadata block of PEP 723.
 _SCRIPT_HEADER = re.compile(r"^# /// script\n((?:#(?: .*)?\n)+?)# ///$", re.MULTILINE)
 
@@ -28,11 +28,11 @@ _SCRIPT_HEADER = re.compile(r"^# /// script\n((?:#(?: .*)?\n)+?)# ///$", re.MULT
 class Project(NamedTuple):
     """A project on this machine. Paths are absolute."""
 
-    root: str  # the directory of the list of packages, or of its workspace
+    root: str  # the directory of the manifest, or of its workspace
     # The file that lists the packages: a pyproject.toml, a requirements.txt or a script. None if there is none.
     # A project that has only an environment later gets an empty requirements.txt, which does not exist.
     manifest: Path | None = None
-    lock: Path | None = None  # the lock file of the manifest, if it has one
+    lock: Path | None = None  # the manifest's lock file, if any
     requires_python: str = ""  # such as ">=3.10". Alternatives are separated by "||".
     pinned_python: str = ""  # the version in the file .python-version, such as "3.12"
     repository: str = ""  # the root of a git repository above `root`, if that is sent too: see repository.py
@@ -44,7 +44,7 @@ class Project(NamedTuple):
 
     @property
     def settings_directory(self) -> Path:
-        """The nearest of the sent directories in which uv finds settings, or else the root. Raises InvalidRequest."""
+        """The nearest sent directory in which uv finds settings, or else the root. Raises InvalidRequest."""
         root = Path(self.root)
         for directory in (root, *(parent for parent in root.parents if parent.is_relative_to(self.sent_root))):
             if (directory / UV_SETTINGS).is_file() or "uv" in read_metadata(directory / PYPROJECT).get("tool", {}):
@@ -53,7 +53,7 @@ class Project(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The canonical name in the table [project] of its pyproject.toml; empty if it has none."""
+        """The canonical name in the [project] table of its pyproject.toml; empty if there is none."""
         if self.manifest is None or self.manifest.name != PYPROJECT:
             return ""
         return declared_name(self.manifest)
@@ -65,11 +65,11 @@ class Project(NamedTuple):
 
 
 def find_project(directory: str, words: Sequence[str] = ()) -> Project:
-    """The project of a directory, for a command with these words. Raises InvalidRequest, OSError.
+    """Find the project that a directory belongs to, for a given command. Raises InvalidRequest and OSError.
 
-    The root is the nearest directory upwards that lists packages, or the workspace of uv that it belongs to. Without
-    such a directory it is the root of the git repository, or the directory itself. As with `uv run`, the header of a
-    script replaces the project's list of packages.
+    The root is the nearest enclosing directory that lists packages, or the uv workspace that it belongs to. Failing
+    that, it is the root of the git repository, or the directory itself. As with `uv run`, a script's header replaces
+    the project's package list.
     """
     start = Path(directory)
     candidates = directories_upwards(start)
@@ -94,7 +94,7 @@ def find_project(directory: str, words: Sequence[str] = ()) -> Project:
 
 
 def why_unreadable(project: Project) -> str:
-    """Why uv cannot resolve the project's manifest without a lock file; empty if it can."""
+    """Return why uv cannot resolve the project's manifest without a lock file, or "" if it can."""
     manifest = project.manifest
     if manifest is None or manifest.name != PYPROJECT:
         return ""
@@ -110,7 +110,7 @@ def why_unreadable(project: Project) -> str:
 
 
 def _required_python(metadata: dict[str, Any]) -> str:
-    """`requires-python`, or its equivalent for Poetry's notation, such as "^3.8, <3.10" or "~3.9"."""
+    """Return `requires-python`, or the equivalent of Poetry's notation, such as "^3.8, <3.10" or "~3.9"."""
     if "requires-python" in metadata.get("project", {}):
         return str(metadata["project"]["requires-python"])
     alternatives = []
@@ -126,7 +126,7 @@ def _required_python(metadata: dict[str, Any]) -> str:
 
 
 def read_metadata(path: Path) -> dict[str, Any]:
-    """The content of a TOML file or of the header of a script; empty if there is none. Raises InvalidRequest."""
+    """Parse a TOML file or a script's header; empty if there is none. Raises InvalidRequest."""
     if not os.path.isfile(path) or path.name == REQUIREMENTS:
         return {}
     try:
@@ -138,9 +138,9 @@ def read_metadata(path: Path) -> dict[str, Any]:
 
 
 def declared_name(pyproject: Path, *, reads_poetry: bool = False) -> str:
-    """The canonical name of the package in a pyproject.toml; empty if it has none. Raises InvalidRequest.
+    """Return the canonical package name in a pyproject.toml, or "". Raises InvalidRequest.
 
-    With `reads_poetry`, [tool.poetry] stands in for a missing [project], as it does when the package is built.
+    With `should_read_poetry`, [tool.poetry] stands in for a missing [project], as it does when the package is built.
     """
     metadata = read_metadata(pyproject)
     table = metadata.get("project", {})
@@ -150,7 +150,7 @@ def declared_name(pyproject: Path, *, reads_poetry: bool = False) -> str:
 
 
 def uv_settings(path: Path) -> dict[str, Any]:
-    """The settings of uv in a uv.toml, a pyproject.toml or a script. Raises InvalidRequest."""
+    """Return uv's settings from a uv.toml, a pyproject.toml or a script. Raises InvalidRequest."""
     metadata = read_metadata(path)
     is_uv_toml = path.suffix == ".toml" and path.name != PYPROJECT
     return metadata if is_uv_toml else dict(metadata.get("tool", {}).get("uv", {}))
@@ -164,8 +164,10 @@ def is_only_for_uv(metadata: dict[str, Any]) -> bool:
 
 
 def _is_only_for_poetry(metadata: dict[str, Any]) -> bool:
-    """Whether a pyproject.toml lists its packages where uv cannot find them. uv sees [tool.poetry.dependencies] only
-    when Poetry's backend builds the project."""
+    """Whether a pyproject.toml lists its packages where uv cannot find them.
+
+    uv sees [tool.poetry.dependencies] only when Poetry's backend builds the project.
+    """
     poetry = metadata.get("tool", {}).get("poetry")
     if poetry is None or metadata.get("project", {}).get("dependencies"):
         return False
@@ -175,9 +177,10 @@ def _is_only_for_poetry(metadata: dict[str, Any]) -> bool:
 
 
 def directories_upwards(start: Path) -> list[Path]:
-    """`start` and its parents, up to the root of a git repository, and below the user's home.
+    """Return `start` and its parents, up to the root of a git repository and excluding the user's home.
 
-    The search ends at a directory such as /tmp, where other users can put a project: resolving it could run their code.
+    The search stops at a directory such as /tmp, where other users can put a project: resolving it could run their
+    code.
     """
     trusted = {0, start.stat().st_uid}
     found = [start]
@@ -195,10 +198,10 @@ def directories_upwards(start: Path) -> list[Path]:
 
 
 def _manifest_in(directory: Path) -> Path | None:
-    """The file that lists the packages of this directory: its pyproject.toml, its requirements.txt, or None.
+    """Return the file that lists this directory's packages: its pyproject.toml, its requirements.txt, or None.
 
-    A pyproject.toml comes first if uv can read dependencies from it, or if it has a lock file. One that has only the
-    settings of tools does not count.
+    A pyproject.toml takes precedence if uv can read dependencies from it, or if it has a lock file. One that has only
+    tool settings does not count.
     """
     metadata = read_metadata(directory / PYPROJECT)
     project = metadata.get("project", {})
@@ -214,7 +217,7 @@ def _manifest_in(directory: Path) -> Path | None:
 
 
 def _workspace_of(package: Path, candidates: list[Path]) -> Path:
-    """The root of the nearest uv workspace that has `package` as a member, or else `package` itself."""
+    """Return the root of the nearest uv workspace that has `package` as a member, or else `package` itself."""
     for above in candidates[candidates.index(package) + 1 :]:
         workspace = uv_settings(above / PYPROJECT).get("workspace", {})
         name = package.relative_to(above).as_posix()
@@ -225,8 +228,7 @@ def _workspace_of(package: Path, candidates: list[Path]) -> Path:
 
 
 def _pinned_python(directories: list[Path]) -> str:
-    """The minor version in the nearest .python-version. Empty if that names something else, such as an environment of
-    pyenv."""
+    """Return the minor version in the nearest .python-version, or "" if it has, say, a pyenv environment name."""
     for directory in directories:
         if (path := directory / ".python-version").is_file():
             found = re.search(r"^(?:c?python[-@]?)?(3\.[0-9]+)", path.read_text("utf-8", "replace"), re.MULTILINE)
@@ -235,7 +237,7 @@ def _pinned_python(directories: list[Path]) -> str:
 
 
 def _script_in(directory: Path, words: Sequence[str]) -> Path | None:
-    """The script of a command, if it has a header: the program itself, or else the first Python file."""
+    """Return a command's script if it has a header: the program itself, or else the first Python file."""
     for position, word in enumerate(words):
         is_relative_program = position == 0 and "/" in word and not Path(word).is_absolute()
         is_script = word.endswith(".py") or is_relative_program
@@ -245,7 +247,7 @@ def _script_in(directory: Path, words: Sequence[str]) -> Path | None:
 
 
 def _header_of(script: Path) -> str:
-    """The comment lines in a script's `# /// script` block (PEP 723); empty if it has none."""
+    """Return the comment lines in a script's `# /// script` block (PEP 723), or ""."""
     with script.open(encoding="utf-8-sig", errors="replace") as file:
         found = _SCRIPT_HEADER.search(file.read(SCRIPT_BYTES_MAX))
     return found[1] if found else ""

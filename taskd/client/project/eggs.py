@@ -1,7 +1,7 @@
-"""What `python setup.py install` leaves in an environment: an .egg-info, or with older setuptools an .egg.
+"""Finds the source of packages installed by `python setup.py install` (an .egg-info, or with older setuptools an .egg).
 
-Neither records where the package came from, so its source is looked for in the project. See "The Internal Structure of
-Python Eggs" in the manual of setuptools.
+Neither format records where the package came from, so the project is searched for its source. See "The Internal
+Structure of Python Eggs" in the setuptools manual.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from pathlib import Path
 from packaging.utils import canonicalize_name
 
 SUFFIXES = (".egg", ".egg-info")
-# A project may contain a data set. A source that these bounds hide gets the note about an unknown origin.
+# A project may contain a data set. A source beyond these limits gets the note about an unknown origin.
 DIRECTORIES_MAX = 10_000
 NAMES_PER_DIRECTORY_MAX = 1000
 
 
 class EggSources:
-    """The directories of a project that have a setup.py. They are searched when the first egg needs them."""
+    """A project's directories that have a setup.py, searched lazily when the first egg needs them."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
 
     def source_of(self, name: str, egg: Path) -> Path | None:
-        """The directory from which an egg with this canonical name was built; None if the project has none.
+        """Return the directory from which the egg with this canonical name was built, or None if the project has none.
 
-        Directories with the egg's very modules are preferred. Among several, the most recently built one wins.
+        Directories with identical modules are preferred. Among several, the most recently built one wins.
         """
         built_ns = {
             directory: egg_info.stat().st_mtime_ns
@@ -52,9 +52,9 @@ class EggSources:
 
 
 def builds_in(directory: Path) -> dict[str, Path]:
-    """What setuptools has left when it built packages from this directory, by their canonical names.
+    """Return the .egg-info directories that setuptools builds left in this directory, by canonical package name.
 
-    A build leaves NAME.egg-info beside the code, which may be in a subdirectory such as src/.
+    A build leaves NAME.egg-info next to the code, which may be in a subdirectory such as src/.
     """
     below = [path for path in _subdirectories(directory) if not os.path.exists(path / "setup.py")]
     candidates = [*below, *(inner for path in below for inner in _subdirectories(path))]
@@ -62,7 +62,7 @@ def builds_in(directory: Path) -> dict[str, Path]:
 
 
 def module_sizes(egg: Path) -> dict[str, int]:
-    """The sizes in bytes of an egg's installed modules, by their digests as a RECORD would have them."""
+    """Return the sizes in bytes of an egg's installed modules, keyed by digest in RECORD format."""
     sizes = {}
     for _, content in _installed_modules(egg):
         digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).decode().rstrip("=")
@@ -81,7 +81,7 @@ def _has_modules_of(egg: Path, directory: Path) -> bool:
 
 
 def _installed_modules(egg: Path) -> Iterator[tuple[str, bytes]]:
-    """Each module that is not empty: the path of its source, relative to setup.py, and its installed content."""
+    """Yield each non-empty module's source path (relative to setup.py) and installed content."""
     metadata = "EGG-INFO" if egg.suffix == ".egg" else egg.name
     for name in _read(egg, f"{metadata}/SOURCES.txt").decode("utf-8", "replace").splitlines():
         is_module = name.endswith(".py") and name != "setup.py" and not os.path.isabs(name)
@@ -90,7 +90,7 @@ def _installed_modules(egg: Path) -> Iterator[tuple[str, bytes]]:
 
 
 def _read(egg: Path, name: str) -> bytes:
-    """An installed file; empty if it is missing. The files are inside an .egg, but beside an .egg-info."""
+    """Read an installed file, or return b"" if it is missing. Files are inside an .egg, but next to an .egg-info."""
     top = egg if egg.suffix == ".egg" else egg.parent
     with contextlib.suppress(OSError, KeyError, zipfile.BadZipFile):
         if top.is_dir():
@@ -101,7 +101,7 @@ def _read(egg: Path, name: str) -> bytes:
 
 
 def _breadth_first(root: Path) -> Iterator[Path]:
-    """The directories of a project, except environments."""
+    """Yield a project's directories breadth-first, skipping environments."""
     waiting = deque([root])
     while waiting:
         directory = waiting.popleft()
@@ -112,7 +112,7 @@ def _breadth_first(root: Path) -> Iterator[Path]:
 
 
 def _subdirectories(directory: Path) -> list[Path]:
-    """The sorted subdirectories, without links and hidden ones; empty if the directory cannot be read."""
+    """Return the sorted subdirectories, except symlinks and hidden ones; empty if the directory cannot be read."""
     with contextlib.suppress(OSError), os.scandir(directory) as dir_entries:
         visible = (it for it in itertools.islice(dir_entries, NAMES_PER_DIRECTORY_MAX) if not it.name.startswith("."))
         return sorted(Path(dir_entry) for dir_entry in visible if dir_entry.is_dir(follow_symlinks=False))

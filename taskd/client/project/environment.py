@@ -32,19 +32,19 @@ _BUILD_OPTIONS = ("--no-binary", "--only-binary")  # of a requirements.txt
 class ProjectEnvironment(NamedTuple):
     """The environment of one project."""
 
-    listed_in: str  # the names of the file and the environment that the packages come from, for messages
+    listed_in: str  # names of the file and environment that the packages come from, for messages
     contents: dict[str, bytes | Path]  # the files of its archive: see environment_archive.py
     packages: int
     pythons: Sequence[str]
     processors: Sequence[str]
     glibc: str
     may_download_python: bool
-    local_packages: list[dict[str, Any]]  # as the API takes them
+    local_packages: list[dict[str, Any]]  # in API format
     list_directory: str  # where uv runs, relative to the directory that is sent
     choice: EnvironmentChoice
 
     def fields(self, archive: str, data: Collection[str]) -> dict[str, Any]:
-        """The fields of `project` in the API, given the name of the archive and the links to the task's data."""
+        """Return the `project` API fields, given the archive's name and the task's data symlinks."""
         wheelhouse = f"{self.list_directory}/{WHEELHOUSE}".lstrip("/")
         return {
             "environment": archive,
@@ -68,25 +68,25 @@ def environment_of(
     sends_git: bool = False,
     choice: EnvironmentChoice = NO_CHOICE,
 ) -> tuple[ProjectEnvironment | None, list[ProjectNote]]:
-    """The environment of a project, or None if it has none; and notes on what does not reach the workers.
+    """Return a project's environment (None if it has none), and notes on what does not reach the workers.
 
     Args:
         project: The project.
-        wheelhouse: The directory from which all packages have to come. Empty: they come from indexes.
-        workers: What the workers have.
+        wheelhouse: The directory from which all packages must come. If empty, they come from indexes.
+        workers: The workers' Python versions and architectures.
         variables: The names of the task's environment variables, including its secrets.
-        sends_git: The task gets the project's directory .git.
-        choice: What is already decided.
+        sends_git: The task gets the project's .git directory.
+        choice: Decisions already made.
 
     Raises:
-        InvalidRequest: Workers could not build the environment, as far as this machine can know.
+        InvalidRequest: Workers would be unable to build the environment, as far as can be determined locally.
         OSError: A file cannot be read, or uv cannot be started.
     """
     if choice.activated and not os.path.isdir(choice.activated):
         raise InvalidRequest(f"its environment {choice.activated} is gone")
     activated = activated_path() if choice.activated is None else choice.activated
     local = find_environment(project, activated, workers.processors)
-    # Conda may bring no Python at all, or Python 2, for which uv installs nothing.
+    # A conda environment may have no Python at all, or Python 2, for which uv installs nothing.
     needs_uv = bool(local.python) or (project.manifest is not None and not local.brings_python)
     if project.manifest is None and local.path is not None:
         project = project._replace(manifest=Path(project.root, REQUIREMENTS))
@@ -99,7 +99,7 @@ def environment_of(
     try:
         resolution = resolution_of(project, wheelhouse, workers, local, choice.python) if needs_uv else Resolution()
     except uv_commands.UvFailed as error:
-        # A list that cannot be resolved is as good as none, so an environment outside the project counts in full.
+        # An unresolvable list is as good as none, so use all packages of an environment outside the project.
         whole = find_environment(project, activated, workers.processors, is_list_usable=False)
         if whole.gives_packages == local.gives_packages:
             raise with_notes(error, notes) from None
@@ -159,7 +159,7 @@ def _notes_on_differences(
     needed: list[Pin],
     directories: list[LocalDirectory],
 ) -> list[ProjectNote]:
-    """Notes on how the task's Python and its `needed` packages differ from what the user has installed or locked."""
+    """Return notes on how the task's Python and `needed` packages differ from those installed or locked locally."""
     notes: list[ProjectNote] = []
     notes += not_carried.other_python(wanted_python(project, local), resolution, local)
     notes += not_carried.other_packages(needed, [it.name for it in directories], local, resolution.why_not_declared)
@@ -177,7 +177,7 @@ def _note_on_missing_git(project: Project) -> ProjectNote:
 
 
 def _package_sources(project: Project, local: LocalEnvironment, resolution: Resolution) -> list[str]:
-    """Where the list of packages comes from: the name of the project's file, of the user's environment, or both."""
+    """Return where the package list comes from: the name of the project's file, the user's environment, or both."""
     assert project.manifest is not None
     sources = []
     if project.manifest.exists() and not resolution.why_not_declared:
@@ -189,7 +189,7 @@ def _package_sources(project: Project, local: LocalEnvironment, resolution: Reso
 
 
 def with_notes(error: InvalidRequest, notes: list[ProjectNote]) -> InvalidRequest:
-    """The error, followed by notes that may name its cause."""
+    """Return the error followed by notes that may explain it."""
     return InvalidRequest("\n".join([error.message, *(note.text for note in notes)]))
 
 
@@ -213,7 +213,7 @@ def _refuse_other_targets(project: Project) -> None:
 
 
 def _option_lines(project: Project, *, has_wheelhouse: bool) -> list[str]:
-    """The options about indexes and builds in the project's requirements.txt, as lines for the workers' list.
+    """Return the index and build options in the project's requirements.txt, as lines for the workers' list.
 
     They have to be repeated there, because workers install from that list and not from the project's file.
     """
@@ -229,7 +229,7 @@ def _option_lines(project: Project, *, has_wheelhouse: bool) -> list[str]:
 
 
 def _own_indexes(project: Project, directories: list[LocalDirectory], pins: list[Pin]) -> list[indexes.Index]:
-    """The indexes in the project's settings for uv, and those of PyTorch that any of the pins come from."""
+    """Return the indexes in the project's uv settings, plus the PyTorch indexes that any of the pins come from."""
     of_pytorch = ({"url": url} for url in pytorch_indexes(pins))
     return [*indexes.own_indexes(project, [directory.path for directory in directories]), *of_pytorch]
 
@@ -237,12 +237,12 @@ def _own_indexes(project: Project, directories: list[LocalDirectory], pins: list
 def _contents(
     project: Project, options: list[str], pins: list[Pin], own_indexes: list[indexes.Index]
 ) -> dict[str, bytes | Path]:
-    """The files that tell a worker which packages to install, by their names in the environment's archive.
+    """Return the files that tell a worker which packages to install, by name in the environment's archive.
 
-    They are the list of packages, the local wheels and archives that it refers to, and the choice of indexes.
+    These are the package list, the local wheels and archives that it references, and the index selection.
     """
     contents: dict[str, bytes | Path] = {}
-    # Other settings can mean other builds of the same versions, so they have to give the archive another name.
+    # Different settings can mean different builds of the same versions, so they must change the archive's digest.
     settings = ascii([uv_settings(project.settings_directory / name) for name in (PYPROJECT, UV_SETTINGS)])
     lines = [f"# uv's settings: {hashlib.sha256(settings.encode()).hexdigest()}", *options]
     for pin in pins:
@@ -264,7 +264,7 @@ def _contents(
 
 
 def _from_environment(project: Project, local: LocalEnvironment, resolution: Resolution) -> dict[str, bytes | Path]:
-    """The optional files of the archive that describe the user's environment."""
+    """Return the archive's optional files that describe the user's environment."""
     contents = local.conda.contents() if local.conda else {}
     if resolution.modules:
         contents[environment_archive.MODULES] = json.dumps(resolution.modules).encode()
@@ -275,7 +275,7 @@ def _from_environment(project: Project, local: LocalEnvironment, resolution: Res
 
 
 def _local_package(project: Project, directory: LocalDirectory, local: LocalEnvironment) -> dict[str, Any]:
-    """One item of `local_packages` in the API: a package that workers build from a directory of the project."""
+    """Return one item of the `local_packages` API field: a package that workers build from a project directory."""
     return {
         "path": _in_project(directory.path, Path(project.sent_root)),
         "is_editable": directory.is_editable,
@@ -285,7 +285,7 @@ def _local_package(project: Project, directory: LocalDirectory, local: LocalEnvi
 
 
 def _in_project(path: Path, root: Path) -> str:
-    """The path relative to the root, with forward slashes. Raises InvalidRequest if it is outside."""
+    """Return the path relative to the root, with forward slashes. Raises InvalidRequest if it is outside."""
     for candidate, base in ((Path(os.path.normpath(path)), root), (path.resolve(), root.resolve())):
         if candidate.is_relative_to(base):
             return "/".join(candidate.relative_to(base).parts)

@@ -1,4 +1,4 @@
-"""The package indexes that a project names itself. All other packages come from the worker's own index."""
+"""Reads the package indexes that a project configures. All other packages come from the worker's own index."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Index = dict[str, Any]  # a table of `[[tool.uv.index]]`
 
 
 def index_lines(project: Project) -> list[str]:
-    """The options that give a worker the indexes of a requirements.txt, in addition to its own index."""
+    """Return the options that give a worker the indexes of a requirements.txt, in addition to its own index."""
     return [
         f"{option.replace('--index-url', '--extra-index-url')} {_require_remote(value)}"
         for option, value in _options(project)
@@ -28,12 +28,12 @@ def index_lines(project: Project) -> list[str]:
 
 
 def option_lines(project: Project) -> list[str]:
-    """The lines of a requirements.txt that name indexes."""
+    """Return the lines of a requirements.txt that specify indexes."""
     return [f"{option} {value}" for option, value in _options(project) if option in INDEX_OPTIONS]
 
 
 def default_index(project: Project) -> str:
-    """The URL with which a requirements.txt replaces the default index; empty if it has none."""
+    """Return the URL with which a requirements.txt replaces the default index, or ""."""
     return os.path.expandvars(dict(_options(project)).get("--index-url", ""))
 
 
@@ -43,15 +43,15 @@ def has_extra_index(project: Project) -> bool:
 
 
 def _options(project: Project) -> Iterable[tuple[str, str]]:
-    """The name and value of each option in the project's requirements.txt; none for another kind of manifest."""
+    """Return (name, value) for each option in the project's requirements.txt; empty for other manifests."""
     assert project.manifest is not None
     return options_in(project.manifest) if project.manifest.name == REQUIREMENTS else ()
 
 
 def own_indexes(project: Project, directories: Iterable[Path]) -> list[Index]:
-    """The indexes in uv's settings of the project, and of its packages in these directories.
+    """Return the indexes in the uv settings of the project and of its packages in these directories.
 
-    Raises InvalidRequest if one is a directory of this machine.
+    Raises InvalidRequest if one is a local directory.
     """
     assert project.manifest is not None
     root = project.settings_directory
@@ -60,9 +60,9 @@ def own_indexes(project: Project, directories: Iterable[Path]) -> list[Index]:
 
 
 def searched_urls(project: Project, directories: Iterable[Path]) -> list[str]:
-    """The URLs, without credentials, of the project's indexes that uv searches for any package.
+    """Return the URLs, without credentials, of the project's indexes that uv searches for any package.
 
-    Raises InvalidRequest if one is a directory of this machine.
+    Raises InvalidRequest if one is a local directory.
     """
     urls = [value for option, value in _options(project) if option in INDEX_OPTIONS]
     urls += [index["url"] for index in own_indexes(project, directories) if not index.get("explicit")]
@@ -74,7 +74,7 @@ def searched_urls(project: Project, directories: Iterable[Path]) -> list[str]:
 
 
 def _indexes_in(settings: Mapping[str, Any]) -> Iterator[Index]:
-    """Yield the indexes in these settings of uv. Raises InvalidRequest if one, or a `find-links`, is a local path."""
+    """Yield the indexes in these uv settings. Raises InvalidRequest if one, or a `find-links`, is a local path."""
     for location in settings.get("find-links", ()):
         _require_remote(location)
     urls = [*settings.get("extra-index-url", ()), *filter(None, [settings.get("index-url")])]
@@ -91,15 +91,15 @@ def _require_remote(location: str) -> str:
 
 
 def plain_url(url: str) -> str:
-    """The URL of an index without its login and last slash, so that it can be compared and shown."""
+    """Strip the credentials and trailing slash from an index URL, so that it can be compared and shown."""
     return re.sub(r"(?<=://)[^/]*@", "", url).rstrip("/")
 
 
 def index_pins(pins: Iterable[Pin], indexes: Sequence[Index]) -> str:
-    """A pyproject.toml that ties each package to the one of these indexes that it was resolved from.
+    """Return a pyproject.toml that ties each package to the index that it was resolved from.
 
-    Without it, a worker would not use an index that is `explicit`, or only named in the header of a script. Empty if no
-    package comes from these indexes.
+    Without it, a worker would not use an index that is `explicit`, or only listed in a script's header. Returns "" if
+    no package comes from these indexes.
     """
     by_url = {plain_url(index["url"]): index for index in reversed(indexes)}
     used: dict[str, Index] = {}
@@ -117,13 +117,13 @@ def index_pins(pins: Iterable[Pin], indexes: Sequence[Index]) -> str:
 
 
 def _unused_name(index: Index, others: Iterable[Index]) -> str:
-    """A name for an index that none of `others` has: its own if possible, because uv finds its login by that name."""
+    """Return an index name that none of `others` has, preferably its own, by which uv looks up its credentials."""
     taken = [other["name"] for other in others]
     return str(index["name"]) if index.get("name") not in (None, *taken) else f"taskd-index-{len(taken)}"
 
 
 def _toml(value: object) -> str:
-    """A value in one line of TOML. Empty strings in tables are left out."""
+    """Serialize a value as one line of TOML. Empty strings in tables are omitted."""
     if isinstance(value, dict):
         pairs = (f"{json.dumps(key)} = {_toml(item)}" for key, item in value.items() if item != "")
         return f"{{{', '.join(pairs)}}}"

@@ -1,4 +1,4 @@
-"""The environment in which the user runs the project by hand: a virtual environment, or one of conda."""
+"""Inspects the virtual or conda environment in which the user runs the project locally."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from taskd.util.system.uv_program import refuse_foreign_files
 IN_EACH_ENVIRONMENT = frozenset({"pip", "setuptools", "wheel", "pkg-resources"})
 MODULES_COMPARED = 5
 GIT_S_MAX = 60.0
-OWN_DISTRIBUTION = "taskd-cluster"  # No index has it, so one that offers this name has a stranger's program.
+OWN_DISTRIBUTION = "taskd-cluster"  # No index has it, so a package of this name on an index is someone else's code.
 _FIRST_SETUPTOOLS_WITH_EDITABLE_WHEELS = Version("64")  # uv needs them for an editable installation (PEP 660).
 
 
 class InstalledPackage(NamedTuple):
-    """One Python package of that environment."""
+    """One Python package in the local environment."""
 
     name: str  # in canonical form
     version: str
@@ -40,11 +40,11 @@ class InstalledPackage(NamedTuple):
     is_editable: bool = False
     commit: str = ""  # of a package from a git repository
     info: Path | None = None  # its .dist-info, .egg-info, .egg or .egg-link
-    archive_hash: str = ""  # the SHA-256 of the file at `url`, if the installer has recorded it
+    archive_hash: str = ""  # SHA-256 of the file at `url`, if the installer recorded it
 
     @property
     def is_egg(self) -> bool:
-        """Whether `python setup.py install` has installed it. That command records no origin."""
+        """Whether it was installed by `python setup.py install`, which records no origin."""
         return self.info is not None and self.info.suffix in eggs.SUFFIXES
 
     @property
@@ -56,8 +56,8 @@ class InstalledPackage(NamedTuple):
     def exact(self) -> str:
         """The requirement that installs exactly this package; empty if a worker could not get it.
 
-        That is so for a local directory, a deleted file, a URL with a query, and taskd itself. The requirement uses
-        `===`, because `==2.0` would also match `2.0+cpu`.
+        That is the case for a local directory, a deleted file, a URL with a query, and taskd itself. The requirement
+        uses `===`, because `==2.0` would also match `2.0+cpu`.
         """
         is_only_here = self.url.startswith("file:") and not path_of_url(self.url).is_file()
         if is_only_here or "?" in self.url or self.name == OWN_DISTRIBUTION:
@@ -73,35 +73,35 @@ class InstalledPackage(NamedTuple):
         return pin.commit == self.commit and bool(self.url)
 
     def largest_modules(self) -> list[str]:
-        """The digests of its largest Python files, in the form of a RECORD."""
+        """Return the digests of its largest Python files, in RECORD format."""
         assert self.info is not None
         sizes = eggs.module_sizes(self.info) if self.is_egg else _recorded_module_sizes(self.info / "RECORD")
         return sorted(sizes, key=sizes.__getitem__, reverse=True)[:MODULES_COMPARED]
 
     def requirement(self, directory: Path) -> str:
-        """The line of a requirements.txt that installs it from this directory."""
+        """Return the requirements.txt line that installs it from this directory."""
         return f"{'-e ' if self.is_editable else ''}{self.name} @ {directory.as_uri()}"
 
 
 class LocalEnvironment(NamedTuple):
-    """What is installed in that environment. All fields are empty if there is none."""
+    """What is installed in the local environment. All fields are empty if there is none."""
 
     path: Path | None = None
     python: str = ""  # its minor version
-    gives_packages: bool = False  # False: it gives only the versions of the packages that the project declares.
-    directories: dict[Path, InstalledPackage] = {}  # noqa: RUF012  # the packages from directories of the project
-    packages: dict[str, InstalledPackage] = {}  # noqa: RUF012  # the others that pip or uv has installed, by name
-    from_conda: dict[str, str] = {}  # noqa: RUF012  # the versions of the Python packages that conda has installed
+    gives_packages: bool = False  # If false, it only supplies the versions of the packages that the project declares.
+    directories: dict[Path, InstalledPackage] = {}  # noqa: RUF012 # packages installed from project directories
+    packages: dict[str, InstalledPackage] = {}  # noqa: RUF012 # other packages installed by pip or uv, by name
+    from_conda: dict[str, str] = {}  # noqa: RUF012 # versions of the Python packages installed by conda
     conda: CondaEnvironment | None = None
 
     @property
     def brings_python(self) -> bool:
-        """Whether workers need no Python of their own."""
+        """Whether the environment includes Python, so that workers do not need their own."""
         return self.conda is not None and self.conda.has_python
 
     @property
     def sees_system(self) -> bool:
-        """Whether this is a virtual environment that also has the packages of the system."""
+        """Whether this is a virtual environment with access to the system site-packages."""
         if self.path is None or self.conda is not None:
             return False
         settings = (self.path / "pyvenv.cfg").read_text("utf-8", "replace")
@@ -109,7 +109,7 @@ class LocalEnvironment(NamedTuple):
 
     @property
     def own_names(self) -> set[str]:
-        """The packages that were built from the project."""
+        """The names of the packages that were built from the project."""
         return {package.name for package in self.directories.values()}
 
     def has_built_without_isolation(self, directory: Path) -> bool:
@@ -128,17 +128,17 @@ class LocalEnvironment(NamedTuple):
 
 
 def activated_path() -> str:
-    """The environment that is activated in this process; empty if there is none."""
+    """Return the path of the environment that is activated in this process, or ""."""
     return os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX", "")
 
 
 def find_environment(
     project: Project, activated: str, processors: Collection[str], *, is_list_usable: bool = True
 ) -> LocalEnvironment:
-    """Read the environment in the project's root, or else the activated one. Raises InvalidRequest, OSError.
+    """Read the environment in the project's root, or else the activated one. Raises InvalidRequest and OSError.
 
-    `processors` are those of the workers; empty if no worker is known. `is_list_usable` is False if the project's list
-    of packages could not be resolved. Then even a virtual environment outside the project gives all its packages.
+    `architectures` are the workers'; empty if no worker is known. `is_list_usable` is False if the project's package
+    list could not be resolved, in which case even a virtual environment outside the project provides all its packages.
     """
     if project.is_script:
         return LocalEnvironment()
@@ -148,7 +148,8 @@ def find_environment(
     candidates = [root / name for name in (*ENVIRONMENTS, activated) if name]
     for path in candidates:
         is_environment = (path / "pyvenv.cfg").exists() or (path / "conda-meta").exists()
-        if is_environment and path != Path(activated):  # The user has not chosen it, and its Python is run here.
+        # The user did not choose it, and its Python will be run locally.
+        if is_environment and path != Path(activated):
             refuse_foreign_files(root, root.stat().st_uid, [path])
         if (path / "pyvenv.cfg").is_file():
             has_usable_list = _has_readable_list(project) and is_list_usable
@@ -164,7 +165,7 @@ def find_environment(
 
 
 def _require_usable_on_workers(conda: CondaEnvironment, path: Path, *, fits_workers: bool) -> None:
-    """Raise InvalidRequest unless this machine `fits_workers`, and the environment was made for this machine."""
+    """Raise InvalidRequest unless this machine `matches_workers`, and the environment was made for this machine."""
     if not fits_workers or conda.platform not in ("", f"linux-{platform.machine().removeprefix('x86_')}"):
         raise InvalidRequest(
             f"the conda environment {path} is for {conda.platform or sys.platform}, and cannot run on the "
@@ -243,7 +244,7 @@ def _with_origin_of_clone(package: InstalledPackage, environment: Path) -> Insta
 
 
 def _directory_in_project(url: str, root: Path, environment: Path) -> Path | None:
-    """The directory below `root` that a URL names; None for any other URL."""
+    """Return the directory below `root` that a URL points to, or None for any other URL."""
     if not url.startswith("file:"):
         return None
     source = path_of_url(url).resolve()
@@ -254,9 +255,9 @@ def _directory_in_project(url: str, root: Path, environment: Path) -> Path | Non
 
 
 def _site_directories(environment: Path, python: str, *, is_conda: bool) -> list[Path]:
-    """The site-packages directories of an environment. Packages in later ones hide those in earlier ones.
+    """Return an environment's site-packages directories. Packages in later ones shadow those in earlier ones.
 
-    The Python of conda also sees what `pip install --user` has installed.
+    Conda's Python also sees packages installed with `pip install --user`.
     """
     patterns = ("lib/*/site-packages", "Lib/site-packages")
     sites = [site for pattern in patterns for site in environment.glob(pattern) if not site.parent.is_symlink()]
@@ -267,7 +268,7 @@ def _site_directories(environment: Path, python: str, *, is_conda: bool) -> list
 
 
 def _python_of(environment: Path) -> str:
-    """The minor version; empty if the environment has no Python 3."""
+    """Return the environment's minor Python version, or "" if it has no Python 3."""
     if (settings := environment / "pyvenv.cfg").is_file():
         text = settings.read_text("utf-8", "replace")
     else:
@@ -277,7 +278,7 @@ def _python_of(environment: Path) -> str:
 
 
 def _packages_in(site_packages: Path) -> Iterator[tuple[InstalledPackage, Path]]:
-    """Each package, with the path of its metadata."""
+    """Yield each package with the path of its metadata."""
     # NAME-VERSION.dist-info, NAME-VERSION-py3.11.egg-info, or NAME-VERSION-py3.11.egg
     for path in (*site_packages.glob("*-*.*-info"), *site_packages.glob("*-*.egg")):
         if found := re.fullmatch(r"([A-Za-z0-9][\w.-]*?)-([0-9][^-]*)(?:-py.+)?", path.stem):
@@ -289,21 +290,21 @@ def _packages_in(site_packages: Path) -> Iterator[tuple[InstalledPackage, Path]]
 
 
 def _recorded_module_sizes(record: Path) -> dict[str, int]:
-    """The sizes in bytes of the Python files in a RECORD, by their digests."""
+    """Return the sizes in bytes of the Python files in a RECORD, by digest."""
     text = record.read_text("utf-8", "replace") if record.is_file() else ""
     modules = re.findall(r"^\w.*\.py,(sha256=[\w-]+),([1-9][0-9]*)$", text, re.MULTILINE)
     return {digest: int(size) for digest, size in modules}
 
 
 def _installed_ns(info: Path) -> int:
-    """When a package was installed; 0 if only an empty directory is left of it."""
+    """Return when a package was installed, or 0 if only an empty directory is left of it."""
     if info.is_dir() and not os.listdir(info):
         return 0
     return info.lstat().st_mtime_ns
 
 
 def _with_origin(package: InstalledPackage, info: Path) -> InstalledPackage:
-    """The package with the origin from its direct_url.json; unchanged if that file is missing or damaged.
+    """Return the package with the origin from its direct_url.json; unchanged if that file is missing or corrupt.
 
     See "Recording the Direct URL Origin of installed distributions" in the Python Packaging User Guide.
     """

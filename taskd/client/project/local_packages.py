@@ -1,4 +1,4 @@
-"""The packages whose source is a directory of the project. A worker builds them again for each attempt."""
+"""Finds the packages whose source is a project directory. Workers rebuild them for each attempt."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ from taskd.client.project.local_environment import GIT_S_MAX, LocalEnvironment
 from taskd.client.project.requirements import Pin, named_paths
 from taskd.client.user_cache import Records
 
-# Build plugins that ask git for the version. Workers give the first kind the version: see VERSION_VARIABLES there.
+# Build plugins that get the version from git. Workers pass it to the first kind: see VERSION_VARIABLES there.
 _TAKES_VERSION = re.compile(
     r"""setuptools[-_]scm|use_scm_version|flit[-_]scm|hatch[-_]vcs|dynamic[-_]versioning|\bpbr\b|source *= *["']scm"""
 )
 _NEEDS_REPOSITORY = re.compile(r"versioneer|versioningit|git[-_]versioning")
 _LISTS_FILES = re.compile(r"setuptools[-_]scm|use_scm_version|setuptools[-_]git|\bpbr\b")
-_DEFAULT_BUILD_SYSTEM = {"requires": ["setuptools>=40.8.0"]}  # of PEP 518, as pip and uv read it
-# These backends ask for the package `editables` only when they make an editable installation.
+_DEFAULT_BUILD_SYSTEM = {"requires": ["setuptools>=40.8.0"]}  # from PEP 518, as pip and uv interpret it
+# These backends require the `editables` package only for an editable install.
 _NEED_EDITABLES = ("hatchling.build", "pdm.backend")
 _DIRECTORY_IN_LOCK = re.compile(
     r'^name = "(.+)"\n(?:version = .+\n)?source = \{ (?:directory|editable) = "(.+)" \}', re.MULTILINE
 )
 
-_VERSIONS = Records("git-versions")  # by directory and state of the repository
+_VERSIONS = Records("git-versions")  # by directory and repository state
 
 
 class LocalDirectory(NamedTuple):
-    """A directory on this machine from which a package is built."""
+    """A local directory from which a package is built."""
 
     path: Path
     is_editable: bool
-    name: str  # in canonical form; empty if only a build can tell it
+    name: str  # in canonical form; empty if only a build can determine it
 
     @property
     def build_requirements(self) -> list[str]:
-        """What a build needs, as far as that can be known without one."""
+        """The build requirements, as far as they can be determined without building."""
         system = read_metadata(self.path / PYPROJECT).get("build-system", _DEFAULT_BUILD_SYSTEM)
         needs_editables = self.is_editable and system.get("build-backend") in _NEED_EDITABLES
         return [*system.get("requires", ()), *(["editables"] if needs_editables else [])]
@@ -53,10 +53,10 @@ class LocalDirectory(NamedTuple):
         return bool(_NEEDS_REPOSITORY.search(text) or (not self.is_editable and _LISTS_FILES.search(text)))
 
     def version_from_git(self, project: Project, local: LocalEnvironment) -> str:
-        """The package's version on this machine, if its build takes it from git; else empty.
+        """Return the package's local version if its build derives it from git, else "".
 
-        Workers usually get no .git, so they are told this version. Finding it may take a build, whose result is cached.
-        Raises UvFailed, OSError.
+        Workers usually get no .git, so this version is passed to them. Finding it may take a build, whose result is
+        cached. Raises UvFailed, OSError.
         """
         has_fixed_version = "version" in read_metadata(self.path / PYPROJECT).get("project", {})
         text = self._build_files_text()
@@ -78,7 +78,7 @@ class LocalDirectory(NamedTuple):
 def local_directories(
     project: Project, pins: Sequence[Pin], python: str, local: LocalEnvironment
 ) -> list[LocalDirectory]:
-    """The packages that a worker with this minor version of Python builds from directories of the project.
+    """Return the packages that a worker with this minor Python version builds from project directories.
 
     They are the directories among `pins`, and the project itself if it is a package or the user has installed it.
     """
@@ -103,7 +103,7 @@ def local_directories(
 
 
 def _listed_names(project: Project) -> dict[Path, str]:
-    """The names that the project's list gives to directories."""
+    """Return the package names that the project's list assigns to directories."""
     assert project.manifest is not None
     if project.lock is not None:
         found = _DIRECTORY_IN_LOCK.findall(project.lock.read_text("utf-8", "replace"))
@@ -120,7 +120,7 @@ def _is_package(manifest: Path) -> bool:
 
 
 def _git_state(directory: Path) -> bytes:
-    """The output of `git describe`, which changes when a version from git would. Empty without git."""
+    """Return the output of `git describe`, which changes whenever a git-derived version would. Empty without git."""
     command = ["git", "describe", "--tags", "--long", "--dirty", "--always"]
     try:
         return subprocess.run(

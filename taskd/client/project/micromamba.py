@@ -1,4 +1,4 @@
-"""Gets the program micromamba, which travels with a conda environment and builds it on the worker."""
+"""Obtains micromamba, which is sent with a conda environment and builds it on the worker."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ SILENCE_S_MAX = 20.0
 
 
 def find_micromamba() -> Path:
-    """The path of micromamba in the user's cache, where the first call puts it. Raises InvalidRequest, OSError.
+    """Return the path of micromamba in the user's cache, fetching it on first use. Raises InvalidRequest and OSError.
 
-    It comes from conda-forge, and from PATH only if nothing can be downloaded. A wrong checksum is an error.
+    It comes from conda-forge, and from PATH only if the download fails. A checksum mismatch is an error.
     """
-    # The name has the checksum, so that a new pin also reaches users who have an older program in their cache.
+    # The name includes the checksum, so that a new pin also reaches users with an older version in their cache.
     _, sha256 = _BY_PROCESSOR.get(platform.machine(), ("", "unpinned"))
     path = Path(paths.cache_directory(), f"micromamba-{platform.machine()}-{sha256[:16]}")
     if not (path.is_file() and path.stat().st_size):
@@ -66,7 +66,7 @@ def _download() -> bytes:
 
 
 def _read_from_path(download_error: str) -> bytes:
-    """The bytes of the micromamba in PATH, as a fallback. Raises InvalidRequest unless it has version 2 or later."""
+    """Read the micromamba binary in PATH, as a fallback. Raises InvalidRequest unless it is version 2 or later."""
     if program := shutil.which("micromamba"):
         with contextlib.suppress(OSError, subprocess.SubprocessError):
             if re.match(rb"[2-9]\.", subprocess.check_output([program, "--version"], timeout=SILENCE_S_MAX)):

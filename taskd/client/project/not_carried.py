@@ -1,4 +1,4 @@
-"""Writes notes for the user about packages and settings that apply on this machine, but do not reach the worker.
+"""Writes notes about packages and settings that apply locally but do not reach the worker.
 
 Each note is one line, and says what to do instead.
 """
@@ -51,14 +51,14 @@ _UNUSED_VARIABLES = {
     "UV_ENV_FILE": "give the task these variables with --env or --secret",
 }
 _IGNORED_BY_UV = ("--pre", "--prefer-binary", "--trusted-host", "--use-feature")  # options of a requirements.txt
-# The settings of uv that change what is built, by the start of their names.
+# Prefixes of the uv settings that change what is built.
 _BUILD_SETTINGS = ("config-settings", "extra-build-", "no-binary", "no-build", "build-constraint")
 
 
 def notes_on(
     project: Project, local: LocalEnvironment, variables: Collection[str], *, uses_index: bool
 ) -> list[ProjectNote]:
-    """The notes that are known before packages are resolved. `variables` names the task's environment variables."""
+    """Return the notes that are known before package resolution. `variables` are the task's variable names."""
     notes = [
         *_unread_lists(project, local),
         *_beside_the_environment(project, local, variables),
@@ -77,7 +77,9 @@ def notes_on(
 
 
 def missing_variables(package_list: str, variables: Collection[str]) -> Iterator[ProjectNote]:
-    """Yield a note for each ${VARIABLE} in the list of packages that the task lacks. uv expands them on the worker."""
+    """Yield a note for each ${VARIABLE} in the package list that the task does not set. uv expands them on the
+    worker.
+    """
     for name in dict.fromkeys(VARIABLE.findall(package_list)):
         if name not in variables:
             text = f"a URL in the project's requirements uses ${{{name}}}, which the task lacks: add --secret {name}"
@@ -85,7 +87,7 @@ def missing_variables(package_list: str, variables: Collection[str]) -> Iterator
 
 
 def other_python(wanted: str, resolution: Resolution, local: LocalEnvironment) -> Iterator[ProjectNote]:
-    """Yield a note if workers must download Python, or may use another version than the user's (`wanted`)."""
+    """Yield a note if workers must download Python, or may use a version other than the user's (`preferred`)."""
     if local.brings_python or not resolution.pythons:
         return
     chosen, *others = resolution.pythons
@@ -106,7 +108,7 @@ def other_python(wanted: str, resolution: Resolution, local: LocalEnvironment) -
 def other_packages(
     pins: Iterable[Pin], built: Collection[str], local: LocalEnvironment, why_not_declared: str
 ) -> Iterator[ProjectNote]:
-    """One note with all differences between the packages of the task and those of the user.
+    """Yield notes on the differences between the task's packages and the user's.
 
     `built` are the names of the packages that the worker builds from the project.
     """
@@ -139,7 +141,7 @@ def other_packages(
 
 
 def _missing_by_reason(local: LocalEnvironment, provided: set[str]) -> dict[str, list[str]]:
-    """The names of the user's packages that are not `provided` to the task, grouped by the reason."""
+    """Return the names of the user's packages that are not `provided` to the task, grouped by reason."""
     missing = sorted(local.packages.keys() - provided - IN_EACH_ENVIRONMENT - {OWN_DISTRIBUTION})
     by_reason: defaultdict[str, list[str]] = defaultdict(list)
     for name in missing:
@@ -162,9 +164,9 @@ def _replaces_installed(pin: Pin, local: LocalEnvironment) -> bool:
 
 
 def doubtful_origins(pins: Iterable[Pin], project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
-    """Notes on packages that the task gets from an index, although the user's copy may be other code.
+    """Yield notes on packages that the task gets from an index, although the user's copy may be different code.
 
-    They are repeated at each submission, because the task may succeed with the wrong code, and nobody would notice.
+    They are repeated on every submission, because the task may silently succeed with the wrong code.
     """
     from_index = [local.packages[pin.name] for pin in pins if pin.version and pin.name in local.packages]
     built_here = {project.name, *eggs.builds_in(Path(project.root))} if from_index else set()
@@ -185,14 +187,14 @@ def doubtful_origins(pins: Iterable[Pin], project: Project, local: LocalEnvironm
 
 
 def _why_missing(package: InstalledPackage, local: LocalEnvironment) -> str:
-    """Why the task does not get an installed package. The text completes "not PACKAGE, which ..."."""
+    """Return why the task does not get an installed package. The text completes "not PACKAGE, which ..."."""
     if not local.gives_packages:
         return "the project does not list"
     return f"workers cannot get from {package.url}" if package.url else "no index has"
 
 
 def other_versions_than_locked(pins: Iterable[Pin], locked: Mapping[str, str]) -> Iterator[ProjectNote]:
-    """A note if uv has not kept the versions in `locked`, which are by the name of the package."""
+    """Yield a note if uv did not keep the versions in `locked`, which is keyed by package name."""
     chosen = [pin for pin in pins if pin.version and pin.name in locked]
     kept = {pin.name for pin in chosen if pin.version == locked[pin.name]}
     if changes := [f"{pin.name} {pin.version} instead of {locked[pin.name]}" for pin in chosen if pin.name not in kept]:
@@ -206,10 +208,10 @@ def other_versions_than_locked(pins: Iterable[Pin], locked: Mapping[str, str]) -
 def _beside_the_environment(
     project: Project, local: LocalEnvironment, variables: Collection[str]
 ) -> Iterator[ProjectNote]:
-    """Notes on what the user's environment provides apart from its own packages, and the task does not get.
+    """Yield notes on what the user's environment provides besides its packages, and the task does not get.
 
-    That is import paths in .pth files, logins in conda's variables and scripts, a conda environment that is active at
-    the same time, and the packages of the system.
+    That covers import paths in .pth files, credentials in conda's variables and scripts, a conda environment that is
+    active at the same time, and system packages.
     """
     if local.path is None:
         return
@@ -231,7 +233,7 @@ def _beside_the_environment(
 
 
 def _import_paths_from_pth_files(project: Project, local: LocalEnvironment) -> dict[str, str]:
-    """The directories of the project that only a .pth file makes importable, each with the name of that file."""
+    """Map the project directories that are importable only through a .pth file to that file's name."""
     assert local.path is not None
     added: dict[str, str] = {}
     for file in filter(Path.is_file, local.path.glob(f"lib/python{local.python}/site-packages/*.pth")):
@@ -243,7 +245,7 @@ def _import_paths_from_pth_files(project: Project, local: LocalEnvironment) -> d
 
 
 def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
-    """Notes on lists of packages that taskd does not read, such as environment.yml, Pipfile or Poetry's groups."""
+    """Yield notes on package lists that taskd does not read, such as environment.yml, Pipfile or Poetry's groups."""
     if local.conda is not None or project.lock or project.is_script:
         return
     is_own = local.gives_packages and local.path is not None and local.path.is_relative_to(project.sent_root)
@@ -256,7 +258,7 @@ def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[Project
     if local.gives_packages:
         return
     for name, advice in _UNREAD_LISTS.items():
-        # A setup.py beside a list is often not meant to be installed.
+        # A setup.py next to a package list is often not meant to be installed.
         if Path(project.root, name).is_file() and (project.manifest is None or name != "setup.py"):
             yield ProjectNote(f"{name} is not read: {advice}", is_repeated=project.manifest is None)
     if project.manifest is not None and project.manifest.name == PYPROJECT:
@@ -264,7 +266,7 @@ def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[Project
 
 
 def _unread_tables(pyproject: Path) -> Iterator[ProjectNote]:
-    """Notes on the tables in which other tools list packages or indexes."""
+    """Yield notes on the tables in which other tools list packages or indexes."""
     tools = read_metadata(pyproject).get("tool", {})
     for tool, names in _UNREAD_TABLES.items():
         if tables := [name for name in names if tools.get(tool, {}).get(name)]:
@@ -275,7 +277,7 @@ def _unread_tables(pyproject: Path) -> Iterator[ProjectNote]:
 
 
 def _conda_name(environment_yml: bytes, project: Project) -> str:
-    """The name to suggest for a new conda environment: the name in the file, or else that of the project's root."""
+    """Suggest a name for a new conda environment: the name in the file, or else that of the project root."""
     named = re.search(rb"^name: *[\"']?(?P<name>[\w.-]+)", environment_yml, re.MULTILINE)
     if named and named["name"] != b"base":
         return named["name"].decode()
@@ -315,15 +317,15 @@ def _build_settings(project: Project) -> Iterator[str]:
 
 
 def _uv_files_outside(project: Project) -> list[Path]:
-    """The paths outside the project at which uv may find settings on this machine."""
+    """Return the local paths outside the project at which uv may find settings."""
     above = [directory / UV_SETTINGS for directory in project.settings_directory.parents]
     return [*above, *uv_config_files(os.environ)]
 
 
 def _pip_indexes(project: Project, local: LocalEnvironment) -> list[str]:
-    """A note on the first index that is configured for pip but not for uv; empty if there is none.
+    """Return a note on the first index that is configured for pip but not for uv, if any.
 
-    Without that index, uv could take a stranger's package of the same name from PyPI.
+    Without that index, uv could install an unrelated package of the same name from PyPI.
     """
     assert project.manifest is not None
     files = (project.manifest, project.settings_directory / UV_SETTINGS, *_uv_files_outside(project))
@@ -345,7 +347,7 @@ def _pip_indexes(project: Project, local: LocalEnvironment) -> list[str]:
 
 
 def _pip_options(local: LocalEnvironment) -> Iterator[tuple[str, str, str]]:
-    """Each index of pip's configuration: where it is named, the option, and the URL."""
+    """Yield (source, option, URL) for each index in pip's configuration."""
     settings = {str(file): _read_pip_file(file) for file in _pip_files(local)}
     for option in INDEX_OPTIONS:
         variable = f"PIP_{option[2:].replace('-', '_').upper()}"
@@ -355,7 +357,7 @@ def _pip_options(local: LocalEnvironment) -> Iterator[tuple[str, str, str]]:
 
 
 def _pip_files(local: LocalEnvironment) -> list[Path]:
-    """The paths at which pip may find its configuration: see "Configuration" in pip's manual."""
+    """Return the paths at which pip may find its configuration: see "Configuration" in pip's manual."""
     named = os.environ.get("PIP_CONFIG_FILE", "")
     if named == os.devnull:
         return []

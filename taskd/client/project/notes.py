@@ -1,4 +1,4 @@
-"""Decides which notes about a project the user sees. A line that comes at each run teaches people to skip all lines."""
+"""Decides which project notes to show. A note that appears on every run trains people to ignore all notes."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from taskd.client.user_cache import Records
 _SOMETHING_MISSING = re.compile(
     "ImportError|NotFoundError|No module named|No such file|not found|does not exist|cannot be (installed|built)"
 )
-_SHOWN = Records("project-notes")  # by project: the digests of the notes of its last submission
+_SHOWN = Records("project-notes")  # by project: the digests of its last submission's notes
 
 
 class ProjectNote(NamedTuple):
-    """One line about something that a project has here, and will not have on a worker."""
+    """One line about something that a project has locally but will not have on a worker."""
 
     text: str
-    is_repeated: bool = False  # True: the task is likely to fail until the user follows the advice.
+    is_repeated: bool = False  # Set if the task is likely to fail until the user follows the advice.
     cause: bytes = b""  # what the note depends on, if the text does not show it
 
 
 class ProjectNotes(NamedTuple):
     """The notes of one submission."""
 
-    project: str = ""  # the path of the list of packages, or of the project; empty without a project
+    project: str = ""  # path of the manifest or project; empty without a project
     notes: Sequence[ProjectNote] = ()
 
     def take_due(self) -> list[str]:
@@ -41,7 +41,7 @@ class ProjectNotes(NamedTuple):
         return [note.text for note in self.notes if note.is_repeated or _digest(note) not in shown]
 
     def explaining(self, last_output: str) -> list[str]:
-        """All notes, if the output of a failed task says that something is missing. They may explain the failure."""
+        """Return all notes if a failed task's output reports something missing, because they may explain it."""
         return [note.text for note in self.notes] if _SOMETHING_MISSING.search(last_output) else []
 
 

@@ -1,11 +1,11 @@
-"""The exact packages of a project for one Python on Linux: what the user has installed, and what the project declares.
+"""Computes a project's exact packages for one Python on Linux, from what is installed and what is declared.
 
-The project's environment is the list. Its packages are merely looked up, without their dependencies, because many
-environments that work are not consistent. A resolution only tells where declared packages come from, and adds those
-that the environment lacks. It never removes a package.
+The project's environment is the source of truth. Its packages are only looked up, without their dependencies, because
+many working environments are inconsistent. Resolution only determines where declared packages come from, and adds those
+that the environment is missing. It never removes a package.
 
-A package is *declared* if the project's manifest needs it, and *installed* if the user's environment has it. A *pin*
-names one exact version, URL or path. A *special build* has a local version, such as 2.5.1+cu121.
+A package is declared if the project's manifest needs it, and installed if the user's environment has it. A pin
+specifies one exact version, URL or path. A special build has a local version, such as 2.5.1+cu121.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from taskd.client.project.requirements import Pin, read_pins
 from taskd.client.project.uv_commands import Target, UvFailed
 from taskd.errors import InvalidRequest
 
-# An environment does not record its indexes. This one can be told from a version such as 2.5.1+cu121.
+# An environment does not record its indexes. This one can be inferred from a version such as 2.5.1+cu121.
 PYTORCH_INDEX = "https://download.pytorch.org/whl/"
 _BUILD = r"(cpu|xpu|cu[0-9]+|rocm[0-9.]+)"
 _PYTORCH_BUILD = re.compile(rf"(?:torch|torchvision|torchaudio)===.+\+{_BUILD}")
@@ -31,29 +31,31 @@ _IN_UV_LOCK = re.compile(r'^name = "(.+)"\nversion = "(.+)"\nsource = \{ registr
 
 
 class PackageLists:
-    """Makes the lists of one project that has a manifest. Methods raise InvalidRequest, OSError.
+    """Computes the package lists of a project that has a manifest. Methods raise InvalidRequest and OSError.
 
     Args:
-        preferred: Versions by name, which are kept if they fit.
+        preferred: Versions by name, which are kept if they are compatible.
     """
 
     def __init__(self, project: Project, local: LocalEnvironment, preferred: Mapping[str, str]) -> None:
         assert project.manifest is not None
-        self.has_unlisted = False  # True: some packages are only there because the user's environment has them.
-        self.why_not_declared = ""  # why the environment alone has given the list
+        self.has_unlisted = False  # whether some packages are included only because the user's environment has them
+        self.why_not_declared = ""  # set if resolution failed, and the list came from the environment alone
         self._project = project
         self._manifest = project.manifest
         self._local = local
         installed_versions = {name: package.version for name, package in local.packages.items() if package.version}
         self._preferred_versions = {**preferred, **installed_versions}
-        # As by hand, a package of the project is installed if the user has installed it, even if no file lists it.
+        # As in a local run, install a project package if the user has installed it, even if no file lists it.
         self._directory_lines = [package.requirement(path) for path, package in local.directories.items()]
         self._exported_pins: list[Pin] | None = None  # for all systems, if uv has a lock
         # The index of the user's torch also has packages that belong to that build, such as triton and xformers.
         self._pytorch_index = _index_of_build(local.packages["torch"].exact) if "torch" in local.packages else ""
 
     def as_installed(self, target: Target) -> list[Pin]:
-        """The pins for a target: those of the lock file, or else the user's versions plus what else is needed."""
+        """Return the pins for a target: those of the lock file, or else the user's versions plus whatever else is
+        needed.
+        """
         has_own_settings = self._project.is_script and uv_settings(self._manifest) and not target.wheelhouse
         if self._project.lock is not None or has_own_settings:
             return self._locked_pins(target)
@@ -63,7 +65,7 @@ class PackageLists:
         return _merged(installed, additions, self._needed_by_builds(installed, target))
 
     def is_same_for(self, pins: Sequence[Pin], first: Target, other: Target) -> bool:
-        """Whether the pins that were made for `first` also work on `other`, another Python or processor.
+        """Whether the pins resolved for `first` also work on `other`, another Python or CPU architecture.
 
         They do if `other` needs no further package or version, and has a wheel for each package.
         """
@@ -86,7 +88,7 @@ class PackageLists:
         return _versions(found) <= _versions(pins) and self._has_locked_wheels(pins, other.python)
 
     def nearest(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
-        """Resolve the packages again for a Python that cannot use `pins`. The user's versions are kept if they fit."""
+        """Resolve the packages again for a Python that cannot use `pins`, keeping the user's versions if possible."""
         if self._exported_pins is not None:
             return self._locked_pins(target)
         installed = []
@@ -100,7 +102,7 @@ class PackageLists:
     # -- Without a lock file -------------------------------------------------------------------------------------------
 
     def _installed_pins(self, declared: Sequence[Pin], target: Target) -> list[Pin]:
-        """The pins of the user's packages. A declared pin that fits is kept, because it names the right source."""
+        """Return pins for the user's packages. A matching declared pin is kept, because it has the right source."""
         by_name = {pin.name: pin for pin in declared}
         as_declared = []
         others = []
@@ -114,7 +116,7 @@ class PackageLists:
         return [*as_declared, *looked_up]
 
     def _missing_pins(self, installed: Sequence[Pin], declared: Sequence[Pin], target: Target) -> list[Pin]:
-        """The pins to add to the installed ones, so that the task has everything that the project declares.
+        """Return the pins to add to the installed ones, so that the task has everything that the project declares.
 
         If the user's environment already has all direct requirements, these are only the project's directories.
         Otherwise they are all declared packages, resolved around the installed versions.
@@ -133,7 +135,7 @@ class PackageLists:
     def _needed_by_builds(self, installed: Sequence[Pin], target: Target) -> list[Pin]:
         """Resolve the dependencies that may be missing because builds of one version need different packages.
 
-        This concerns a usual build that replaces the user's special build, and a build from PyTorch's index if the
+        This concerns a standard build that replaces the user's special build, and a build from PyTorch's index if the
         user's environment does not supply its dependencies.
         """
         from_indexes = [pin for pin in installed if pin.version]
@@ -160,7 +162,7 @@ class PackageLists:
     ) -> list[Pin]:
         """Resolve the packages that the project declares.
 
-        If that fails and the user's environment can serve as the list, set `why_not_declared` instead of raising, and
+        If that fails and the user's environment can serve as the list, set `resolution_error` instead of raising, and
         return only the project's directories.
         """
         self.why_not_declared = ""
@@ -173,25 +175,25 @@ class PackageLists:
             return self._directory_pins()
 
     def _can_environment_give_list(self) -> bool:
-        """Whether the packages of the user's environment count, and are more than those of an empty environment."""
+        """Whether the user's environment provides packages, beyond those of an empty environment."""
         names = self._local.packages.keys() | self._local.from_conda.keys() | self._local.own_names
         return self._local.gives_packages and bool(names - IN_EACH_ENVIRONMENT)
 
     def _resolve(
         self, target: Target, overrides: Sequence[Pin] = (), more: Sequence[str] = (), excluded: Collection[str] = ()
     ) -> list[Pin]:
-        """Let uv resolve the project's declaration, unless a lock or the user's environment has replaced it.
+        """Resolve the project's declared packages with uv, unless a lock or the user's environment replaces them.
 
         Args:
             target: The system that the packages are for.
-            overrides: Versions that hold whatever other packages ask for.
-            more: Further requirements, which are resolved in any case.
-            excluded: The names of packages to leave out.
+            overrides: Versions that apply regardless of what other packages require.
+            extra_requirements: Additional requirements, which are always resolved.
+            excluded: The names of packages to omit.
         """
         is_declared = not self.why_not_declared and self._exported_pins is None
         if is_declared and (why := why_unreadable(self._project)):
             raise InvalidRequest(why)
-        # This resolution does not see PyTorch's index, so the dependencies of its packages are not in the answer.
+        # This resolution does not see PyTorch's index, so its packages' dependencies are not in the result.
         of_pytorch = [pin for pin in overrides if _is_from_pytorch(pin)]
         text = uv_commands.resolve(
             self._project,
@@ -210,7 +212,7 @@ class PackageLists:
     def _look_up(self, packages: Iterable[InstalledPackage], target: Target) -> list[Pin]:
         """Find installed packages on the indexes, and return their pins, without dependencies.
 
-        A package that is not found is tried on PyTorch's index, then as the usual build, and is otherwise left out.
+        A package that is not found is tried on PyTorch's index, then as the standard build, and is otherwise omitted.
         """
         wanted = {package.name: package.exact for package in packages if package.exact}
         found: list[Pin] = []
@@ -230,7 +232,7 @@ class PackageLists:
                 wanted[name] = special_build["usual_build"]  # For example, 2.5.1 instead of 2.5.1+cu121.
 
     def _directory_pins(self) -> list[Pin]:
-        """The packages that the user has installed from directories of the project."""
+        """Return pins for the packages that the user installed from project directories."""
         return self._parse_pins("\n".join(self._directory_lines))
 
     def _parse_pins(self, text: str) -> list[Pin]:
@@ -240,7 +242,7 @@ class PackageLists:
     # -- With a lock file ----------------------------------------------------------------------------------------------
 
     def _locked_pins(self, target: Target) -> list[Pin]:
-        """The pins from the lock file, or uv's resolution of a script with its own settings. Sets `_exported_pins`.
+        """Return the lock file's pins, or uv's resolution of a script with its own settings. Sets `_exported_pins`.
 
         The user's environment changes no locked version. It only chooses extras and groups, and adds packages.
         """
@@ -263,13 +265,13 @@ class PackageLists:
         return [*pins, *added]
 
     def _is_provided_elsewhere(self, pin: Pin) -> bool:
-        """Whether conda installs this very version, or a directory of the project replaces the locked package."""
+        """Whether conda installs this exact version, or a project directory replaces the locked package."""
         if self._local.from_conda.get(pin.name) == pin.version:
             return True
         return pin.name in self._local.own_names and not pin.is_directory
 
     def _from_wheelhouse(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
-        """The same packages, with each download replaced by what the wheelhouse has."""
+        """Return the same packages, with each download replaced by the wheelhouse's version."""
         on_this_machine = [pin for pin in pins if pin.path is not None]
         downloads = [pin for pin in pins if pin.path is None]
         # Packages from git and other URLs have to be there as wheels, so they are looked up by name.
@@ -309,7 +311,7 @@ class PackageLists:
         return pins
 
     def _extra_and_group_options(self) -> list[str]:
-        """The option of `uv export` for each extra and each dependency group of the project."""
+        """Return the `uv export` option for each of the project's extras and dependency groups."""
         metadata = read_metadata(self._manifest)
         extras = metadata.get("project", {}).get("optional-dependencies", ())
         groups = metadata.get("dependency-groups", ())
@@ -330,13 +332,13 @@ class PackageLists:
 
 
 def pytorch_indexes(pins: Iterable[Pin]) -> list[str]:
-    """The URLs of PyTorch's indexes from which these packages come. Its pages for --find-links are not indexes."""
+    """Return the PyTorch index URLs that these packages come from. Its --find-links pages are not indexes."""
     index = re.compile(rf"{re.escape(PYTORCH_INDEX)}(nightly/)?{_BUILD}/?")
     return [url for pin in pins for url in pin.indexes if index.fullmatch(url)]
 
 
 def _index_of_build(requirement: str) -> str:
-    """The index for a special build of PyTorch; empty for any other requirement."""
+    """Return the index for a special build of PyTorch, or "" for any other requirement."""
     build = _PYTORCH_BUILD.fullmatch(requirement)
     channel = "nightly/" if ".dev" in requirement else ""
     return f"{PYTORCH_INDEX}{channel}{build[1]}" if build else ""
@@ -347,7 +349,7 @@ def _is_from_pytorch(pin: Pin) -> bool:
 
 
 def _with_indexes(lock_text: str, pins: Iterable[Pin]) -> list[Pin]:
-    """The pins with the indexes that a uv.lock records for them. `uv export` does not name the indexes."""
+    """Add the indexes that a uv.lock records to the pins, because `uv export` omits them."""
     urls: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for name, version, url in _IN_UV_LOCK.findall(lock_text):
         urls[name, version].append(url)
@@ -355,7 +357,7 @@ def _with_indexes(lock_text: str, pins: Iterable[Pin]) -> list[Pin]:
 
 
 def _merged(*lists: Sequence[Pin]) -> list[Pin]:
-    """All packages, sorted by name. If several lists have a name, the first list wins."""
+    """Merge the lists, sorted by name. If several lists have the same package, the first list wins."""
     merged: list[Pin] = []
     for pins in lists:
         taken = {pin.name for pin in merged if pin.name}

@@ -1,4 +1,4 @@
-"""Chooses the one Python of a submission, and the other systems that get the same list of packages."""
+"""Chooses a submission's Python version, and the other systems that can use the same package list."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from taskd.errors import InvalidRequest
 
 
 class Placeable(NamedTuple):
-    """A list of packages, and where it can be installed."""
+    """A package list, and the Python versions and architectures on which it can be installed."""
 
     pins: list[Pin]
     pythons: list[str]  # minor versions, the chosen one first
@@ -29,7 +29,7 @@ class Placeable(NamedTuple):
 
 
 def wanted_python(project: Project, local: LocalEnvironment) -> str:
-    """The minor version with which the user works; empty if nothing says so. Raises InvalidRequest."""
+    """Return the minor version that the user works with, or "" if unknown. Raises InvalidRequest."""
     if local.python and (local.gives_packages or _fitting(project, [local.python])):
         return local.python
     return project.pinned_python
@@ -51,10 +51,10 @@ class PythonChooser:
         self._processor = preferred if preferred in workers.processors else min(workers.processors, default=preferred)
 
     def choose(self, decided: str) -> Placeable:
-        """Choose the version of Python, and resolve the packages for it.
+        """Choose the Python version, and resolve the packages for it.
 
-        `decided` is a minor version that the task must have. If it is empty, the user's version is taken, provided that
-        workers have it or can download it, and otherwise the nearest one that they have.
+        `required` is a minor version that the task must have. If it is empty, use the user's version if workers have it
+        or can download it, and otherwise the nearest one that they have.
         """
         wanted = wanted_python(self._project, self._local)
         if self._local.brings_python:
@@ -73,7 +73,7 @@ class PythonChooser:
         return self._with_compatible_systems(wanted, pins)
 
     def _first_that_resolves(self, pythons: list[str]) -> Placeable:
-        """Choose the first of these versions of Python for which the packages can be resolved.
+        """Choose the first of these Python versions for which the packages can be resolved.
 
         The packages may need a newer Python than the oldest, or the wheelhouse may be for another one.
         """
@@ -86,7 +86,7 @@ class PythonChooser:
         return self._with_compatible_systems(pythons[-1], self._lists.as_installed(self._target(pythons[-1])))
 
     def _choose_substitute(self, wanted: str, pins: list[Pin], pythons: list[str]) -> Placeable:
-        """Choose one of `pythons` in place of `wanted`, for which `pins` were made.
+        """Choose one of `pythons` in place of `desired`, for which `pins` were resolved.
 
         The nearest version that can use the same pins wins. If none can, the packages are resolved again for the
         nearest. Newer versions come before older ones, because they are more likely to run the user's code.
@@ -101,7 +101,7 @@ class PythonChooser:
         return self._with_compatible_systems(pythons[0], self._lists.nearest(pins, self._target(pythons[0])))
 
     def _with_compatible_systems(self, python: str, pins: list[Pin]) -> Placeable:
-        """The list for `python`, with all other Pythons and processors of the workers that can use the same list."""
+        """Return the list for `python`, with all other worker Pythons and architectures that can use it."""
         first = self._target(python)
         pythons = [python]
         if self._project.pinned_python != python:
@@ -116,14 +116,14 @@ class PythonChooser:
         return Placeable(pins, pythons, processors, may_download_python=python not in self._workers.pythons)
 
     def _target(self, python: str) -> Target:
-        """The target for this minor version. It includes the user's interpreter, if that has the same version."""
+        """Return the target for this minor version, including the user's interpreter if it has the same version."""
         program = self._local.path / "bin/python" if self._local.path and python == self._local.python else None
         return Target(python, self._processor, self._wheelhouse, str(program) if program and program.exists() else "")
 
     def _require_downloadable(self, wanted: str = "") -> list[str]:
-        """The versions that suit the project and that uv can download; only `wanted`, if that is given.
+        """Return the versions that suit the project and that uv can download; only `desired`, if that is given.
 
-        Raises InvalidRequest if there are none, or if a wheelhouse keeps the workers from downloading.
+        Raises InvalidRequest if there are none, or if a wheelhouse prevents the workers from downloading.
         """
         known = uv_commands.downloadable_pythons(self._project)
         candidates = [wanted] if wanted else _fitting(self._project, known)
@@ -139,7 +139,7 @@ class PythonChooser:
 
 
 def _fitting(project: Project, pythons: Iterable[str]) -> list[str]:
-    """The minor versions that the project accepts, the oldest first, because old packages have no wheels for new ones.
+    """Return the minor versions that the project accepts, oldest first, because old packages lack wheels for new ones.
 
     The workers' patch versions are not known.
     """

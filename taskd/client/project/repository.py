@@ -1,6 +1,6 @@
-"""Decides whether the git repository around a project is sent with it, so that `../data` means what it means here.
+"""Decides whether to send the git repository around a project, so that paths such as `../data` work on the worker.
 
-Nothing in the rest of the repository is a reason to refuse a task. The project is then sent alone, with a note.
+Nothing in the rest of the repository causes a task to be rejected. The project is instead sent alone, with a note.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from taskd.errors import InvalidRequest
 from taskd.files.archive import DEPTH_MAX, leads_out
 
 REST_BYTES_MAX = 100 * 10**6
-REST_NAMES_MAX = 50_000  # Each submission looks at up to this many, which takes about a second.
+REST_NAMES_MAX = 50_000  # Each submission scans up to this many, which takes about a second.
 
 
 def with_repository(project: Project, named: Iterable[str], words: Iterable[str]) -> tuple[Project, list[ProjectNote]]:
@@ -29,8 +29,8 @@ def with_repository(project: Project, named: Iterable[str], words: Iterable[str]
 
     Args:
         project: The project.
-        named: The absolute paths of `send` and `data`. They travel in any case, so they do not count.
-        words: The words of the command, and the paths and patterns of its options.
+        explicit_paths: The absolute paths of `send` and `data`. They are always sent, so they do not count.
+        args: The command's arguments, and the paths and patterns of its options.
     """
     root = Path(project.root)
     top = directories_upwards(root)[-1]
@@ -55,7 +55,7 @@ def with_repository(project: Project, named: Iterable[str], words: Iterable[str]
 
 
 def _check_rest(top: Path, root: Path, named: Collection[Path]) -> None:
-    """Raise InvalidRequest or OSError if the repository at `top` should not be sent with the project at `root`."""
+    """Raise InvalidRequest or OSError if the repository should not be sent with the project at `root`."""
     if top == Path.home():
         raise InvalidRequest("that is your home directory")
     rules = IgnoreRules.above(str(top), is_named=False, lists_untracked=False)
@@ -84,7 +84,7 @@ def _is_reached(root: Path, directory: Path, rules: IgnoreRules) -> bool:
 def _sizes_in(directory: Path, top: Path, rules: IgnoreRules, skipped: Collection[Path]) -> Iterator[int]:
     """Walk a directory, and yield one size in bytes for each name: 0 unless it is a file that would be sent.
 
-    `top` is the root of the repository. Raises InvalidRequest or OSError for a file that could not be sent.
+    Raises InvalidRequest or OSError for a file that could not be sent.
     """
     if len(directory.parts) - len(top.parts) + 2 >= DEPTH_MAX:
         raise InvalidRequest(f"it has more than {DEPTH_MAX} levels of directories")
@@ -92,7 +92,7 @@ def _sizes_in(directory: Path, top: Path, rules: IgnoreRules, skipped: Collectio
         try:
             status = path.lstat()
         except FileNotFoundError:
-            continue  # The file was removed in the meantime.
+            continue  # The file was removed concurrently.
         is_file = stat.S_ISREG(status.st_mode)
         is_directory = stat.S_ISDIR(status.st_mode)
         is_sent = not (

@@ -1,4 +1,4 @@
-"""Reads files in the format of requirements.txt: those that users write, and those that uv writes."""
+"""Parses requirements.txt files, both handwritten ones and uv's output."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ _HASH = re.compile(r"""\s--hash[\s=]+["']?([\w:]+)""")
 
 
 class Pin(NamedTuple):
-    """One line that uv has written: a package with its exact version, its URL or its path."""
+    """One line of uv's output: a package with its exact version, URL or path."""
 
     line: str
     name: str  # in canonical form; empty for a path without a name
     marker: str  # the condition under which the package is needed, such as "sys_platform == 'win32'"
-    path: Path | None  # the directory or file on this machine, if the package is one
+    path: Path | None  # the local directory or file, if the package is one
     indexes: tuple[str, ...] = ()  # the URLs of the indexes that this version was resolved from
 
     @property
@@ -43,7 +43,7 @@ class Pin(NamedTuple):
 
     @property
     def is_directory(self) -> bool:
-        """Whether the package is built from a directory of this machine."""
+        """Whether the package is built from a local directory."""
         return self.path is not None and self.path.is_dir()
 
     @property
@@ -69,7 +69,7 @@ class Pin(NamedTuple):
         return "".join(self.line.partition(" --hash=")[1:])
 
     def applies(self, python: str) -> bool:
-        """Whether Linux with this minor version of Python needs the package, on a usual processor."""
+        """Whether the package is needed on x86_64 or aarch64 Linux with this minor Python version."""
         linux = {"sys_platform": "linux", "platform_system": "Linux", "os_name": "posix"}
         try:
             versions = {"python_version": python, "python_full_version": f"{python}.99"}
@@ -80,10 +80,10 @@ class Pin(NamedTuple):
 
 
 def read_pins(text: str, directory: Path) -> list[Pin]:
-    """The packages in the output of uv. Relative paths start at `directory`."""
+    """Parse the packages in uv's output. Relative paths start at `directory`."""
     pins: list[Pin] = []
     for commented in _joined_lines(text):
-        if origin := _ORIGIN.fullmatch(commented):  # A comment that names the index of the pin above.
+        if origin := _ORIGIN.fullmatch(commented):  # A comment with the index of the preceding pin.
             pins[-1] = pins[-1]._replace(indexes=(*pins[-1].indexes, origin[1]))
         line = _without_comment(commented)
         if line and not line.startswith("--"):
@@ -106,7 +106,7 @@ def _parse_pin(line: str, directory: Path) -> Pin:
 
 
 def _name_of_archive(path: Path | None) -> str:
-    """The package in a file name such as tool-1.0.tar.gz; empty if the path is not such an archive."""
+    """Return the package name in a file name such as tool-1.0.tar.gz, or "" if it is not such an archive."""
     if path is None:
         return ""
     archive = _ARCHIVE.fullmatch(path.name)
@@ -114,7 +114,7 @@ def _name_of_archive(path: Path | None) -> str:
 
 
 def write_pins(pins: Iterable[Pin]) -> str:
-    """The reverse of `read_pins`."""
+    """Serialize pins; the inverse of `read_pins`."""
     lines = []
     for pin in pins:
         lines.append(f"{pin.line}\n")
@@ -123,14 +123,14 @@ def write_pins(pins: Iterable[Pin]) -> str:
 
 
 def _expanded(location: str, directory: Path) -> str:
-    """A path or a URL with the values of its `${VARIABLES}`. uv expands these, but leaves them in its output."""
+    """Expand the `${VARIABLES}` in a path or URL. uv expands these too, but leaves them in its output."""
     variables = ChainMap(os.environ, {"PROJECT_ROOT": directory.as_posix()})
     expanded = VARIABLE.sub(lambda found: variables.get(found[1], found[0]), location)
     return expanded if expanded == location else expanded.replace("file:////", "file:///")
 
 
 def with_hashes_of(path: Path, pins: Iterable[Pin], python: str) -> list[Pin]:
-    """The pins with the hashes that a requirements file gives them.
+    """Return the pins with the hashes that a requirements file specifies.
 
     `uv pip compile` drops these, and writes the hashes of the files that the index has now.
 
@@ -158,7 +158,7 @@ def with_hashes_of(path: Path, pins: Iterable[Pin], python: str) -> list[Pin]:
 
 
 def _hashes_for(pin: Pin, lines: Iterable[str]) -> list[str]:
-    """The hashes in those lines of a package that do not name another version."""
+    """Return the hashes in those of a package's lines that do not specify another version."""
     hashes = []
     for line in lines:
         exact = re.match(r"[^;@]*?(===?\s*[\w.!+*-]+)", line)
@@ -169,7 +169,7 @@ def _hashes_for(pin: Pin, lines: Iterable[str]) -> list[str]:
 
 
 def _package_key(line: str) -> str:
-    """A key that matches a user's requirement with uv's pin for it: its URL, or the name of its package or file."""
+    """Return a key that matches a user's requirement to uv's pin for it: its URL, package name or file name."""
     requirement = re.split(r"\s--|[;#]", line)[0].strip()
     if url := re.search(r"https?://[^\s\[]+", requirement):
         return unquote(url[0])
@@ -178,12 +178,12 @@ def _package_key(line: str) -> str:
 
 
 def path_of_url(url: str) -> Path:
-    """The path in a `file:` URL."""
+    """Return the path in a `file:` URL."""
     return Path(url2pathname(urlsplit(url).path))
 
 
 def with_includes(path: Path) -> list[Path]:
-    """A requirements file, and the files on this machine that it includes, directly or not."""
+    """Return a requirements file and the local files that it includes, recursively."""
     found = [path]
     for file in found:  # The list grows.
         for line in _lines_of(file):
@@ -195,14 +195,14 @@ def with_includes(path: Path) -> list[Path]:
 
 
 def named_paths(path: Path) -> dict[Path, str]:
-    """The names in the lines `NAME @ ./DIRECTORY` of a requirements file. uv leaves them out of its answer."""
+    """Map directories to the names in a requirements file's `NAME @ ./DIRECTORY` lines, which uv's output omits."""
     lines = (line for file in with_includes(path) for line in _lines_of(file))
     found = filter(None, (re.match(r"(?:-e +)?([\w.-]+)(?:\[.*\])? *@ *(\.\S*)", line) for line in lines))
     return {path.parent / match[2]: canonicalize_name(match[1]) for match in found}
 
 
 def options_in(path: Path) -> Iterator[tuple[str, str]]:
-    """The long name and the value of each line with an option, in a requirements file and in those that it includes."""
+    """Yield (long name, value) for each option line in a requirements file and the files that it includes."""
     for file in with_includes(path):
         for line in _lines_of(file):
             if found := _OPTION.fullmatch(line):
@@ -210,7 +210,7 @@ def options_in(path: Path) -> Iterator[tuple[str, str]]:
 
 
 def _lines_of(path: Path) -> list[str]:
-    """The logical lines of a requirements file, without comments and blank lines; none if the file is missing."""
+    """Return a requirements file's logical lines, without comments and blank lines; empty if it is missing."""
     content = path.read_bytes() if path.exists() else b""
     is_utf_16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))  # `pip freeze >FILE` in PowerShell writes this.
     lines = _joined_lines(content.decode("utf-16" if is_utf_16 else "utf-8-sig", "replace"))

@@ -1,7 +1,8 @@
-"""The exact versions of a project's packages, and the versions of Python that they are for.
+"""Resolves and caches a project's exact package versions, and the Python versions that they are for.
 
-uv needs the network to resolve versions. So its answer is kept until the project's files or the user's environment
-change, and all tasks of the project get the same packages. Only a branch or a URL is asked for at each submission.
+uv needs the network to resolve versions, so its result is cached until the project's files or the user's environment
+change. All of a project's tasks thus get the same packages. Only a branch or a URL is resolved again on each
+submission.
 """
 
 from __future__ import annotations
@@ -44,25 +45,25 @@ _CODE_AND_TEXT = (".py", ".pyx", ".c", ".cpp", ".cu", ".h", ".md", ".rst")
 _COMMIT_OR_HASH = re.compile(r"(?:@|sha256[:=])([0-9a-f]{40,})")
 _SHORT_COMMIT_CHARS = 7  # as git abbreviates
 
-DOUBTFUL_KEPT_S = 60.0  # An answer that a fault of the network may have caused is kept only so long.
+DOUBTFUL_KEPT_S = 60.0  # How long to cache a result that may have been caused by a network failure.
 
-_RESOLUTIONS = Records("resolutions")  # by manifest: a Resolution, and the digest of what it was made from
+_RESOLUTIONS = Records("resolutions")  # by manifest: a Resolution, and the digest of its inputs
 
 
 class Resolution(NamedTuple):
-    """uv's answer for one project."""
+    """uv's resolution of one project."""
 
-    requirements: str = ""  # as uv has written them, with paths on this machine
+    requirements: str = ""  # as uv wrote them, with local paths
     pythons: Sequence[str] = ()  # minor versions, the chosen one first
     processors: Sequence[str] = ()
     may_download_python: bool = False
-    has_unlisted: bool = False  # see PackageLists
+    has_unlisted: bool = False  # see PackageResolver
     why_not_declared: str = ""
     modules: dict[str, list[str]] = {}  # noqa: RUF012  # see MODULES in environment_archive.py
     expires_utc: float = math.inf
 
     def pins(self, project: Project) -> list[Pin]:
-        """The packages. Paths in a lock file start at its directory, and other paths at that of the manifest."""
+        """Parse the pins. Paths are relative to the lock file if there is one, and otherwise to the manifest."""
         listed_in = project.lock or project.manifest
         assert listed_in is not None
         return read_pins(self.requirements, listed_in.parent)
@@ -71,9 +72,9 @@ class Resolution(NamedTuple):
 def resolution_of(
     project: Project, wheelhouse: str, workers: WorkerSystems, local: LocalEnvironment, python: str
 ) -> Resolution:
-    """Resolve a project that has a manifest, or recall the last answer. Raises InvalidRequest, OSError.
+    """Resolve a project that has a manifest, or return the cached result. Raises InvalidRequest and OSError.
 
-    `python` is the minor version that the task must have; empty if it is open.
+    `python` is the minor version that the task must have; empty if any will do.
     """
     # Another version of taskd may share the cache, and have other fields.
     key = hashlib.sha256(ascii((project.manifest, Resolution._fields)).encode()).hexdigest()
@@ -101,7 +102,7 @@ def _resolve(
     python: str,
     preferred: dict[str, str],
 ) -> Resolution:
-    """Resolve a project with uv, keeping the `preferred` versions if possible, and decide how long the answer holds."""
+    """Resolve a project with uv, keeping the `preferred` versions if possible, and set the result's expiry."""
     lists = PackageLists(project, local, preferred)
     found = PythonChooser(project, local, lists, workers, wheelhouse).choose(python)
     pins = {pin.name: pin for pin in found.pins}
@@ -111,7 +112,7 @@ def _resolve(
         _is_special_build(package) for package in installed if package not in pinned_as_installed
     )
     if any(_can_change(pin, project, local) for pin in found.pins):
-        expires_utc = 0.0  # Expired at once. The next resolution still prefers these versions.
+        expires_utc = 0.0  # Expires immediately. The next resolution still prefers these versions.
     elif lists.why_not_declared or has_lost_special_build:
         expires_utc = time.time() + DOUBTFUL_KEPT_S
     else:
@@ -136,13 +137,13 @@ def _is_special_build(package: InstalledPackage) -> bool:
 
 
 def _module_digests(packages: Sequence[InstalledPackage]) -> dict[str, list[str]]:
-    """The digests of the largest modules of each package that comes from an index, by the package's name."""
+    """Return the digests of the largest modules of each package that comes from an index, by package name."""
     digests = {package.name: package.largest_modules() for package in packages if not package.url}
     return {name: modules for name, modules in digests.items() if modules}
 
 
 def versions_in_other_lists(project: Project) -> dict[str, str]:
-    """The versions in a poetry.lock, a pdm.lock or a requirements.txt beside the project's pyproject.toml."""
+    """Return the versions in a poetry.lock, pdm.lock or requirements.txt next to the project's pyproject.toml."""
     assert project.manifest is not None
     versions: dict[str, str] = {}
     for name, pattern in _OTHER_LISTS.items():
@@ -155,8 +156,8 @@ def versions_in_other_lists(project: Project) -> dict[str, str]:
 def _can_change(pin: Pin, project: Project, local: LocalEnvironment) -> bool:
     """Whether the content of a package may change between submissions, so that its resolution must not be reused.
 
-    That is so for a branch, a tag or a URL, unless the user has installed it, locked it, or declared its commit or
-    hash.
+    That is the case for a branch, a tag or a URL, unless the user has installed it, locked it, or declared its commit
+    or hash.
     """
     assert project.manifest is not None
     is_from_url = not pin.version and pin.path is None
@@ -170,7 +171,7 @@ def _can_change(pin: Pin, project: Project, local: LocalEnvironment) -> bool:
 
 
 def _digest(project: Project, resolution: Resolution, conditions: object) -> str:
-    """A value that changes with everything that a resolution depends on, except the index."""
+    """Hash everything that a resolution depends on, except the index."""
     assert project.manifest is not None
     packages = [project.manifest.parent, *(pin.path for pin in resolution.pins(project) if pin.path is not None)]
     files = [file for package in (Path(project.root), *packages) for file in _dependency_files(package)]
@@ -185,13 +186,13 @@ def _digest(project: Project, resolution: Resolution, conditions: object) -> str
 
 
 def _dependency_files(package: Path) -> list[Path]:
-    """The files that may list the dependencies of the package in this directory."""
+    """Return the files that may list the dependencies of the package in this directory."""
     files = [file for pattern in _PACKAGE_FILES for file in sorted(package.glob(pattern))]
     project = read_metadata(package / PYPROJECT).get("project")
     is_dynamic = project is None or any("dependencies" in name for name in project.get("dynamic", ()))
     if not is_dynamic:
         return files
-    # A build may read the dependencies from any file that its settings name. Code and texts change too often.
+    # A build may read the dependencies from any file that its settings mention. Code and docs change too often.
     settings = filter(Path.is_file, (package / name for name in (PYPROJECT, "setup.py", "setup.cfg")))
     words = {word for file in settings for word in re.findall(r"\w[\w./-]{0,200}", file.read_text("utf-8", "replace"))}
     return files + [package / word for word in sorted(words) if not word.endswith(_CODE_AND_TEXT)]

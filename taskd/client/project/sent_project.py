@@ -1,4 +1,4 @@
-"""All that the option `project` adds to a task."""
+"""Gathers everything that the `project` option adds to a task."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from taskd.errors import InvalidRequest
 
 
 class SentProject(NamedTuple):
-    """A project as it travels. Paths are absolute."""
+    """A project as it is sent to workers. Paths are absolute."""
 
     root: str  # the directory that is sent
     packages: list[str]  # The directories that the project installs. They are sent even if git ignores them.
@@ -38,12 +38,12 @@ def sent_project(
 
     Args:
         directory: The absolute path at which the task starts.
-        words: The words of the task's command.
-        workers: What the workers have.
+        command_args: The task's command, split into arguments.
+        workers: The workers' Python versions and architectures.
         paths: The values of `send` and `data`.
         fetch: The patterns of `fetch`.
         variables: The names of the task's environment variables, including its secrets.
-        choice: What is already decided.
+        choice: Decisions already made.
     """
     named = [os.path.join(directory, path) for path in paths]
     project, root_notes = with_repository(find_project(directory, words), named, [*words, *paths, *fetch])

@@ -1,4 +1,4 @@
-"""Asks uv for the exact versions of a project's packages, in the format of a requirements.txt."""
+"""Runs uv to get the exact versions of a project's packages, in requirements.txt format."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from taskd.util.system.uv_program import find_uv, refuse_foreign_files, uv_varia
 _PLAIN_OUTPUT = ("--no-header", "--no-annotate")
 _CHATTER = re.compile(
     r"Resolved |Using |warning: .*(given\.txt|requested Python)"
-)  # Lines that are left out of an error.
+)  # Lines to omit from error messages.
 _NEWEST_GLIBC = "manylinux_2_40"  # The client does not know the workers' glibc, so it accepts the wheels for any.
 # Workers may have any patch version of their Python, and early ones need more backports. Debian's are at patch 2.
 _EARLY_PATCH = 2
@@ -40,13 +40,13 @@ class Target(NamedTuple):
 
     python: str  # the minor version
     processor: str
-    wheelhouse: str = ""  # the directory from which all packages have to come. Empty: they come from indexes.
-    interpreter: str = ""  # a Python of that version on this machine, for builds that tell dependencies
+    wheelhouse: str = ""  # the directory from which all packages must come; empty to use indexes
+    interpreter: str = ""  # a local Python of that version, for builds that determine dependencies
     only_wheels: bool = False
 
 
 class UvFailed(InvalidRequest):
-    """uv has ended with an error. `output` is its message."""
+    """uv exited with an error. `output` is its message."""
 
     def __init__(self, what: str, output: str) -> None:
         super().__init__(f"{what}. uv says:\n{output}")
@@ -58,9 +58,9 @@ class UvFailed(InvalidRequest):
         return "Python" in self.output
 
     def unavailable(self, requirements: Mapping[str, str]) -> str | None:
-        """The name of the requirement that `look_up` could not find; None if uv failed for another reason.
+        """Return the name of the requirement that `look_up` could not find, or None if uv failed for another reason.
 
-        `requirements` are by name. uv has no report for programs, so its message is searched for each of them.
+        `requirements` is keyed by name. uv has no machine-readable errors, so its message is searched for each of them.
         """
         text = " ".join(self.output.split())
         sign = "===?" if "No solution found" in text else " @ "
@@ -72,7 +72,7 @@ class UvFailed(InvalidRequest):
 
 
 def export(project: Project, options: Sequence[str], *, with_hashes: bool) -> str:
-    """The versions in the lock file. Raises UvFailed, also if the lock file is out of date."""
+    """Export the versions in the lock file. Raises UvFailed, including when the lock file is out of date."""
     assert project.manifest is not None
     arguments = ["export", "--locked", *options, *_PLAIN_OUTPUT, *_own_python(project)]
     arguments += ["--script", str(project.manifest)] if project.is_script else []
@@ -81,14 +81,14 @@ def export(project: Project, options: Sequence[str], *, with_hashes: bool) -> st
 
 
 def resolve_script(project: Project) -> str:
-    """Versions for a script, by all settings in its header. `uv pip compile` ignores its indexes and sources.
+    """Resolve a script with all settings in its header. `uv pip compile` ignores its indexes and sources.
 
     Raises UvFailed.
     """
     arguments = ["export", "--script", str(project.manifest), *_PLAIN_OUTPUT, *_own_python(project)]
     what = f"{project.manifest} cannot be resolved"
     requirements = _run(project, [*arguments, "--refresh"], what)
-    # Only this format names the index of each package. It is noted below the package, as `uv pip compile` does it.
+    # Only this format includes each package's index. Add it below the package, as `uv pip compile` does.
     for package in tomllib.loads(_run(project, [*arguments, "--format", "pylock.toml"], what)).get("packages", ()):
         if "index" in package:
             lines = rf"(?m)^{re.escape(package['name'])}=={re.escape(package['version'])}(?= |$)(?:.*\\\n)*.*\n"
@@ -107,17 +107,17 @@ def resolve(
     excluded: Sequence[str],
     extra_indexes: Sequence[str] = (),
 ) -> str:
-    """The versions of packages and of their dependencies. Raises UvFailed.
+    """Resolve packages and their dependencies. Raises UvFailed.
 
     Args:
-        project: Its settings for uv count.
-        more: Requirements in addition to the project's.
-        target: Where the packages have to work.
-        is_declared: Whether the project's own requirements count.
-        preferred: Versions by name, which are kept if they fit.
-        overrides: Requirements that replace all others of their name.
-        excluded: The names of packages that come from elsewhere, with their dependencies.
-        extra_indexes: URLs that are searched too, as by pip's --extra-index-url.
+        project: Supplies the uv settings.
+        extra_requirements: Requirements in addition to the project's.
+        target: The system on which the packages must work.
+        is_declared: Whether to include the project's own requirements.
+        preferred: Versions by name, which are kept if they are compatible.
+        overrides: Requirements that replace all others of the same name.
+        excluded: The names of packages that come from elsewhere, along with their dependencies.
+        extra_indexes: Additional URLs to search, as with pip's --extra-index-url.
     """
     inputs = _inputs(project) if is_declared else []
     if not (inputs or more):
@@ -162,7 +162,7 @@ def require_build_tools(project: Project, requirements: Sequence[str], target: T
 
 
 def built_version(project: Project, package: Path) -> str:
-    """The version of the package in a directory. uv shows it only after a build. Raises UvFailed."""
+    """Return the version of the package in a directory, which uv shows only after a build. Raises UvFailed."""
     with tempfile.TemporaryDirectory() as target:
         arguments = ["pip", "install", "--no-deps", *_own_python(project), "--target", target, "-e", str(package)]
         _run(project, arguments, f"the version of {package} comes from git, and cannot be found")
@@ -170,7 +170,7 @@ def built_version(project: Project, package: Path) -> str:
 
 
 def downloadable_pythons(project: Project) -> dict[str, str]:
-    """The minor versions of CPython that uv knows how to download, each with a URL. This needs no network."""
+    """Return the minor CPython versions that uv can download, each with a URL. Needs no network."""
     arguments = ["python", "list", "--only-downloads", "--output-format", "json"]
     listed = json.loads(_run(project, arguments, "uv cannot list the versions of Python"))
     releases = ((re.match(r"cpython-(3\.[0-9]+)\.[0-9]+-", it["key"]), it["url"]) for it in listed)
@@ -192,7 +192,7 @@ def _lack_in_wheelhouse(what: str, target: Target) -> str:
 
 
 def _options_for(target: Target) -> list[str]:
-    """The options of `uv pip compile` that select the target's platform, and the source of its packages."""
+    """Return the `uv pip compile` options that select the target's platform, and the source of its packages."""
     options = ["--only-binary", ":all:"] if target.only_wheels else []
     options += ["--python", target.interpreter] if target.interpreter else []
     is_known = target.processor in ("x86_64", "aarch64")
@@ -204,7 +204,7 @@ def _options_for(target: Target) -> list[str]:
 
 
 def _inputs(project: Project) -> list[str]:
-    """The arguments that name the project's requirements. As with `uv run`, they include the default groups."""
+    """Return the arguments for the project's requirements. As with `uv run`, they include the default groups."""
     assert project.manifest is not None
     metadata = {} if project.is_script else read_metadata(project.manifest)
     settings = metadata.get("tool", {}).get("uv", {})
@@ -231,7 +231,7 @@ def _compile(
 ) -> str:
     """Run `uv pip compile` on these requirements and on the files among `arguments`, and return its output.
 
-    `lists` maps options that take a file to the lines of that file. `what` begins the message of UvFailed. If uv
+    `lists` maps options that take a file to the lines of that file. `problem` begins the message of UvFailed. If uv
     complains about an early patch version of the target's Python, a late one is tried.
     """
     assert project.manifest is not None
@@ -266,14 +266,14 @@ def _compile(
 
 
 def _own_python(project: Project) -> list[str]:
-    """Options that give uv the interpreter of this process if it suits the project, which may save a download."""
+    """Return options that give uv this process's interpreter if it suits the project, which may save a download."""
     version = ".".join(map(str, sys.version_info[:3]))
     is_usable = not getattr(sys, "frozen", False) and version in SpecifierSet(project.requires_python.split("||")[-1])
     return ["--python", sys.executable] if is_usable else []
 
 
 def _cache_options() -> list[str]:
-    """`--no-cache` if the user's cache directory cannot be created, as for a system user. uv would fail otherwise."""
+    """Return `--no-cache` if the cache directory cannot be created, as for a system user. uv would otherwise fail."""
     try:
         os.makedirs(paths.cache_directory(), 0o700, exist_ok=True)
     except OSError:
@@ -282,7 +282,9 @@ def _cache_options() -> list[str]:
 
 
 def _run(project: Project, arguments: Sequence[str], what: str, variables: Mapping[str, str] | None = None) -> str:
-    """Run uv in the manifest's directory, and return its output. Raises UvFailed, whose message begins with `what`."""
+    """Run uv in the manifest's directory and return its output. Raises UvFailed, whose message starts with
+    `problem`.
+    """
     assert project.manifest is not None
     directory = project.manifest.parent
     refuse_foreign_files(directory, os.stat(project.root).st_uid, filter(None, (project.manifest, project.lock)))
