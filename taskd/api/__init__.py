@@ -1,1 +1,1 @@
-"""The API for clients: HTTP and JSON on the Unix socket, and over HTTPS."""
+"""The client API: JSON over HTTP, on the Unix socket and over HTTPS."""

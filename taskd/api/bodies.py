@@ -1,4 +1,4 @@
-"""Decodes and encodes bodies: JSON, lines of JSON, and errors that name the wrong field."""
+"""Decodes and encodes JSON and NDJSON bodies, and builds errors that identify the invalid field."""
 
 from __future__ import annotations
 
@@ -16,27 +16,26 @@ from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.schema.tasks import ErrorBody, ErrorResponse
 
 LINES = "application/x-ndjson"
-TASKS_MAX = 100_000  # Tasks in one request.
+TASKS_MAX = 100_000  # per request
 
 _Answer = TypeVar("_Answer")
 _encoder = msgspec.json.Encoder()
 encode = _encoder.encode
 encode_lines = _encoder.encode_lines
 
-# Searching a small request for duplicate keys takes 4 microseconds. Lists of tasks are not searched, because it would
-# take a tenth of the time of a large submission.
+# Checking a small request for duplicate keys takes 4 microseconds. Task lists are not checked, because that would add
+# 10% to a large submission.
 KEYS_CHECKED_BYTES_MAX = 64 << 10
-ERROR_END_CHARS = 500  # Kept at each end of an error of the decoder, which can quote megabytes of the request.
+ERROR_END_CHARS = 500  # Characters kept at each end of a decoder error, which can quote megabytes of the request.
 
 _PLACE = re.compile(r"(?P<message>.*?)(?: - at (?P<key>`key` in )?`\$?(?P<path>[^`]*)`)?", re.DOTALL)
 
 
 def decode(decoder: msgspec.json.Decoder[_Answer], body: bytes | msgspec.Raw) -> _Answer:
-    """Decode the request in a body. Raises InvalidRequest with the field that is wrong, as `name`, `outer.name` or
-    `[17].name`."""
+    """Decode a request body. Raises InvalidRequest with the invalid field, as `name`, `outer.name` or `[17].name`."""
     body = bytes(body)
     try:
-        # Check the UTF-8 of the whole body, because params are passed on undecoded and get no other check.
+        # Validate the whole body as UTF-8, because params are passed through undecoded and are not checked elsewhere.
         if not body.isascii():
             body.decode()
         decoded = decoder.decode(body)
@@ -54,27 +53,27 @@ def decode(decoder: msgspec.json.Decoder[_Answer], body: bytes | msgspec.Raw) ->
 
 
 def decode_part(decoder: msgspec.json.Decoder[_Answer], part: msgspec.Raw) -> _Answer:
-    """Decode one item of a list whose UTF-8 `decode` has already checked. Raises InvalidRequest."""
+    """Decode one list item whose UTF-8 `decode` already validated. Raises InvalidRequest."""
     try:
         return decoder.decode(part)
     except (msgspec.DecodeError, RecursionError):
-        return decode(decoder, part)  # `decode` raises the same error, with the name of the field.
+        return decode(decoder, part)  # Raises the same error, with the field name.
 
 
 def refuse_duplicates(pairs: list[tuple[str, object]]) -> None:
-    """Refuse an object with a duplicate key: a proxy that checked the request may have read the other value."""
+    """Reject an object with a duplicate key: a proxy that validated the request may have read the other value."""
     if len(dict(pairs)) < len(pairs):
         ((name, _),) = Counter(name for name, _ in pairs).most_common(1)
         raise InvalidRequest(f"an object has the key {name!r} twice")
 
 
-_check_keys = json.JSONDecoder(object_pairs_hook=refuse_duplicates, parse_int=str).decode  # int() refuses long numbers.
+_check_keys = json.JSONDecoder(object_pairs_hook=refuse_duplicates, parse_int=str).decode  # int() rejects long numbers.
 
 
 class _Counted(Struct, gc=False):
     """Counts the objects in a list without keeping their fields."""
 
-    left: ClassVar[int] = 0  # how many more objects the list may have
+    left: ClassVar[int] = 0  # how many more objects are allowed
 
     def __post_init__(self) -> None:
         """Count one decoded object, and abort the decoder at the first object above the limit."""
@@ -97,21 +96,21 @@ def has_at_most(count: int, body: bytes) -> bool:
     try:
         decode(_counted, body)
     except InvalidRequest:
-        if _Counted.left >= 0:  # The body is invalid. Below 0, the error only means that counting has stopped.
+        if _Counted.left >= 0:  # The body is invalid. Below 0, the error only signals the limit.
             raise
     return _Counted.left >= 0
 
 
 def has_list(body: bytes) -> bool:
-    """Whether a body contains a list of tasks, not a single one."""
+    """Whether a body contains a list of tasks rather than a single task."""
     return body[:1024].lstrip(b" \t\r\n").startswith(b"[")
 
 
 def split_list(body: bytes) -> list[msgspec.Raw]:
-    """The tasks in a body, still as JSON. Raises InvalidRequest, TooLarge."""
+    """Split a body into its tasks, each still encoded as JSON. Raises InvalidRequest, TooLarge."""
     if not has_list(body):
         return [msgspec.Raw(body)]
-    # Counting commas is quick, and a list with fewer commas cannot be too long.
+    # Counting commas is fast, and a list with fewer commas cannot be too long.
     if body.count(b",") >= TASKS_MAX and not has_at_most(TASKS_MAX, body):
         raise TooLarge(f"one request takes at most {TASKS_MAX} tasks")
     parts = decode(_list, body)
@@ -121,12 +120,12 @@ def split_list(body: bytes) -> list[msgspec.Raw]:
 
 
 def locate(error: TaskdError, place: int) -> None:
-    """Prefix the error's field with the index of the wrong task in the list, as in `[17].name`."""
+    """Prefix the error's field with the list index of the invalid task, as in `[17].name`."""
     error.field = f"[{place}].{error.field}" if error.field else f"[{place}]"
 
 
 def _invalid_request(text: str) -> InvalidRequest:
-    """Turn the text of a msgspec validation error into an InvalidRequest in plain words that names the field."""
+    """Convert a msgspec validation error message into a human-readable InvalidRequest that identifies the field."""
     if len(text) > 2 * ERROR_END_CHARS:
         text = f"{text[:ERROR_END_CHARS]}…{text[-ERROR_END_CHARS:]}"
     found = _PLACE.fullmatch(text)
@@ -146,15 +145,15 @@ read_error = msgspec.json.Decoder(ErrorResponse).decode
 
 
 def error_body(error: TaskdError) -> bytes:
-    """The JSON body of an error answer. All errors have this form."""
+    """Encode the JSON body of an error response. All errors use this format."""
     return encode(ErrorResponse(ErrorBody(error.code, error.problem, error.field, error.advice, error.details)))
 
 
 def error_line(error: TaskdError) -> bytes:
-    """The last line of a stream that ends early."""
+    """Encode an error as the last line of a stream that ends early."""
     return error_body(error) + b"\n"
 
 
 def answer(value: object, status: int = 200, did: str = "") -> ApiResponse:
-    """A JSON answer. `did` describes for the audit file what the request did."""
+    """Build a JSON response. `audit_note` describes the request's effect for the audit log."""
     return ApiResponse(status, body=encode(value), did=did)

@@ -1,4 +1,4 @@
-"""The conditions of `after`, as users write them: `ID`, `any:ID` and `failed:ID`."""
+"""Parses and formats the conditions in `after`: `ID`, `any:ID` and `failed:ID`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ FAILED = "failed:"
 
 
 def read_condition(text: str) -> tuple[str, Condition]:
-    """Split a text such as `any:train` into the name of the upstream task and the condition.
+    """Split a string such as `any:train` into the upstream task's name and the condition.
 
-    The `id` of the condition is empty. The caller fills it in after looking up the name.
+    The condition's `id` is empty; the caller fills it in after resolving the name.
     """
     if text.startswith(ANY):
         return text.removeprefix(ANY), Condition(b"", allows_failure=True)
@@ -24,7 +24,7 @@ def read_condition(text: str) -> tuple[str, Condition]:
 
 
 def condition_texts(condition: Condition) -> list[str]:
-    """A condition as users write it. It takes two texts if it asks for both the success and the failure of a task."""
+    """Format a condition in user syntax. One that requires both success and failure needs two strings."""
     upstream = id_text(condition.id)
     texts = []
     if not condition.allows_failure:
@@ -35,7 +35,7 @@ def condition_texts(condition: Condition) -> list[str]:
 
 
 def conditions(wanted: Iterable[Condition]) -> tuple[Condition, ...]:
-    """Merge conditions that name the same upstream task. An outcome is allowed only if all of them allow it."""
+    """Merge conditions on the same upstream task. An outcome is allowed only if all of them allow it."""
     after: dict[bytes, Condition] = {}
     for new in wanted:
         old = after.get(new.id, new)

@@ -1,6 +1,6 @@
-"""Reads the curves and the end of the output that were saved with the last copy of an attempt's directory.
+"""Reads the curves and the output tail that were saved with an attempt's latest snapshot.
 
-A command with `resume` copies its directory to the file store. This part of its output therefore outlives its worker.
+A command with `resume` snapshots its directory to the file store, so this part of its output outlives its worker.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ _READER = Caller("", is_admin=False, may_change=False)
 
 
 async def copied_stream(task_id: bytes, attempt: Attempt, stream: str, service: Service) -> CopiedStream | None:
-    """The saved part of an attempt's "stdout" or "stderr". None if there is no copy, or it cannot be read."""
+    """Return the snapshotted part of an attempt's "stdout" or "stderr", or None if there is no readable snapshot."""
     if not (name := copied_output(attempt)):
         return None
     with suppress(Unavailable, ValueError, RecursionError):
         output = msgspec.msgpack.decode(await _read_archive(name, service), type=CopiedOutput)
-        if output.fence.endswith(task_id.hex()):  # A dishonest worker could name the output of another task.
+        if output.fence.endswith(task_id.hex()):  # A malicious worker could reference another task's output.
             return output.stdout if stream == "stdout" else output.stderr
     return None
 
 
 async def _read_archive(name: str, service: Service) -> bytes:
-    """The bytes of an archive in the file store. Empty if it is missing or too large. Raises Unavailable."""
+    """Read an archive from the file store. Return b"" if it is missing or too large. Raises Unavailable."""
     parts = (await service.node.get_archive(_READER, name)).stream
     if parts is None:
         return b""

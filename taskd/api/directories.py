@@ -1,6 +1,6 @@
-"""Finds the private directories of commands on their workers, and decides who may use them.
+"""Locates the scratch directories of commands on their workers, and controls access to them.
 
-A row only says what was left when its attempt ended. Whether a directory is still there is known only to its worker.
+A row records only what was left when its attempt finished. Only the worker knows whether a directory still exists.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ KnownState = DirectoryState | Literal["unreachable"]
 
 
 class AttemptPlace(NamedTuple):
-    """An attempt of a command, and the directory that its worker may have."""
+    """A command's attempt and its directory, which the worker may or may not still have."""
 
     spec: TaskSpec
     attempt: Attempt
@@ -46,14 +46,14 @@ class AttemptPlace(NamedTuple):
 
     @property
     def left_files(self) -> LeftFiles | None:
-        """A summary of the files that the command left in its directory without returning them."""
+        """A summary of the files that the command left in its directory and did not return."""
         return decode_report(self.attempt.report).left
 
     @property
     def shared_directory(self) -> str:
         """The path where the command started: the submitter's directory or an absolute `cwd`.
 
-        Empty if it started in its private directory.
+        Empty if it started in its scratch directory.
         """
         spec = self.spec
         if spec.submit_dir is not None and not decode_report(self.attempt.report).missed_submit_dir:
@@ -62,16 +62,16 @@ class AttemptPlace(NamedTuple):
 
 
 def why_forbidden(row: TaskRow, request: ApiRequest) -> str:
-    """Why the caller may not act as the user of this task; empty if they may. Administrators have no such right."""
+    """Return why the caller may not act as this task's user, or "" if allowed. Administrators are not exempt."""
     if row.owner != request.caller.user:
         return f"the task belongs to {row.owner}, and only its owner may enter it or use its directory"
     return why_origin_forbidden(row, request)
 
 
 def why_origin_forbidden(row: TaskRow, request: ApiRequest) -> str:
-    """Why the machine that sent the request may not use the files of this task; empty if it may.
+    """Return why the requesting machine may not access this task's files, or "" if allowed.
 
-    A machine with only the worker key may lie about its users. So it is trusted only with tasks that were also
+    A machine with only the worker key may lie about its users, so it is trusted only with tasks that were also
     submitted on such a machine.
     """
     if request.origin == "worker" and decode_spec(row.spec).origin != "worker":
@@ -80,16 +80,16 @@ def why_origin_forbidden(row: TaskRow, request: ApiRequest) -> str:
 
 
 def why_output_forbidden(row: TaskRow, request: ApiRequest) -> str:
-    """Why the caller may not read the output of this task; empty if they may.
+    """Return why the caller may not read this task's output, or "" if allowed.
 
-    Only tasks started by `taskd exec` are restricted, because their output can reveal a private directory.
+    Only `taskd exec` tasks are restricted, because their output can reveal the contents of a scratch directory.
     """
     why = why_forbidden(row, request)
     return why if why and decode_spec(row.spec).exec_of is not None else ""
 
 
 def without_private_output(row: TaskRow, request: ApiRequest) -> TaskRow:
-    """The row as this caller may see it. If its output is private, the reports that contain it are removed."""
+    """Return the row as this caller may see it: if its output is private, without the reports that contain it."""
     if not why_output_forbidden(row, request):
         return row
     record = decode_record(row.record)
@@ -97,7 +97,7 @@ def without_private_output(row: TaskRow, request: ApiRequest) -> TaskRow:
 
 
 async def find_own_command(request: ApiRequest, service: Service) -> TaskRow:
-    """The task in the path of the request, which must be a single command that belongs to the caller.
+    """Find the task in the request path, which must be a single command owned by the caller.
 
     Raises Forbidden, Conflict, and the errors of `find_row`.
     """
@@ -112,10 +112,9 @@ async def find_own_command(request: ApiRequest, service: Service) -> TaskRow:
 
 
 def places_of(row: TaskRow) -> list[AttemptPlace]:
-    """Each attempt of a command that may have started, with its directory, oldest first. Empty for other tasks.
+    """Return each attempt that may have launched, with its directory, oldest first. Empty unless it is a command.
 
-    A directory is identified by the fencing token of its attempt. A task started by `taskd exec` borrows the directory
-    of an earlier task.
+    A directory is identified by its attempt's fencing token. A `taskd exec` task borrows an earlier task's directory.
     """
     if row.type != "command":
         return []
@@ -129,7 +128,7 @@ def places_of(row: TaskRow) -> list[AttemptPlace]:
 
 
 def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
-    """Why a worker does not have this directory, as far as that is known."""
+    """Build an error with the most likely reason why the worker does not have this directory."""
     worker = service.cluster.node_name(place.attempt.worker)
     left = place.left_files
     if left is not None and left.is_lost:
@@ -158,10 +157,10 @@ def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
 async def states_of(
     directories: Mapping[DirectoryId, int], service: Service, *, removes: bool = False, protects: bool = False
 ) -> dict[DirectoryId, KnownState]:
-    """Ask the workers, in parallel, whether they still have these directories.
+    """Query the workers concurrently for whether they still have these directories.
 
-    `directories` maps each directory to the node id of its worker. With `removes`, the workers also delete the
-    directories that they report as "kept". With `protects`, they treat the directories as unsaved work.
+    `directories` maps each directory to its worker's node ID. With `should_remove`, the workers also delete the
+    directories that they report as "kept". With `should_protect`, they treat the directories as unsaved work.
     """
     states: dict[DirectoryId, KnownState] = dict.fromkeys(directories, "unreachable")
     by_worker = defaultdict[int, list[DirectoryId]](list)
@@ -169,7 +168,7 @@ async def states_of(
         by_worker[worker].append(directory)
 
     async def ask(worker: int, wanted: list[DirectoryId]) -> None:
-        """Fill `states` with the answers of one worker. After a failure, its other directories stay "unreachable"."""
+        """Fill `states` from one worker's responses. After a failure, its remaining directories stay "unreachable"."""
         for start in range(0, len(wanted), STATES_AT_ONCE):
             part = wanted[start : start + STATES_AT_ONCE]
             try:
@@ -183,9 +182,9 @@ async def states_of(
 
 
 async def ask_worker(worker: int, query: DirectoryQuery, kind: type[Kind], service: Service) -> Kind:
-    """Send a query about directories to a worker, and decode its answer as `kind`.
+    """Send a directory query to a worker and decode the response as `kind`.
 
-    Raises WorkerUnreachable, and NotFound if the worker lacks the directory of a FileQuery.
+    Raises WorkerUnreachable, or NotFound if the worker does not have the directory of a FileQuery.
     """
     try:
         return msgspec.msgpack.decode(await service.tasks.ask_directories(worker, query), type=kind)

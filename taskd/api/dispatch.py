@@ -1,6 +1,4 @@
-"""Answers requests: finds the route, checks permissions, relays to the leader if necessary, and turns every error into
-the same form.
-"""
+"""Request dispatch: routes, checks permissions, relays to the leader if needed, and converts errors to responses."""
 
 from __future__ import annotations
 
@@ -23,18 +21,18 @@ from taskd.api.visibility import seen_by
 from taskd.core.tasks.arrays import is_array
 from taskd.errors import Forbidden, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError, TooLarge
 
-TARGET_CHARS_MAX = 8192  # Length of path and query together. A relayed request cannot carry more.
+TARGET_CHARS_MAX = 8192  # Path and query combined. A relayed request cannot carry more.
 
-_EMPTY_BODIES = (b"", b"{}", b"[]", b"null")  # What HTTP libraries send when they are given no data.
+_EMPTY_BODIES = (b"", b"{}", b"[]", b"null")  # What HTTP libraries send when there is no data.
 _log = logging.getLogger("taskd.api")
 
 
 async def dispatch(request: ApiRequest, service: Service, *, is_relayed: bool = False) -> ApiResponse:
-    """Answer a request. Raises nothing except cancellation. A stream in the answer raises TaskdError if it breaks.
+    """Handle a request. Raises only on cancellation, but the response's stream raises TaskdError if it breaks.
 
     A request from another node (`is_relayed`) is not relayed again, because nodes that disagree about the leader would
-    pass it around for ever. If we do not lead, the other node gets NoLeader and asks the next leader. Relayed requests
-    for routes that each node answers itself are refused.
+    forward it forever. If this node is not the leader, the sender gets NoLeader and tries the next leader. Relayed
+    requests for node-local routes are rejected.
     """
     try:
         route, argument = find_route(request.method, request.path)
@@ -50,7 +48,7 @@ async def dispatch(request: ApiRequest, service: Service, *, is_relayed: bool = 
 
 
 async def _answer_or_relay(route: Route, request: ApiRequest, service: Service, *, is_relayed: bool) -> ApiResponse:
-    """Check a request, and answer it here or through the leader. Any error becomes an error response."""
+    """Validate a request and handle it locally or through the leader. Any error becomes an error response."""
     try:
         _check_request(route, request, is_relayed=is_relayed)
         if route.by_leader and not is_relayed:
@@ -59,7 +57,7 @@ async def _answer_or_relay(route: Route, request: ApiRequest, service: Service, 
             raise NoLeader("leadership has just changed", advice="try again")
         return await _answer_locally(route, request, service)
     except Stopping as error:
-        # NoLeader makes the relaying node ask the next leader.
+        # NoLeader makes the relaying node try the next leader.
         return error_response(NoLeader(error.problem, advice=error.advice) if is_relayed else error)
     except TaskdError as error:
         return error_response(error)
@@ -70,7 +68,7 @@ async def _answer_or_relay(route: Route, request: ApiRequest, service: Service, 
 
 
 def says_no_leader(response: ApiResponse) -> bool:
-    """Whether a relayed request was not answered because the node that was asked does not lead, or no longer leads."""
+    """Whether a relayed request failed because the receiving node is not, or is no longer, the leader."""
     if response.status != NoLeader.status or response.stream is not None:
         return False
     try:
@@ -80,18 +78,19 @@ def says_no_leader(response: ApiResponse) -> bool:
 
 
 async def _answer_leader_route(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
-    """Answer a local client on a route that the leader serves: here if possible, otherwise by relaying it."""
+    """Handle a local client's request for a leader route: locally if possible, otherwise by relaying it."""
     if route.makes_tasks:
-        # The ids are fixed now, so that relaying the request again does not create the tasks twice.
+        # Assign the IDs now, so that relaying the request again does not create duplicate tasks.
         request = replace(request, first_id=service.node.new_task_id())
     if route.resumes == "events":
-        return await service.node.relay(request)  # We may lead now, but the stream must survive a change of leaders.
+        # This node may be the leader now, but the stream must survive a failover.
+        return await service.node.relay(request)
     try:
         if service.node.leads or await _can_answer_locally(route, request, service):
             return await _answer_locally(route, request, service)
     except (NoLeader, Stopping):
-        pass  # This node has just stopped leading, or is about to.
-    except NotFound:  # The leader may know a task that this node lacks.
+        pass  # This node just lost leadership, or is about to.
+    except NotFound:  # The leader may have a task that this node does not.
         if service.node.leads:
             raise
     size = len(request.path) + len(urlencode(request.query)) + 1
@@ -101,10 +100,10 @@ async def _answer_leader_route(route: Route, request: ApiRequest, service: Servi
 
 
 async def _can_answer_locally(route: Route, request: ApiRequest, service: Service) -> bool:
-    """Whether a node that does not lead can answer this request as well as the leader.
+    """Whether this node, which is not the leader, can give the same response as the leader.
 
-    A standby that is in sync can answer if the request only reads a few named tasks whose results are final. While
-    there is no leader, it answers all reads of tasks.
+    An in-sync standby can if the request only reads a few specific tasks whose results are final. While there is no
+    leader, it serves all task reads.
     """
     if route.reads is None:
         return False
@@ -121,46 +120,45 @@ async def _can_answer_locally(route: Route, request: ApiRequest, service: Servic
 
 
 async def _answer_locally(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
-    """Answer on this node, and record the outcome so that repeated failures are reported as a problem."""
+    """Handle the request on this node, and record the outcome so that repeated failures are reported as a problem."""
     try:
         response = await _call_handler(route, request, service)
     except TaskdError as error:
         service.failures.failed(_kind(route), error)
         raise
-    if response.status < HTTPStatus.BAD_REQUEST:  # A handler can pass on an error of the file process.
+    if response.status < HTTPStatus.BAD_REQUEST:  # A handler can pass on an error from the file server.
         service.failures.succeeded(_kind(route))
     return response
 
 
 def _kind(route: Route) -> str:
-    """The key under which the failures of this route are counted."""
+    """Return the key under which this route's failures are counted."""
     return f"{route.method} {route.path}"
 
 
 async def _call_handler(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
-    """Call the handler of the route, with a service that shows only what the caller may see.
+    """Call the route's handler with a service that exposes only what the caller may see.
 
-    For a stream, wait for its first part, so that an early error still gets a proper error response.
+    For a stream, wait for the first chunk, so that an early error still gets a proper error response.
     """
     response = await route.handler(request, seen_by(request.caller, service))
     if response.stream is None:
         return response
-    asked = replace(request, body=b"")  # A stream may last for days, and the body may take 16 MiB.
+    asked = replace(request, body=b"")  # A stream may last days, and the body may be 16 MiB.
     stream = await begin(response.stream, lambda: _log_unexpected(asked))
     return ApiResponse(response.status, response.content_type, stream=stream, did=response.did)
 
 
 def error_response(error: TaskdError) -> ApiResponse:
-    """The answer for an error."""
     return ApiResponse(error.status, body=error_body(error))
 
 
 def _check_request(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
     """Raise Forbidden if the caller may not use this route, or InvalidRequest for an unexpected body or query field."""
-    if is_relayed and not request.caller.user:  # Rows and processes without an owner belong to the cluster itself.
+    if is_relayed and not request.caller.user:  # Rows and processes without an owner belong to the cluster.
         raise Forbidden("a request must name its user")
     if is_relayed and not (route.by_leader or route.by_node_for_nodes):
-        # A correct node never relays this request, so the sender is trying to exceed the rights of its key.
+        # A well-behaved node never relays this request, so the sender is trying to exceed its key's privileges.
         raise Forbidden(f"{route.path} is only for clients of this node: use its own socket")
     if request.caller.allowlists and not route.allows_restricted:
         raise denied(request.caller, f"use {route.method} {route.path}")
@@ -177,13 +175,13 @@ def _check_request(route: Route, request: ApiRequest, *, is_relayed: bool) -> No
         raise InvalidRequest(f"{route.method} {route.path} takes no body")
     for name in request.query:
         if all(name != parameter.name for parameter in route.parameters):
-            # If a misspelt filter were ignored, the request would select everything.
+            # Ignoring a misspelled filter would make the request select everything.
             known = ", ".join(parameter.name for parameter in route.parameters)
             raise InvalidRequest(f"{route.path} takes {known or 'no fields'} in its query, not {name}", field=name)
 
 
 def _log_unexpected(request: ApiRequest) -> TaskdError:
-    """Log the current exception with a random reference. Returns an error for the client with the same reference."""
+    """Log the current exception with a random reference, and return a client error with the same reference."""
     reference = secrets.token_hex(4)
     _log.exception("request failed: reference=%s method=%s path=%s", reference, request.method, request.path)
     return TaskdError(f"something went wrong inside taskd; its log has the details under the reference {reference}")

@@ -1,4 +1,4 @@
-"""Translates error messages of msgspec, so that they name no Python types."""
+"""Rewrites msgspec error messages so that they do not mention Python types."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _TYPES = {
     "object": "an object",
     "bytes": "text in base64",
 }
-_PATTERNS = {  # The regular expressions of tasks.py, in words.
+_PATTERNS = {  # Descriptions of the regular expressions in tasks.py.
     "^https?://": "begin with http:// or https://",
     f"^{ARCHIVE_NAME_PATTERN}$": "be a SHA-256",
     f"^{placeholders.NAME_PATTERN}$": "be a name of letters, digits, _ and . that begins with a letter",
@@ -40,7 +40,7 @@ NAMED_FIELD = re.compile(r"Object (?P<problem>contains unknown|missing required)
 
 
 def in_words(message: str) -> str:
-    """A message of msgspec in plain words, without the place at its end. Unknown kinds of messages stay unchanged."""
+    """Rewrite a msgspec message (without its trailing location) for users. Unrecognized messages are unchanged."""
     if found := _GOT.fullmatch(message):
         wanted = found["wanted"]
         got = found["got"]
@@ -66,10 +66,7 @@ def in_words(message: str) -> str:
 
 
 def _type_names(types: str) -> str:
-    """A union of Python types in plain words: "str
-
-    null" becomes "text or null".
-    """
+    """Describe a union of Python types for users: `str | null` becomes "text or null"."""
     return " or ".join(_TYPES.get(name.strip(), name.strip()) for name in types.split("|"))
 
 

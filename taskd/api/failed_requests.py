@@ -1,9 +1,9 @@
-"""Notices that a process keeps failing requests, whatever the reason is.
+"""Detects that a process keeps failing requests, for any reason.
 
-Each other check knows one cause; this one also covers the causes that nobody has thought of. So a known cause, such as
-a full disk, can be listed twice. Each kind of request has its own count, because the dashboard's reads would succeed
-between the submissions that fail. An error counts unless it blames somebody else: a false alarm is noticed, and a
-missing alarm is not.
+Every other check covers one known cause; this one also covers unforeseen causes, so a known cause such as a full disk
+can be listed twice. Each kind of request is counted separately, because the dashboard's reads would succeed between
+failing submissions. An error counts unless it blames another party: a false alarm gets noticed, but a missed one does
+not.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from taskd.errors import NoLeader, Overloaded, Stopping, TaskdError
 from taskd.util.formats.problem import Problem
 
 IN_A_ROW = 3
-LISTED_S = 45.0  # After the last failure. Without more requests, nothing else would show that the cause is gone.
-CONNECTIONS = "new connections"  # the kind of request for a connection that cannot be accepted
+LISTED_S = 45.0  # After the last failure. Without new requests, nothing else would clear the problem.
+CONNECTIONS = "new connections"  # the request kind for connections that cannot be accepted
 
 
 class _Failure(NamedTuple):
@@ -26,10 +26,10 @@ class _Failure(NamedTuple):
 
 
 class FailedRequests:
-    """Counts the failures in a row for each kind of request. The kinds are fixed texts, never a client's words.
+    """Counts consecutive failures per kind of request. Kinds are fixed strings, never client input.
 
     Args:
-        process: The process that answers, for people.
+        process: Human-readable name of the process that handles the requests.
     """
 
     def __init__(self, process: str = "the daemon") -> None:
@@ -42,15 +42,15 @@ class FailedRequests:
         self._counts.pop(kind, None)
 
     def failed(self, kind: str, error: TaskdError) -> None:
-        """Count this error if this process has caused it. Any other error shows nothing about this process."""
+        """Count the error if this process caused it. Other errors say nothing about this process's health."""
         if is_own_fault(error):
             self._counts[kind] += 1
             self._last[kind] = _Failure(error.message, monotonic())
 
     def problems(self) -> list[Problem]:
-        """A single problem that lists the kinds of requests that keep failing, or an empty list.
+        """Return one problem that lists the kinds of requests that keep failing, or an empty list.
 
-        The last error may name a user's task or file, so it goes into the private `detail`.
+        The last error may mention a user's task or file, so it goes into the private `detail`.
         """
         since = monotonic() - LISTED_S
         repeated = [kind for kind, count in self._counts.items() if count >= IN_A_ROW]
@@ -66,10 +66,10 @@ class FailedRequests:
 
 
 def is_own_fault(error: TaskdError) -> bool:
-    """Whether an error shows a fault of this process: a server error or an overload.
+    """Whether an error indicates a failure of this process: a server error or an overload.
 
-    A missing leader and a shutdown do not count. Nor do errors whose details blame an `owner`, who has used up their
-    share, or another `node`.
+    A missing leader and a shutdown do not count. Nor do errors whose details blame an `owner` who exceeded their quota,
+    or another `node`.
     """
     if isinstance(error, NoLeader | Stopping) or "owner" in error.details or "node" in error.details:
         return False

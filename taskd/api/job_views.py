@@ -40,7 +40,7 @@ _WAIT_REASONS = {
 
 
 class JobViews:
-    """Makes the views for one request. The reason why ready jobs wait is found once for each scheduling class."""
+    """Builds job views for one request. The wait reason of queued jobs is computed once per scheduling class."""
 
     def __init__(self, service: Service, caller: Caller) -> None:
         self._service = service
@@ -48,21 +48,22 @@ class JobViews:
         self._wait_reasons: dict[SchedulingClassKey, str] = {}
 
     def of_job(self, row: TaskRow) -> JobView:
-        """The view of a job, or of an entry of an array."""
+        """Return the view of a job or an array task."""
         return self._view(row, decode_spec(row.spec), decode_record(row.record))
 
     def of_unwritten_entries(self, array: TaskRow, written: Iterable[int]) -> list[JobView]:
-        """One view that stands for all entries of an array that have no row yet. An empty list if there are none.
+        """Return a list with one view for all of an array's unmaterialized tasks, or [] if there are none.
 
-        The leader writes the rows of a large array gradually. `written` has numbers of entries that do have a row,
-        including all that are unfinished or cancelled.
+        The leader materializes a large array gradually. `materialized` has indexes of tasks that do have a row,
+        including all unfinished and cancelled ones.
         """
         spec = decode_spec(array.spec)
         assert spec.array is not None
         indexes = _ranges_without(spec.array.numbers, written)
         if array.state == OPEN:
             count = self._service.tasks.progress(array.id)
-            indexes = _highest(indexes, count["to_come"] if count is not None else 0)  # The lowest are written first.
+            # The lowest indexes materialize first.
+            indexes = _highest(indexes, count["to_come"] if count is not None else 0)
         if not indexes or array.state in (SUCCEEDED, FAILED):
             return []
         state = int(QUEUED) if array.state == OPEN else array.state
@@ -73,7 +74,7 @@ class JobViews:
 
     def _view(self, row: TaskRow, spec: TaskSpec, record: Record) -> JobView:
         state = TaskState(row.state)
-        # A job that waits to run again shows nothing of its earlier attempt.
+        # A job that is waiting to run again shows nothing from its previous attempt.
         is_between_attempts = not state.is_final and record.open_attempt is None
         last = None if is_between_attempts else deciding_attempt(record)
         reason, report = reason_and_report(row.state, record, last)
@@ -120,9 +121,9 @@ class JobViews:
         )
 
     def _wait_reason(self, state: TaskState, spec: TaskSpec) -> str:
-        """The word that says why a job has not started, such as "Dependency". Empty if it is not waiting.
+        """Return the one-word reason why a job has not started, such as "Dependency", or "" if it is not waiting.
 
-        For a queued job, the scheduler is asked. In other states, the reason follows from the state.
+        For a queued job, the scheduler is queried. Otherwise the state determines the reason.
         """
         if state is not QUEUED or not spec.type:  # A task without a type is hidden from the caller.
             return _WAIT_REASONS.get(state, "")
@@ -138,7 +139,7 @@ def _slurm_variables(env: dict[str, str]) -> dict[str, str]:
 
 
 def _ranges_without(ranges: Iterable[tuple[int, int]], numbers: Iterable[int]) -> list[tuple[int, int]]:
-    """Remove `numbers` from these ascending, inclusive ranges: [(1, 5)] without 3 is [(1, 2), (4, 5)]."""
+    """Remove `excluded` from these ascending, inclusive ranges: [(1, 5)] without 3 is [(1, 2), (4, 5)]."""
     holes = sorted(numbers, reverse=True)
     left = []
     for first, last in ranges:
@@ -154,7 +155,7 @@ def _ranges_without(ranges: Iterable[tuple[int, int]], numbers: Iterable[int]) -
 
 
 def _highest(ranges: list[tuple[int, int]], count: int) -> list[tuple[int, int]]:
-    """The `count` highest numbers of these ascending ranges."""
+    """Return the `count` highest indexes in these ascending ranges, as ranges."""
     found = []
     for first, last in reversed(ranges):
         if count <= 0:

@@ -1,4 +1,4 @@
-"""Makes the OpenAPI 3.1 description from the table of routes and the types that decode the requests."""
+"""Generates the OpenAPI 3.1 description from the route table and the request and response types."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ _ABOUT = (
 
 
 def describe(routes: Iterable[Route]) -> bytes:
-    """The description of these routes as JSON."""
+    """Return the OpenAPI description of these routes as JSON."""
     routes = tuple(routes)
     types = [kind for route in routes for kind in _types(route)] + [ErrorResponse]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
@@ -86,13 +86,13 @@ def describe(routes: Iterable[Route]) -> bytes:
 
 
 def _types(route: Route) -> list[Any]:
-    """All Python types in the answers and the body of a route, each of which needs a schema."""
+    """Return the Python types of a route's responses and body, each of which needs a schema."""
     kinds = [kind for alternatives in route.answers.values() for kind in alternatives] + list(route.otherwise.values())
     return kinds if route.body is None else [*kinds, route.body]
 
 
 def _schema(kinds: tuple[object, ...], schema_of: dict[int, dict[str, Any]]) -> dict[str, Any]:
-    """The schema of an answer with any of these types. An answer without types is plain bytes."""
+    """Return the schema of a response with any of these types. A response without types is raw bytes."""
     if not kinds:
         return {"type": "string"}
     schemas = [schema_of[id(kind)] for kind in kinds]
@@ -100,7 +100,7 @@ def _schema(kinds: tuple[object, ...], schema_of: dict[int, dict[str, Any]]) -> 
 
 
 def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, Any]:
-    """The OpenAPI operation object of a route. `schema_of` maps the `id()` of each type to its schema."""
+    """Build a route's OpenAPI operation object. `schema_of` maps the `id()` of each type to its schema."""
     group = route.path.split("/")[2] if route.path.startswith("/v1/") else "node"
     operation: dict[str, Any] = {
         "operationId": route.handler.__name__,

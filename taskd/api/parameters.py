@@ -1,4 +1,4 @@
-"""The parameters of a query. Each is declared once, for reading it and for the OpenAPI description."""
+"""Query parameters. Each is declared once, for both parsing and the OpenAPI description."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _NO = frozenset({"0", "false", "no"})
 
 
 def parsed(read: Callable[[_Text], _Value], text: _Text, field: str) -> _Value:
-    """Return `read(text)`. A ValueError becomes an InvalidRequest about `field`."""
+    """Return `read(text)`, converting a ValueError into an InvalidRequest for `field`."""
     try:
         return read(text)
     except ValueError as error:
@@ -27,24 +27,24 @@ def parsed(read: Callable[[_Text], _Value], text: _Text, field: str) -> _Value:
 
 
 class Parameter(Struct, frozen=True):
-    """One parameter of a query: its name, and what it is for."""
+    """A query parameter's name and description."""
 
     name: str
     summary: str
 
     def schema(self) -> Schema:
-        """The JSON Schema of this parameter."""
+        """Return this parameter's JSON Schema."""
         raise NotImplementedError
 
 
 class Flag(Parameter, frozen=True):
-    """Yes or no. Without a value it means yes."""
+    """A boolean parameter. An empty value means true."""
 
     def schema(self) -> Schema:
         return {"type": "boolean", "default": False}
 
     def read(self, query: Mapping[str, str]) -> bool:
-        """The value of this flag in the query. Raises InvalidRequest."""
+        """Return this flag's value in the query. Raises InvalidRequest."""
         text = query.get(self.name, "0").lower()
         if text in _YES:
             return True
@@ -54,7 +54,7 @@ class Flag(Parameter, frozen=True):
 
 
 class WholeNumber(Parameter, frozen=True):
-    """A whole number with bounds."""
+    """An integer parameter with a minimum and a maximum."""
 
     minimum: int
     maximum: int
@@ -65,11 +65,11 @@ class WholeNumber(Parameter, frozen=True):
         return schema if self.default is None else {**schema, "default": self.default}
 
     def read(self, query: Mapping[str, str]) -> int | None:
-        """The number in the query, or the default. Raises InvalidRequest."""
+        """Return the integer in the query, or the default. Raises InvalidRequest."""
         text = query.get(self.name)
         if text is None:
             return self.default
-        # int() accepts more than digits: blanks, underscores, digits of other scripts.
+        # int() is too lenient: it accepts whitespace, underscores and non-ASCII digits.
         is_number = text.isascii() and text.removeprefix("-").isdigit() and len(text) <= 20
         if not is_number or not self.minimum <= int(text) <= self.maximum:
             raise InvalidRequest(
@@ -79,7 +79,7 @@ class WholeNumber(Parameter, frozen=True):
 
 
 class Span(Parameter, frozen=True):
-    """A duration: seconds, or text such as 1m30s."""
+    """A duration parameter: seconds, or a string such as 1m30s."""
 
     maximum_s: float
 
@@ -87,7 +87,7 @@ class Span(Parameter, frozen=True):
         return {"type": "string", "examples": ["30", "1m30s"], "maxLength": 64}
 
     def read(self, query: Mapping[str, str]) -> float | None:
-        """Seconds, or None if it is missing. Raises InvalidRequest."""
+        """Return the duration in seconds, or None if it is missing. Raises InvalidRequest."""
         text = query.get(self.name)
         if text is None:
             return None
@@ -98,13 +98,13 @@ class Span(Parameter, frozen=True):
 
 
 class Words(Parameter, frozen=True):
-    """One or more words, separated by commas or as a repeated field."""
+    """A list parameter: comma-separated, or given by repeating the field."""
 
     def schema(self) -> Schema:
         return {"type": "array", "items": {"type": "string"}}
 
     def read(self, query: Mapping[str, str]) -> tuple[str, ...]:
-        """The words; empty if the field is missing or empty."""
+        """Return the items, or () if the field is missing or empty."""
         text = query.get(self.name)
         if not text:
             return ()
@@ -112,7 +112,7 @@ class Words(Parameter, frozen=True):
 
 
 class Choice(Parameter, frozen=True):
-    """One word of a fixed list."""
+    """A parameter whose value is one of a fixed set."""
 
     choices: tuple[str, ...]
     default: str
@@ -121,7 +121,7 @@ class Choice(Parameter, frozen=True):
         return {"type": "string", "enum": list(self.choices), "default": self.default}
 
     def read(self, query: Mapping[str, str]) -> str:
-        """The word, or the default. Raises InvalidRequest."""
+        """Return the chosen value, or the default. Raises InvalidRequest."""
         text = query.get(self.name, self.default)
         if text not in self.choices:
             raise InvalidRequest(f"{text!r} is not one of {', '.join(self.choices)}", field=self.name)
@@ -129,7 +129,7 @@ class Choice(Parameter, frozen=True):
 
 
 class TextLine(Parameter, frozen=True):
-    """A short text."""
+    """A short, single-line string parameter."""
 
     length_max: int
 
@@ -137,7 +137,7 @@ class TextLine(Parameter, frozen=True):
         return {"type": "string", "maxLength": self.length_max}
 
     def read(self, query: Mapping[str, str]) -> str:
-        """The text, empty if it is missing. Raises InvalidRequest."""
+        """Return the string, or "" if it is missing. Raises InvalidRequest."""
         text = query.get(self.name, "")
         if len(text) > self.length_max or not text.isprintable():
             raise InvalidRequest(f"at most {self.length_max} printable characters are allowed", field=self.name)

@@ -1,8 +1,8 @@
-"""`[api.restricted_users]`: users who may work only with the task types that match their patterns.
+"""Enforces `[api.restricted_users]`: users who may use only the task types that match their patterns.
 
-Everything is denied by default. There are four allowlists: routes (`Route.allows_restricted`), the fields of a
-submission, the fields of a new task, and the methods of the task service. The receiving node relays its patterns with
-each request, so the leader enforces both its own table and that node's.
+Everything is denied by default. There are four allowlists: routes (`Route.allows_restricted`), submission fields, task
+spec fields, and task service methods. The receiving node relays its patterns with each request, so the leader enforces
+both its own table and that node's.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from taskd.schema.tasks import RetryRequest, Submission
 from taskd.store.base import Query
 from taskd.util.formats.limits import BUILT_IN_TYPES
 
-RestrictedUsers = Mapping[str, tuple[str, ...]]  # the type patterns of each user
+RestrictedUsers = Mapping[str, tuple[str, ...]]  # type patterns by user
 
 ROWS_AT_ONCE = 200
 
@@ -55,7 +55,7 @@ SUBMISSION_FIELDS = frozenset(
         "retries",
         "backoff",
         "on_lost",
-        # The command line sends these with every task. They apply only to built-in types.
+        # The CLI sends these with every task. They apply only to built-in types.
         "submit_dir",
         "umask",
     }
@@ -120,11 +120,11 @@ _DEFAULT_SPEC = TaskSpec(type="")
 
 
 def patterns_of(caller: Caller, restricted_users: RestrictedUsers) -> tuple[str, ...] | None:
-    """The type patterns to which this table restricts a caller; None if it does not.
+    """Return the type patterns that this table restricts a caller to, or None if the caller is unrestricted.
 
-    While anybody is restricted, an unlisted uid without a name gets no types, unless it is this daemon's own. A
-    restricted user can switch to such a uid in a user namespace (subuid) and keep all groups, including taskd-admin.
-    A failed lookup yields one too.
+    While any user is restricted, an unlisted UID without a name gets no types, unless it is the daemon's own. A
+    restricted user can switch to such a UID in a user namespace (subuid) and keep all groups, including taskd-admin. A
+    failed name lookup also yields such a UID.
     """
     if caller.user in restricted_users:
         return restricted_users[caller.user]
@@ -147,12 +147,12 @@ def may_use_type(caller: Caller, type: str) -> bool:
 
 
 def _matches(type: str, patterns: tuple[str, ...]) -> bool:
-    # Built-in types run any program or reach any server. The type of a hidden task is empty (visibility.py).
+    # Built-in types can run any program or reach any server. A hidden task's type is empty (visibility.py).
     return bool(type) and type not in BUILT_IN_TYPES and any(fnmatchcase(type, pattern) for pattern in patterns)
 
 
 def denied(caller: Caller, action: str, field: str | None = None) -> Forbidden:
-    """The error for a restricted user. `action` follows the words "may not"."""
+    """Build the error for a restricted user. `action` follows the words "may not"."""
     patterns = " and to ".join(", ".join(patterns) or "none" for patterns in caller.allowlists)
     problem = f"{caller.user} may not {action}: [api.restricted_users] restricts this user to the types {patterns}"
     is_unnamed = caller.user.isdecimal() and () in caller.allowlists
@@ -181,9 +181,9 @@ def _first_field_outside(allowed: frozenset[str], value: _Fields, default: _Fiel
 
 
 def check_registration(user: str, declaration: ServiceDeclaration, restricted_users: RestrictedUsers) -> None:
-    """Raise Forbidden unless this user, who is not an administrator, may register this service.
+    """Raise Forbidden unless this non-administrator may register this service.
 
-    Whoever serves a type receives the params of all its tasks, and controls their results.
+    A service receives the params of all tasks of its types, and controls their results.
     """
     if user not in restricted_users:
         raise may_not_register(user)
@@ -197,17 +197,20 @@ def check_registration(user: str, declaration: ServiceDeclaration, restricted_us
 
 
 def may_not_register(user: str) -> Forbidden:
-    """The error for a user who is neither an administrator nor restricted."""
+    """Build the error for a user who is neither an administrator nor a restricted user."""
     return Forbidden(f"only administrators and the users in [api.restricted_users] may register services, not {user}")
 
 
 def restricted_tasks(caller: Caller, tasks: TaskService) -> TaskService:
-    """The task service for one request of a restricted caller."""
+    """Wrap the task service for one request from a restricted caller."""
     return cast(TaskService, _RestrictedTasks(caller, tasks))
 
 
 class _RestrictedTasks:
-    """Searches omit the tasks of other types, and naming such a task raises Forbidden, as do all unlisted methods."""
+    """A task service proxy that enforces a caller's type restrictions.
+
+    Searches omit tasks of other types. Accessing such a task raises Forbidden, as does any unlisted method.
+    """
 
     def __init__(self, caller: Caller, tasks: TaskService) -> None:
         self._caller = caller
@@ -234,7 +237,7 @@ class _RestrictedTasks:
     async def submit(
         self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
-        """Check every new task. A retry may repeat one that was submitted before its owner was restricted."""
+        """Check and submit new tasks. A retry may repeat a task that was submitted before its owner was restricted."""
         for task in tasks:
             if not may_use_type(self._caller, task.spec.type):
                 raise denied(self._caller, f"submit a task of type {task.spec.type!r}")
@@ -272,7 +275,9 @@ class _RestrictedTasks:
                 yield part
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """The cursor after a full page is the position of its last row, so a hidden row must not end a page."""
+        """Scan for visible rows. A page's cursor is the position of its last row, so a hidden row must not end
+        a page.
+        """
         while True:
             rows, before = await self._tasks.scan(query)
             visible = [row for row in rows if may_use_type(self._caller, row.type)]
@@ -282,7 +287,7 @@ class _RestrictedTasks:
                 return visible, _position(visible[-1], query)
             query = replace(query, before=before)
 
-    # `list` must be the last method, because it hides the built-in type `list`.
+    # `list` must be the last method, because it shadows the built-in type.
 
     async def list(self, query: Query) -> list[TaskRow]:
         return [row for row in await self._tasks.list(query) if may_use_type(self._caller, row.type)]

@@ -1,6 +1,7 @@
-"""All routes of the API in one table, for requests and for the OpenAPI description.
+"""The route table, used for both dispatch and the OpenAPI description.
 
-A path has at most one variable, `{id}`, as its third or fourth part. A fixed word in that place has priority.
+A path has at most one variable, `{id}`, as its third or fourth segment. A literal segment in that position takes
+precedence.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ TAR = cluster.TAR_TYPE
 
 @cache
 def openapi_document() -> bytes:
-    """The OpenAPI description of all routes, as JSON."""
+    """Return the OpenAPI description of all routes as JSON."""
     return describe(ROUTES)
 
 
@@ -337,7 +338,7 @@ ROUTES: tuple[Route, ...] = (
 
 
 def find_route(method: str, path: str) -> tuple[Route, str]:
-    """The route for a request, and the value of the variable in its path. Raises NotFound, MethodNotAllowed."""
+    """Return the route for a request and the value of its path variable. Raises NotFound, MethodNotAllowed."""
     methods, argument = _find_methods(path)
     if not methods:
         raise NotFound(f"there is nothing at {path}; GET /openapi.json lists all paths")
@@ -354,12 +355,12 @@ def takes_archive(method: str, path: str) -> bool:
 
 
 def allowed_methods(path: str) -> tuple[str, ...]:
-    """The methods that a path accepts; empty if there is no such path."""
+    """Return the methods that a path accepts, or () if there is no such path."""
     return tuple(_find_methods(path)[0])
 
 
 def _find_methods(path: str) -> tuple[dict[str, Route], str]:
-    """The routes of a path by HTTP method, and the value of `{id}` in it. Without a match, there are no routes."""
+    """Return a path's routes by HTTP method (empty if none match), and the value of its `{id}`."""
     methods = _FIXED.get(path)
     if methods is not None:
         return methods, ""

@@ -1,8 +1,7 @@
-"""Finds the tasks that a request refers to: one task by its id, the end of its id or its job number; or several tasks
-by ids or properties.
+"""Resolves the tasks that a request refers to: one task by ID, ID suffix or job number, or several by IDs or filters.
 
-A text can also choose entries, the tasks of a sweep: by number (`grid.1-20`) or by parameter (`grid lr=0.1`). The
-*current* entry of a number is its newest retry. `field` is always the request field that an error names.
+A reference can also select tasks of a sweep, by index (`grid.1-20`) or by parameter (`grid lr=0.1`). The current task
+for an index is its newest retry. `field` is always the request field to report in errors.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ from taskd.util.formats.placeholders import NAMES_MAX
 from taskd.util.formats.value_lists import NEXT_CHOICE, NUMBER_CHOICE, ListedValue, as_listed, read_choices
 from taskd.util.formats.values import duration_s
 
-ENDINGS_MAX = 100  # Shortened ids (only the last digits) in one request. Few, because each needs a search.
-CHOICES_CHARS_MAX = 1000  # in a text such as `lr=0.1,0.2 seed=3`, with which each entry is compared
+ENDINGS_MAX = 100  # Short IDs (suffixes) per request. Low, because each needs a search.
+CHOICES_CHARS_MAX = 1000  # for a selector such as `lr=0.1,0.2 seed=3`, which is matched against every array task
 EXAMPLE_CHARS_MAX = 100
-ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.
-CHOICES_SHOWN = 10  # Tasks that an error lists if several have the same job number, or the same end of their ids.
+ROWS_AT_ONCE = 200  # Rows in memory at a time. One row can hold several MiB of params and output.
+CHOICES_SHOWN = 10  # Tasks listed in an error when several share a job number or an ID suffix.
 
 _JOB_NUMBER = re.compile(r"[0-9]{9,10}")
 _ENDING = re.compile(r"[0-9a-f-]{4,36}")
@@ -47,7 +46,7 @@ _FORMS = "give a name, an id, at least the last 4 characters of an id, or `last`
 
 
 def _states_by_word() -> dict[str, tuple[int, ...]]:
-    """The states that each word of a filter selects. Several states can share a word."""
+    """Map each state name in a filter to the states that it selects. Several states can share a name."""
     states: dict[str, tuple[int, ...]] = {}
     for state in TaskState:
         states[state.word] = (*states.get(state.word, ()), int(state))
@@ -63,7 +62,7 @@ _STATE_WORDS = _states_by_word()
 
 
 def named_ids(request: ApiRequest) -> list[bytes] | None:
-    """The task id in the path of the URL, as a list of one. None if it is not a complete id."""
+    """Return the task ID in the URL path as a one-item list, or None if it is not a full ID."""
     task_id = parse_id(request.argument.lower())
     return None if task_id is None else [task_id]
 
@@ -74,7 +73,7 @@ def unnamed(request: ApiRequest) -> list[bytes] | None:
 
 
 async def find_row(request: ApiRequest, service: Service, text: str = "", field: str = "id") -> TaskRow:
-    """The one task that `text` names, by default the task in the URL. Raises NotFound, Ambiguous, InvalidRequest."""
+    """Find the single task that `text` refers to (default: the URL's). Raises NotFound, Ambiguous, InvalidRequest."""
     text = text or request.argument
     ids = await _find_each(text, request, service, field)
     if len(ids) > 1:
@@ -86,7 +85,7 @@ async def find_row(request: ApiRequest, service: Service, text: str = "", field:
 
 
 async def find_own_row(request: ApiRequest, service: Service) -> TaskRow:
-    """The task in the path, if the caller may change it. Also raises Forbidden."""
+    """Like `find_row` for the task in the path, but also raise Forbidden unless the caller may modify it."""
     row = await find_row(request, service)
     check_owner(row, request)
     return row
@@ -99,7 +98,7 @@ def check_owner(row: TaskRow, request: ApiRequest) -> None:
 
 
 async def _find_each(text: str, request: ApiRequest, service: Service, field: str) -> list[bytes]:
-    """The id of the task that a text names, or the ids of the current entries that it names."""
+    """Resolve a reference to one task ID, or to the IDs of the current array tasks that it selects."""
     chosen = await find_entries(text, request, service, field)
     if chosen is None:
         return [await _find_task(text, request, service, field, only_arrays=False)]
@@ -113,14 +112,15 @@ async def _find_each(text: str, request: ApiRequest, service: Service, field: st
 async def find_entries(
     text: str, request: ApiRequest, service: Service, field: str
 ) -> tuple[Sweep, Iterator[int]] | None:
-    """Resolve `ID.17`, `ID.1-20,25` or `ID lr=0.1 seed=1-3` to a sweep and the numbers of the chosen entries.
+    """Resolve `ID.17`, `ID.1-20,25` or `ID lr=0.1 seed=1-3` to a sweep and the selected indexes.
 
-    Returns None if the text names a whole task. Raises the same as find_row, also if the sweep has no such entry.
+    Returns None if the text refers to a whole task. Raises the same errors as find_row, including if the sweep has no
+    such task.
     """
     name = await _name_before_choice(text, request, service)
     if name == text:
         return None
-    # An empty name becomes a space, which is reported as not found. `find_array` would accept an empty text.
+    # An empty name becomes a space, which is reported as not found; `find_array` would accept an empty string.
     sweep = await Sweeps(service).of(await find_array(name or " ", request, service, field))
     choice = text[len(name) + 1 :]
     if len(choice) > CHOICES_CHARS_MAX:
@@ -131,15 +131,15 @@ async def find_entries(
 
 
 async def _name_before_choice(text: str, request: ApiRequest, service: Service) -> str:
-    """The start of `text` that names a task or a sweep. This is the whole text if no choice of entries follows."""
-    # The positions at which the name may end and the choice of entries may begin.
+    """Return the prefix of `text` that refers to a task or sweep, or all of it if no array task selector follows."""
+    # Positions where the name may end and the selector may start.
     name_ends = [found.start() for found in islice(NEXT_CHOICE.finditer(text), NAMES_MAX)]
     name_ends += [found.start() for found in NUMBER_CHOICE.finditer(text)]
     if not name_ends:
         return text
     name = text[: name_ends[0]]
     if name != "last" and not _is_surely_id(name):
-        # A name can look like a choice, as "release-1.2" and "train lr=0.1" do. The longest name that exists counts.
+        # A name can look like a selector, as "release-1.2" and "train lr=0.1" do. The longest existing name wins.
         names = tuple(filter(str.isprintable, (text, *(text[:end] for end in name_ends[1:]))))
         rows = await service.tasks.list(Query(owners=(request.caller.user,), names=names, limit=10)) if names else []
         name = max((row.name for row in rows if row.name == text or is_array(row.id)), key=len, default=name)
@@ -147,9 +147,9 @@ async def _name_before_choice(text: str, request: ApiRequest, service: Service) 
 
 
 def _numbers_in(text: str, sweep: Sweep, field: str) -> Iterator[int]:
-    """The numbers of a sweep in a list such as "1-20,25", in order. Raises NotFound if an item names no entry."""
+    """Return a sweep's indexes in a list such as "1-20,25", in order. Raises NotFound if an item matches no task."""
     ranges = []
-    start = 0  # Ranges may overlap, and each number counts once.
+    start = 0  # Ranges may overlap, and each index counts once.
     for (first, last), item in sorted((read_range(item, field), item) for item in text.split(",")):
         if next(sweep.numbers(first, last), None) is None:
             raise NotFound(f"there is no task {item} in this sweep", field=field)
@@ -162,9 +162,9 @@ def _numbers_in(text: str, sweep: Sweep, field: str) -> Iterator[int]:
 async def _numbers_with(
     choices: Mapping[str, list[ListedValue]], sweep: Sweep, service: Service, field: str
 ) -> list[int]:
-    """The numbers of the entries whose parameters match all `choices`, such as lr=0.1,0.2 and seed=3.
+    """Return the indexes of the array tasks whose parameters match all `choices`, such as lr=0.1,0.2 and seed=3.
 
-    Raises NotFound if nothing matches, or if any listed value occurs in no entry. The error shows values that do occur.
+    Raises NotFound if nothing matches, or if a listed value occurs in no task. The error shows values that do occur.
     """
     parameters_of = parameters_by_number(sweep)
     unmatched = {(name, value): None for name, values in choices.items() for value in values}
@@ -181,7 +181,7 @@ async def _numbers_with(
         return bool(matching)
 
     def compare(number: int) -> None:
-        """Add this entry to `found` if each chosen parameter matches."""
+        """Add this index to `found` if every selected parameter matches."""
         verdicts = [matches(name, text) for name, text in parameters_of(number).items() if name in choices]
         if len(verdicts) == len(choices) and all(verdicts):
             found.append(number)
@@ -200,8 +200,10 @@ async def _numbers_with(
 
 
 async def _find_task(text: str, request: ApiRequest, service: Service, field: str, *, only_arrays: bool) -> bytes:
-    """The id for a full id, the end of an id, a job number, a name or `last`. With `only_arrays`, a name and `last`
-    mean the newest array."""
+    """Resolve a full ID, ID suffix, job number, name or `last` to a task ID.
+
+    With `only_arrays`, a name and `last` refer to the newest array.
+    """
     if text == "last":
         newest = await service.tasks.newest(request.caller.user, only_arrays=only_arrays)
         if newest is None:
@@ -216,8 +218,8 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
         found = await _find_by_digits(text, request, service, field)
     except NotFound as error:
         digits_error = error
-    # A name such as "2026-12" can also be the end of an id. Users can choose their ids, so the caller's name wins
-    # over the id of another user's task.
+    # A name such as "2026-12" can also be an ID suffix. Users can choose their IDs, so the caller's task name wins over
+    # another user's task ID.
     if found is not None and (_is_surely_id(text) or await _is_own(found, request, service)):
         return found
     found = await _find_by_name(text, request, service, only_arrays=only_arrays) or found
@@ -229,9 +231,9 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
 
 
 def _is_surely_id(text: str) -> bool:
-    """Whether a text is a full id, or a short id as lists show it: eight or more hex digits, with letters and digits.
+    """Whether the text is a full ID, or a short ID as shown in lists: 8 or more hex digits, mixing letters and digits.
 
-    Such a text is not looked up as a name, because that search may read all tasks.
+    Such text is not looked up as a name, because that search may read all tasks.
     """
     return _SHOWN_ID.fullmatch(text.lower()) is not None or parse_id(text.lower()) is not None
 
@@ -241,7 +243,7 @@ async def _is_own(task_id: bytes, request: ApiRequest, service: Service) -> bool
 
 
 async def _find_by_digits(text: str, request: ApiRequest, service: Service, field: str) -> bytes | None:
-    """The task with this job number or this end of an id; None if the text is neither. Raises NotFound, Ambiguous."""
+    """Find the task with this job number or ID suffix; None if the text is neither. Raises NotFound, Ambiguous."""
     if _JOB_NUMBER.fullmatch(text):
         return await _find_job(int(text), service, field)
     digits = text.lower().replace("-", "")
@@ -251,21 +253,21 @@ async def _find_by_digits(text: str, request: ApiRequest, service: Service, fiel
     if not found:
         raise NotFound(f"no task's id ends in {text}", field=field)
     if len(found) > 1:
-        # Any user can choose the end of an id, and lists show only the end.
+        # Any user can choose an ID's suffix, and lists show only the suffix.
         ids = [id_text(task_id) + (" (yours)" if await _is_own(task_id, request, service) else "") for task_id in found]
         raise Ambiguous(f"the ids of several tasks end in {text}; give a full id: {', '.join(ids)}", field=field)
     return found[0]
 
 
 async def _find_by_name(name: str, request: ApiRequest, service: Service, *, only_arrays: bool) -> bytes | None:
-    """The caller's newest task with this name."""
+    """Return the ID of the caller's newest task with this name."""
     query = Query(owners=(request.caller.user,), names=(name,), limit=1, only_arrays=only_arrays, by_position=True)
     rows = await service.tasks.list(query) if name and name.isprintable() else []
     return rows[0].id if rows else None
 
 
 async def _find_job(number: int, service: Service, field: str) -> bytes:
-    """The Slurm job with this number. Ends of ids are not searched, because any user can choose the end of an id."""
+    """Find the Slurm job with this number. ID suffixes are not searched, because any user can choose them."""
     found = await service.tasks.jobs(number, CHOICES_SHOWN)
     if not found:
         raise NotFound(f"there is no job {number}", field=field)
@@ -280,11 +282,11 @@ async def _find_job(number: int, service: Service, field: str) -> bytes:
 
 
 async def find_ids(texts: Sequence[str], request: ApiRequest, service: Service) -> list[bytes]:
-    """The ids for these texts, without duplicates, in order. Raises the same as find_row, TooLarge."""
+    """Resolve references to IDs, in order and without duplicates. Raises TooLarge and the errors of find_row."""
     if len(texts) > IDS_MAX:
         raise TooLarge(f"one request takes at most {IDS_MAX} ids", field="ids")
     ids = await service.time_slicer.each(lambda text: parse_id(text.lower()), texts)
-    endings = []  # the places of the texts that are not whole ids
+    endings = []  # positions of the references that are not full IDs
     if None in ids:
         endings = [place for place, task_id in enumerate(ids) if task_id is None]
     if len(endings) > ENDINGS_MAX:
@@ -299,7 +301,7 @@ async def find_ids(texts: Sequence[str], request: ApiRequest, service: Service) 
 
 
 def find_states(words: Iterable[str], field: str) -> tuple[int, ...]:
-    """The states with these names. Raises InvalidRequest."""
+    """Return the states with these names. Raises InvalidRequest."""
     states: set[int] = set()
     for word in words:
         matching = _STATE_WORDS.get(word)
@@ -310,12 +312,12 @@ def find_states(words: Iterable[str], field: str) -> tuple[int, ...]:
 
 
 def skips_retried(words: Collection[str]) -> bool:
-    """Whether a search for these states leaves out retried tasks, because the retry shows the current state."""
+    """Whether a search for these states omits retried tasks, because their retry shows the current state."""
     return bool(words) and "finished" not in words
 
 
 def find_cursor(text: str) -> bytes:
-    """The id below which the next page starts; empty for the first page. Raises InvalidRequest."""
+    """Parse a cursor into the ID below which the next page starts; b"" for the first page. Raises InvalidRequest."""
     before = parse_id(text) if text else b""
     if before is None:
         raise InvalidRequest("this is not a cursor from an earlier answer", field="cursor")
@@ -323,13 +325,13 @@ def find_cursor(text: str) -> bytes:
 
 
 def find_owners(names: Collection[str], request: ApiRequest) -> tuple[str, ...]:
-    """The users with these names; `me` is the caller. Empty, which means no restriction, if one of them is `all`."""
+    """Resolve owner names, where `me` is the caller. Return (), meaning no restriction, if any of them is `all`."""
     owners = tuple(request.caller.user if name == "me" else name for name in names)
     return () if "all" in names else owners
 
 
 async def find_array(text: str, request: ApiRequest, service: Service, field: str = "in") -> bytes:
-    """An array of the sweep that a text names; empty without a text. Raises the same as find_row."""
+    """Return the ID of an array in the referenced sweep, or b"" if `text` is empty. Raises like find_row."""
     array = await _find_task(text, request, service, field, only_arrays=True) if text else b""
     if array and not is_array(array):
         raise InvalidRequest(f"{text} is not a sweep", field=field)
@@ -339,8 +341,11 @@ async def find_array(text: str, request: ApiRequest, service: Service, field: st
 async def selected(
     selection: Selection, states: Iterable[TaskState], request: ApiRequest, service: Service
 ) -> AsyncGenerator[list[TaskRow], None]:
-    """The selected tasks in one of `states`, newest first, up to ROWS_AT_ONCE in one step. Filters select the caller's
-    own tasks unless they name owners. Raises the same as find_ids, and Forbidden for the tasks of others."""
+    """Yield the selected tasks that are in one of `states`, newest first, in batches of up to ROW_BATCH_SIZE.
+
+    Filters select only the caller's tasks unless they specify owners. Raises the errors of find_ids, and Forbidden for
+    other users' tasks.
+    """
     wanted_states = set(find_states(selection.states, "states")) or {int(state) for state in TaskState}
     wanted_states &= {int(state) for state in states}
     ended_after_utc = _ended_after_utc(selection, service)
@@ -398,7 +403,7 @@ def _has_filter(selection: Selection) -> bool:
 
 
 async def _check_own_array(array: bytes, request: ApiRequest, service: Service) -> None:
-    """Raise Forbidden or InvalidRequest for the array of another user, where a filter would silently find nothing."""
+    """Raise Forbidden or InvalidRequest for another user's array, in which a filter would silently match nothing."""
     for row in await service.tasks.rows([array]):
         check_owner(row, request)
         if row.owner != request.caller.user:
@@ -415,7 +420,7 @@ async def _selected_by_ids(
     if before:
         ids = [task_id for task_id in ids if task_id < before]
     batches = [ids[start : start + ROWS_AT_ONCE] for start in range(0, len(ids), ROWS_AT_ONCE)]
-    for batch in batches:  # Check all tasks before the first task is changed.
+    for batch in batches:  # Check all tasks before modifying any.
         _check_found_and_owned(batch, await rows_of(batch, service), request)
         await asyncio.sleep(0)
     for batch in batches:
@@ -425,7 +430,7 @@ async def _selected_by_ids(
 
 
 def _check_found_and_owned(ids: list[bytes], rows: list[TaskRow], request: ApiRequest) -> None:
-    """Raise NotFound if an id has no row, and Forbidden if the caller may not change one of the tasks."""
+    """Raise NotFound if an ID has no row, and Forbidden if the caller may not change one of the tasks."""
     if len(rows) < len(ids):
         found = {row.id for row in rows}
         missing = next(task_id for task_id in ids if task_id not in found)
@@ -448,7 +453,7 @@ def _matches_filters(row: TaskRow, selection: Selection) -> bool:
 
 
 async def scan_pages(query: Query, source: TaskService | Sweeps | Store) -> AsyncIterator[list[TaskRow]]:
-    """All rows that match, in pages of up to `query.limit`. A page may be empty."""
+    """Yield all matching rows in pages of up to `query.limit`. A page may be empty."""
     while True:
         rows, before = await source.scan(query)
         yield rows
@@ -458,7 +463,7 @@ async def scan_pages(query: Query, source: TaskService | Sweeps | Store) -> Asyn
 
 
 async def scan_rows(query: Query, source: TaskService | Sweeps) -> AsyncIterator[TaskRow]:
-    """All rows that match, one by one."""
+    """Yield all matching rows one by one."""
     async for rows in scan_pages(replace(query, limit=ROWS_AT_ONCE), source):
         for row in rows:
             yield row

@@ -1,6 +1,6 @@
-"""Which files of finished tasks the file store still has: for `taskd show`, and for new tasks that need them.
+"""Checks which files of finished tasks the file store still has, for `taskd show` and for new tasks that need them.
 
-There are three kinds: the files *sent* with a task, those it *returned*, and the saved *state* of a task with `resume`.
+There are three kinds: files sent with a task, files that it returned, and the saved state of a `resume` task.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from taskd.schema.tasks import StoredFiles
 from taskd.store.base import Query
 from taskd.util.formats.deletions import deletion_text
 
-SHOWN_ENTRIES_MAX = 20_000  # The entries of a larger sweep are not read for `taskd show`.
+SHOWN_ENTRIES_MAX = 20_000  # The tasks of a larger sweep are not read for `taskd show`.
 
 FilesKind = Literal["sent", "returned", "state"]
 
@@ -33,9 +33,9 @@ FilesKind = Literal["sent", "returned", "state"]
 
 
 async def stored_files(row: TaskRow, service: Service) -> list[StoredFiles]:
-    """Whether the files of a finished command or sweep are still stored, or else why and when they were deleted.
+    """Report whether a finished command's or sweep's files are still stored, or else why and when they were deleted.
 
-    The answer counts the tasks for each kind of files and each status. Raises Unavailable.
+    The result counts tasks by file kind and status. Raises Unavailable.
     """
     spec = decode_spec(row.spec)
     if spec.type != "command" or spec.files is None:
@@ -69,12 +69,12 @@ def _count_by_status(groups: list[tuple[FilesKind, set[str]]], absent: AbsentArc
 
 
 def deletion_among(names: set[str], absent: AbsentArchives) -> Deletion | None:
-    """The last recorded deletion of any of these archives."""
+    """Return the latest recorded deletion of any of these archives."""
     return max(filter(None, map(absent.get, names)), key=lambda deletion: deletion.at_utc, default=None)
 
 
 async def _finished_tasks_of(row: TaskRow, service: Service) -> AsyncIterator[TaskRow]:
-    """Yield the task itself if it has finished. For an array, yield the finished entries of its sweep."""
+    """Yield the task itself if it has finished or, for an array, the finished tasks of its sweep."""
     if is_array(row.id):
         async for entry in scan_rows(Query(states=tuple(FINAL), array=row.id), Sweeps(service)):
             yield entry
@@ -83,7 +83,7 @@ async def _finished_tasks_of(row: TaskRow, service: Service) -> AsyncIterator[Ta
 
 
 def _returned_archives(row: TaskRow) -> set[str] | None:
-    """The name of the archive with the files that a task has returned, as a set. None if it has returned none.
+    """Return the name of the archive with a task's returned files, as a set, or None if it returned no files.
 
     The set is empty if the files are small enough to be stored in the task's row.
     """
@@ -95,7 +95,7 @@ def _returned_archives(row: TaskRow) -> set[str] | None:
 
 
 def _state_archives(row: TaskRow) -> set[str]:
-    """The archives of the newest saved state, from which a retry of this task would resume."""
+    """Return the archives of the newest saved state, which a retry of this task would resume from."""
     state = state_for_retry(row)
     if state is None or state.newest is None:
         return set()
@@ -116,7 +116,7 @@ async def submit_with_inputs(
     if not specs:
         return await service.tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
     required = await _required_archives(specs, service)
-    # Check first, so that a refused request protects nothing. Check again for deletions in between.
+    # Check first, so that a rejected request protects nothing. Check again to catch deletions in between.
     _refuse_deleted(required, await service.node.absent_archives(set(required)), service)
     async with service.node.keeping_archives(
         required.keys() | await _archives_kept_by_retries(specs, service)
@@ -126,9 +126,9 @@ async def submit_with_inputs(
 
 
 def final_deletions(absent: AbsentArchives, service: Service) -> dict[str, Deletion]:
-    """The deletions among these absent archives that are permanent, by the name of the archive.
+    """Return the permanent deletions among these absent archives, by archive name.
 
-    An eviction is not permanent while another scheduler is offline, because that scheduler may still have a copy.
+    An eviction is not permanent while another scheduler is offline, because that scheduler may still have a replica.
     """
     deletions = {name: deletion for name, deletion in absent.items() if deletion is not None}
     if deletions and service.cluster.is_scheduler_away():
@@ -137,7 +137,7 @@ def final_deletions(absent: AbsentArchives, service: Service) -> dict[str, Delet
 
 
 def _refuse_deleted(required: dict[str, bytes], absent: AbsentArchives, service: Service) -> None:
-    """Raise FilesDeleted if a required archive is gone for good. `required` maps each to the task that made it."""
+    """Raise FilesDeleted if a required archive was permanently deleted. `required` maps each to its source task."""
     for name, deletion in final_deletions(absent, service).items():
         if name in required:
             source = id_text(required[name])
@@ -149,7 +149,7 @@ def _refuse_deleted(required: dict[str, bytes], absent: AbsentArchives, service:
 
 
 async def _required_archives(specs: list[TaskSpec], service: Service) -> dict[str, bytes]:
-    """The archives that these tasks get by `after_files`, as far as they exist yet, each with the task that made it."""
+    """Map the existing archives that these tasks receive through `after_files` to the tasks that produced them."""
     conditions = set[Condition]().union(*(spec.after for spec in specs if spec.files and spec.files.after_files))
     required: dict[str, bytes] = {}
     for condition in conditions:
@@ -164,10 +164,10 @@ async def _required_archives(specs: list[TaskSpec], service: Service) -> dict[st
 
 
 async def _archives_kept_by_retries(specs: list[TaskSpec], service: Service) -> set[str]:
-    """The archives that must be kept because some of these tasks are retries.
+    """Return the archives that must be retained because some of these tasks are retries.
 
     A retry needs the saved state that it resumes from. Retrying a sweep older than `finished_age_max` also makes that
-    sweep unfinished again, so the files of its finished entries must stay.
+    sweep unfinished again, so the files of its finished tasks must be retained.
     """
     names = {name for spec in specs for state in inherited_states(spec) for name in state.archives}
     retried = [spec.retry_of for spec in specs if spec.array is not None and spec.retry_of]

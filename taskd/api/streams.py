@@ -1,4 +1,4 @@
-"""Streams for clients: started before the answer, and always closed."""
+"""Helpers for response streams, which are primed before the response starts and always closed."""
 
 from __future__ import annotations
 
@@ -9,32 +9,34 @@ from typing import Any, TypeVar
 from taskd.errors import TaskdError
 
 EVENTS_TYPE = "text/event-stream"
-RECONNECT_MS = 1000  # How long a browser waits before it reconnects, for example after a change of leaders.
+RECONNECT_MS = 1000  # How long a browser waits before reconnecting, for example after a failover.
 
 _Part = TypeVar("_Part")
 
 
 async def close_stream(stream: AsyncIterator[Any]) -> None:
-    """Close a stream if it has `aclose`. Generators must be closed; other iterators may lack the method."""
+    """Close a stream if it has `aclose`. Generators must be closed; other iterators may not have the method."""
     aclose = getattr(stream, "aclose", None)
     if aclose is not None:
         await aclose()
 
 
 async def begin(source: AsyncIterator[bytes], unexpected: Callable[[], TaskdError]) -> AsyncIterator[bytes]:
-    """The same stream, once its first part has arrived, so that earlier errors can still be answered properly.
-    Generators yield an empty part when everything is checked and the rest may take long; empty parts are skipped here.
-    If the stream breaks, the error is always a TaskdError: `unexpected` converts any other."""
+    """Wait for a stream's first chunk and return an equivalent stream, so that early errors get a proper response.
+
+    Generators yield an empty chunk once validation is done and the rest may be slow; empty chunks are skipped here. If
+    the stream breaks, it always raises TaskdError: `on_unexpected_error` converts any other exception.
+    """
     begun = _prefetched(source, unexpected)
     await anext(begun)
     return begun
 
 
 async def _prefetched(source: AsyncIterator[bytes], unexpected: Callable[[], TaskdError]) -> AsyncIterator[bytes]:
-    """The generator behind `begin`: yield b"" once the source has its first part, then all non-empty parts."""
+    """The generator behind `prime_stream`: yield b"" once the source has its first chunk, then all non-empty chunks."""
     try:
         first = await anext(source, b"")
-        yield b""  # `begin` reads this part. Closing a generator that was never read would leave the source open.
+        yield b""  # Consumed by `prime_stream`. Closing a generator that never started would leave the source open.
         if first:
             yield first
         async for part in source:
@@ -49,11 +51,10 @@ async def _prefetched(source: AsyncIterator[bytes], unexpected: Callable[[], Tas
 
 
 async def server_sent(source: AsyncIterator[_Part], text: Callable[[_Part], bytes]) -> AsyncIterator[bytes]:
-    """Server-sent events: the `text` of each part."""
+    """Yield each item of `source` as a server-sent event, encoded by `encode_event`."""
     first = asyncio.create_task(_next(source))
     try:
-        # Let the source take its first step, in which it starts to listen. Then the client misses no event after the
-        # first line.
+        # Let the source run until it has subscribed, so that the client misses no event after the first line.
         await asyncio.sleep(0)
         yield b"retry: %d\n\n" % RECONNECT_MS
         part = await first
@@ -67,5 +68,5 @@ async def server_sent(source: AsyncIterator[_Part], text: Callable[[_Part], byte
 
 
 async def _next(source: AsyncIterator[_Part]) -> _Part | None:
-    """The next part, or None at the end. A coroutine, because `create_task` does not accept `anext` itself."""
+    """Return the next item, or None at the end. A coroutine, because `create_task` does not accept `anext` itself."""
     return await anext(source, None)

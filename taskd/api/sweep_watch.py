@@ -1,4 +1,4 @@
-"""Waits for tasks, of which some may be sweeps. A retry can prolong a sweep during the wait."""
+"""Waits for tasks and sweeps to finish. A retry can extend a sweep during the wait."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from taskd.core.tasks.arrays import is_array
 
 
 async def watch_all(ids: list[bytes], service: Service) -> Watch:
-    """Watch for the end of these tasks. An array is reported under its own id, when its sweep has ended."""
+    """Watch for these tasks to finish. An array is reported under its own ID once its whole sweep has finished."""
     watch = await watch_entries(ids, service)
     return _SweepWatch(watch, ids, service) if any(map(is_array, ids)) else watch
 
 
 class _SweepWatch:
-    """A Watch that reports an array only when its whole sweep has ended, including all retries."""
+    """A Watch that reports an array only when its whole sweep has finished, including all retries."""
 
     def __init__(self, watch: Watch, ids: list[bytes], service: Service) -> None:
         self._watch = watch
         self._service = service
-        self._awaited_ids = {task_id: [task_id] for task_id in ids}  # watched id -> the caller's ids that wait for it
+        self._awaited_ids = {task_id: [task_id] for task_id in ids}  # watched ID -> caller IDs waiting on it
 
     async def next(self, timeout_s: float) -> list[Change]:
-        """The tasks and sweeps that have ended since the last call; empty when the time is up.
+        """Return the tasks and sweeps that finished since the last call, or an empty list on timeout.
 
-        If an array ends while another array of its sweep is unfinished, that other array is watched in its place.
+        If an array finishes while another array in its sweep is unfinished, that other array is watched instead.
         """
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         ended: list[Change] = []
         while changes := await self._watch.next(0 if ended else max(0.0, deadline - clock())):
-            postponed: dict[bytes, bytes] = {}  # for each awaited array: the unfinished array to watch instead
+            postponed: dict[bytes, bytes] = {}  # awaited array -> unfinished array to watch instead
             sweeps = Sweeps(self._service)
             for change in changes:
                 wanted = self._awaited_ids.pop(change.id, [])
@@ -52,9 +52,9 @@ class _SweepWatch:
         return ended
 
     async def _ended_sweeps(self, arrays: list[bytes], sweeps: Sweeps, postponed: dict[bytes, bytes]) -> list[Change]:
-        """A final Change for each of these arrays whose whole sweep has ended.
+        """Return a final Change for each of `arrays` whose whole sweep has finished.
 
-        The other arrays are added to `postponed`, each with an unfinished array of its sweep to wait for.
+        The other arrays are added to `postponed`, each mapped to an unfinished array in its sweep.
         """
         ended = []
         for array_id in arrays:

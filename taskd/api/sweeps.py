@@ -1,9 +1,8 @@
-"""Sweeps as users see them: one state, one count, and one row in a list.
+"""Presents a sweep to users as a single unit: one state, one count, and one row in listings.
 
-A sweep consists of arrays, its *parts*: the first run, and the retries. The tasks of an array are its *entries*. The
-*current* entry of a number is the one in the newest array with that number. An array is *open* from the end of its wait
-until its entries have ended. The leader writes their rows gradually; entries without a row are *to come*. See
-core/tasks/sweeps.py.
+A sweep consists of arrays: the first run and its retries. The current task for an index is the one in the newest array
+that contains that index. An array is open from the time it stops waiting until all its tasks have finished. The leader
+materializes array tasks gradually, so some have no row yet. See core/tasks/sweeps.py.
 """
 
 from __future__ import annotations
@@ -27,21 +26,21 @@ from taskd.store.base import Query
 STATES_AT_ONCE = 1000
 LARGE_ENTRIES = 10_000  # Counting this many takes about 50 ms.
 MANY_RANGES = 2000  # Indexing this many takes about 5 ms.
-LARGE_COUNT_S = 600.0  # For so long, requests share the count of a large array's ended entries.
+LARGE_COUNT_S = 600.0  # How long the count of a large array's finished tasks is cached.
 ENDED = ("succeeded", "failed", "cancelled")
 COUNTED = ("to_come", "queued", "running", *ENDED)
 
 
 class Sweeps:
-    """Finds and caches the sweeps that one request needs. Methods raise NotFound for a sweep that is being purged."""
+    """Per-request cache of sweeps. Methods raise NotFound for a sweep that is being purged."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._cache: dict[bytes, Sweep] = {}  # by the id of each array
+        self._cache: dict[bytes, Sweep] = {}  # by array ID
         self._counts: dict[SweepPart, Counter[str]] = {}
 
     async def of(self, array_id: bytes) -> Sweep:
-        """The sweep that an array belongs to. Loads all its arrays, by following the links between retries."""
+        """Return the sweep that an array belongs to, loading all its arrays by following retry links."""
         if array_id not in self._cache:
             rows = await self._read_linked_arrays(array_id)
             sweep = Sweep(array_id, rows)
@@ -55,12 +54,12 @@ class Sweeps:
         return self._cache[array_id]
 
     async def reload(self, array_id: bytes) -> Sweep:
-        """Like `of`, but bypasses the cache."""
+        """Like `of_array`, but bypass the cache."""
         self._cache.pop(array_id, None)
         return await self.of(array_id)
 
     async def _read_linked_arrays(self, array_id: bytes) -> dict[bytes, TaskRow]:
-        """The rows of an array and of all arrays that retries link it to, by id. Raises NotFound."""
+        """Return the rows of an array and of all arrays linked to it by retries, by ID. Raises NotFound."""
         rows: dict[bytes, TaskRow] = {}
         wanted = [array_id]
         while wanted:
@@ -72,22 +71,22 @@ class Sweeps:
         return rows
 
     async def of_row(self, row: TaskRow) -> Sweep:
-        """The sweep of an array or of an entry."""
+        """Return the sweep that an array or array task belongs to."""
         return await self.of(row.id if is_array(row.id) else linked_arrays(row)[0])
 
     async def current(self, row: TaskRow) -> bytes:
-        """The id of the newest retry of any task, or its own id."""
+        """Return the ID of a task's newest retry, or its own ID if it was never retried."""
         if is_array(row.id):
             return (await self.of(row.id)).newest.id
         if is_entry(row.id):
-            with suppress(NotFound):  # After an interrupted merge, entries can exist without their array.
+            with suppress(NotFound):  # After an interrupted merge, array tasks can exist without their array.
                 return (await self.of_row(row)).current_entry(number_of(row.id))
         while row.retried_as and (later := await self._service.tasks.rows([row.retried_as])):
             (row,) = later
         return row.id
 
     async def states(self, sweep: Sweep, numbers: Iterable[int]) -> AsyncIterator[tuple[int, int]]:
-        """Each of these numbers, with the state of its current entry."""
+        """Yield each index with the state of its current array task."""
         left = iter(numbers)
         while entries := {number: sweep.current_entry(number) for number in islice(left, STATES_AT_ONCE)}:
             states = await self._service.tasks.states(list(entries.values()))
@@ -95,7 +94,7 @@ class Sweeps:
                 yield number, states[entry] if entry in states else state_without_row(sweep.part_with(number))
 
     async def count(self, sweep: Sweep) -> dict[str, int]:
-        """The current entries by state, for `TaskView.count`."""
+        """Count the sweep's current tasks by state, for `TaskView.count`."""
         count = Counter[str]()
         for part in sweep.current:
             if part not in self._counts:
@@ -104,9 +103,9 @@ class Sweeps:
         return {"total": count.total()} | {word: count[word] for word in COUNTED}
 
     async def with_sweep_state(self, row: TaskRow) -> TaskRow:
-        """The row of an array, with the state, the end and the reason of its sweep. Other rows stay as they are.
+        """Return an array's row with its sweep's state, finish time and reason. Other rows are returned unchanged.
 
-        For a retried sweep that has ended, the reason is usually a summary such as "98 succeeded, 2 failed".
+        For a retried sweep that has finished, the reason is usually a summary such as "98 succeeded, 2 failed".
         """
         if not is_array(row.id):
             return row
@@ -127,13 +126,13 @@ class Sweeps:
         return replace(row, record=encode(record)).at(last.commit_id)
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Like `TaskService.scan`, with one array for each sweep, and only its current entries.
+        """Like `TaskService.scan`, but list only one array per sweep, and only current array tasks.
 
-        That array has the state of its sweep, and filters by state use that state. `query.array` names a sweep.
+        That array has its sweep's state, which is also what state filters match. `query.array` selects a whole sweep.
         """
-        next_array_before = None  # where the scan continues when it has read one array of the sweep
+        next_array_before = None  # cursor to continue from once this array is exhausted
         if query.array:
-            # Entries are scanned one array at a time, from the highest id down. Find the array at the cursor.
+            # Array tasks are scanned one array at a time, in descending ID order. Find the array at the cursor.
             arrays = sorted(part.id for part in (await self.of(query.array)).current)
             if query.before:
                 arrays = [array for array in arrays if entry_id(array, 0) < query.before]
@@ -149,7 +148,7 @@ class Sweeps:
         return rows, before or next_array_before
 
     async def _scan_by_shown_state(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """One page of listed rows, and the next cursor. Open arrays get the state that users see, before filtering."""
+        """Return one page of rows and the next cursor. Open arrays are filtered by their display state."""
         wanted = query.states
         if QUEUED in wanted and not query.array:  # An open array may be shown as queued.
             query = replace(query, states=tuple(sorted({*wanted, int(OPEN)})))
@@ -161,7 +160,7 @@ class Sweeps:
         return rows, before
 
     async def _shown_state(self, array: TaskRow) -> int:
-        """The state that users see for an array. An open array is "queued" until its sweep has started a task."""
+        """Return an array's user-visible state. An open array is "queued" until its sweep has started a task."""
         if array.state != OPEN or decode_record(array.record).cancel_wanted:
             return array.state
         sweep = await self.of(array.id)
@@ -171,7 +170,7 @@ class Sweeps:
         return array.state if has_started else int(QUEUED)
 
     async def _is_listed(self, row: TaskRow) -> bool:
-        """Whether a list shows this row. It leaves out retried entries, and all arrays of a sweep except one."""
+        """Whether listings include this row. They omit retried array tasks and all but one array of each sweep."""
         if is_entry(row.id):
             return await self.current(row) == row.id
         if not is_array(row.id):
@@ -183,9 +182,9 @@ class Sweeps:
             return False
 
     async def _deciding_part(self, sweep: Sweep) -> SweepPart:
-        """The array whose state stands for the whole sweep.
+        """Return the array whose state represents the whole sweep.
 
-        That is an unfinished array if there is one, else the last to end with an unsuccessful current entry, else the
+        In order of preference: an unfinished array, the last one to finish with an unsuccessful current task, or the
         newest.
         """
         if sweep.unfinished or len(sweep.parts) == 1:
@@ -194,16 +193,16 @@ class Sweeps:
         return sweep.deciding_part([part for part in sweep.current if self._counts[part].keys() != {"succeeded"}])
 
     async def _count_current(self, sweep: Sweep, part: SweepPart) -> Counter[str]:
-        """Count the current entries of one array by state.
+        """Count one array's current (not retried) tasks by state.
 
-        The store counts a whole array quickly, but looking up single entries is slow. So if few entries are current,
-        those are looked up. Otherwise the retried entries are looked up, and subtracted from the count of the array.
+        The store counts a whole array quickly, but looking up individual tasks is slow. So if few tasks are current,
+        look those up. Otherwise look up the retried tasks and subtract them from the array's count.
         """
         total = count_of(part.array)
         current = sum(map(len, sweep.current[part]))
 
         async def shared_if_large(which: str, count: Callable[[], Coroutine[None, None, Counter[str]]]) -> Counter[str]:
-            """Run a count of ended entries. For a large array, requests share the result, under the key `which`."""
+            """Run `count`. For a large array, the result is cached across requests under `cache_key`."""
             if total <= LARGE_ENTRIES:
                 return await count()
             return await self._service.time_slicer.shared((part.id, current, which), LARGE_COUNT_S, count)
@@ -217,7 +216,7 @@ class Sweeps:
         return await whole - retried
 
     async def _count_array(self, part: SweepPart) -> Counter[str]:
-        """Count all entries of an array by state. After its end, those that never got a row count as cancelled."""
+        """Count all of an array's tasks by state. Once it has finished, unmaterialized tasks count as cancelled."""
         counts = await self._service.tasks.count(part.row)
         count = Counter({word: counts[word] for word in COUNTED})
         if part.has_ended:
@@ -225,7 +224,7 @@ class Sweeps:
         return count
 
     async def _count_ended(self, entries: Iterator[bytes]) -> Counter[str]:
-        """Count these ended entries by state. An entry without a row was cancelled before its turn."""
+        """Count these finished array tasks by state. A task without a row was cancelled before it was materialized."""
         count = Counter[str]()
         while page := list(islice(entries, STATES_AT_ONCE)):
             states = await self._service.tasks.states(page)
@@ -233,10 +232,10 @@ class Sweeps:
         return count
 
     async def _is_being_purged(self, sweep: Sweep) -> bool:
-        """Whether the deletion of this old sweep has begun.
+        """Whether a purge of this expired sweep is in progress.
 
-        A purge takes several steps, and users must not see half a sweep. It has begun if an array is missing, or the
-        first entry of an array, which is deleted first.
+        A purge takes several steps, and users must not see half a sweep. It has started if an array is missing, or if
+        an array's first task is, because that task is deleted first.
         """
         age_max_s = self._service.cluster.finished_age_max_s()
         if not age_max_s or any(part.row.notability for part in sweep.parts):
@@ -249,18 +248,18 @@ class Sweeps:
 
 
 def state_without_row(part: SweepPart) -> TaskState:
-    """The state of an entry that has no row. Raises NotFound if it should have one."""
+    """Return the state of an array task that has no row. Raises NotFound if it should have one."""
     if part.has_ended and not part.was_cancelled:
         raise _incomplete(part.id)
     return CANCELLED if part.has_ended else QUEUED
 
 
 def _has_had_entries(part: SweepPart) -> bool:
-    """Whether an array has certainly had entries. A cancelled array may still have been waiting at that time."""
+    """Whether an array definitely materialized tasks. A cancelled array may have been cancelled while waiting."""
     if not part.was_cancelled:
         return True
     if not part.has_opened:
-        return False  # It waited for other tasks.
+        return False  # It was still waiting for its dependencies.
     may_have_awaited_its_turn = part.spec.retry_of and part.array.max_concurrent
     return not may_have_awaited_its_turn
 
@@ -270,7 +269,7 @@ def _incomplete(array_id: bytes) -> NotFound:
 
 
 def _counted_as(state: TaskState) -> str:
-    """The word in COUNTED under which this state is counted. For example, `timed_out` counts as "failed"."""
+    """Return the COUNTED_STATES bucket for a state. For example, `timed_out` counts as "failed"."""
     if state.word in COUNTED:
         return state.word
     if state.is_final:

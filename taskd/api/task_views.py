@@ -1,4 +1,4 @@
-"""Converts stored rows to what users see. JSON from tasks (params, results) is passed on unchanged."""
+"""Converts stored rows to API views. JSON from tasks (params, results) is passed through unchanged."""
 
 from __future__ import annotations
 
@@ -84,14 +84,14 @@ _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def task_view(row: TaskRow, service: Service) -> TaskView:
-    """A task for a list."""
+    """Return the summary view of a task, as used in listings."""
     spec = decode_spec(row.spec)
     record = decode_record(row.record)
     return TaskView(**_common_fields(row, spec, record, service))
 
 
 def _common_fields(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, Any]:
-    """The fields that TaskView and TaskDetail share, as keyword arguments."""
+    """Return the fields shared by TaskView and TaskDetail, as keyword arguments."""
     last = deciding_attempt(record)
     reason, report = reason_and_report(row.state, record, last)
     newest_copy = resume_state(row.id, spec, record).newest if spec.resumes else None
@@ -131,9 +131,10 @@ def _common_fields(row: TaskRow, spec: TaskSpec, record: Record, service: Servic
 
 
 def finished_s(row: TaskRow, last: Attempt | None) -> float | None:
-    """When a task ended, in UTC; None if it has not.
+    """Return a task's UTC finish time, or None if it has not finished.
 
-    If the attempt `last` ended the task, its time is preferred, because the leader may have heard of it much later.
+    If the attempt `last` finished the task, its time is preferred, because the leader may have been notified much
+    later.
     """
     ended_utc = last.ended_utc if last is not None and row.state in _DECIDED_BY_ATTEMPT else 0.0
     if ended_utc and row.submitted_s <= ended_utc <= row.finished_s:  # The worker's clock may be wrong.
@@ -142,13 +143,13 @@ def finished_s(row: TaskRow, last: Attempt | None) -> float | None:
 
 
 def reason_and_report(state: int, record: Record, last: Attempt | None) -> tuple[str, Report]:
-    """Why a task ended, and the report of its attempt `last`."""
+    """Return the reason that a task finished, and the report of its attempt `last`."""
     report = decode_report(last.report) if last is not None else NO_REPORT
     return _reason(state, record, last, report), report
 
 
 def _reason(state: int, record: Record, last: Attempt | None, failure: Report) -> str:
-    """Why a task ended, or why its newest attempt was lost. For a failed program this is its last line on stderr."""
+    """Return why a task finished or its newest attempt was lost. For a failed program, this is its last stderr line."""
     reason = record.reason or (last.reason if last is not None else "")
     if reason or state != TaskState.FAILED:
         return reason
@@ -160,9 +161,9 @@ def _reason(state: int, record: Record, last: Attempt | None, failure: Report) -
 
 
 def last_line(output: bytes) -> str:
-    """The last line that contains text, shortened."""
+    """Return the last non-blank line of `output`, truncated."""
     raw = output.rstrip().rpartition(b"\n")[2].lstrip()
-    if raw.startswith(f"taskd: {ORIGIN_START} ".encode()):  # The command itself has printed nothing.
+    if raw.startswith(f"taskd: {ORIGIN_START} ".encode()):  # The command itself printed nothing.
         return ""
     # UTF-8 has up to four bytes per character.
     return _shortened(raw[: 4 * (COMMAND_CHARS_MAX + 1)].decode(errors="replace").strip())
@@ -173,7 +174,7 @@ def _shortened(text: str) -> str:
 
 
 def command_text(spec: TaskSpec) -> str:
-    """What a task runs, in one short line."""
+    """Return a short one-line description of what a task runs."""
     if spec.argv:
         # Only as many arguments as can be shown: there may be thousands.
         text = shlex.join(argument[:COMMAND_CHARS_MAX] for argument in spec.argv[:COMMAND_CHARS_MAX])
@@ -183,7 +184,7 @@ def command_text(spec: TaskSpec) -> str:
         text = f"{spec.http.method} {without_password(spec.http.url)}"
     elif spec.type == NOTIFY and spec.after:
         text = f"notify after {short_id(spec.after[0].id)}" + (" and others" if len(spec.after) > 1 else "")
-    elif spec.params in (b"", b"{}") or spec.type == "python":  # The params of a function name its files.
+    elif spec.params in (b"", b"{}") or spec.type == "python":  # A function's params reference its archives.
         text = spec.type or HIDDEN  # A hidden task has an empty type: see visibility.py.
     else:
         text = f"{spec.type} {spec.params[: COMMAND_CHARS_MAX * 4].decode(errors='replace')}"
@@ -195,10 +196,10 @@ def command_text(spec: TaskSpec) -> str:
 
 
 def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
-    """A task with all its fields.
+    """Return the detailed view of a task.
 
-    Only its owner and administrators see the values of its variables, which may contain passwords. The same holds for
-    the names of its files, because a name is enough to read a file. The params of a function contain such names.
+    Only the owner and administrators see environment values, which may contain passwords, and archive names, because a
+    name is enough to read an archive. The params of a Python function task contain such names.
     """
     spec = decode_spec(row.spec)
     record = decode_record(row.record)
@@ -222,7 +223,7 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
 
 
 def _metrics(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, float | str]:
-    """The newest metrics of a command. One that resumes keeps those of an earlier attempt until it has its own."""
+    """Return a command's newest metrics. With `resume`, fall back to an earlier attempt's until there are new ones."""
     if spec.type != "command" or spec.exec_of is not None:  # The output of `taskd exec` is private.
         return {}
     attempts = reversed(record.attempts) if spec.resumes else record.attempts[-1:]
@@ -232,7 +233,7 @@ def _metrics(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> 
 
 
 def _hide_archive_names(files: FilesSpec) -> FilesSpec:
-    """Replace each archive name with a placeholder, because anybody who knows a name can read the archive."""
+    """Replace each archive name with a placeholder, because anyone who knows a name can read the archive."""
     project = files.project
     if project is not None and project.environment:
         project = replace(project, environment=HIDDEN)
@@ -246,7 +247,7 @@ def _hide_archive_names(files: FilesSpec) -> FilesSpec:
 
 
 def planned(task: NewTask, service: Service) -> TaskDetail:
-    """A task as it would look after its submission."""
+    """Return a task as it would look after being submitted."""
     spec = task.spec
     state = TaskState.SCHEDULED if spec.not_before_utc > spec.submitted_s else TaskState.QUEUED
     if spec.after:
@@ -280,7 +281,7 @@ def _project_view(project: ProjectSpec) -> ProjectRequest:
 
 
 def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
-    """The fields of TaskDetail that repeat what was submitted, as keyword arguments."""
+    """Return the TaskDetail fields that echo the submission, as keyword arguments."""
     backoff = spec.backoff
     http = spec.http
     files = spec.files or FilesSpec()
@@ -336,7 +337,6 @@ def _http_view(http: HttpCall) -> HttpTarget:
 
 
 def attempt_views(task_id: bytes, record: Record, service: Service) -> list[AttemptView]:
-    """All attempts of a task."""
     return [_attempt_view(task_id, attempt, service) for attempt in record.attempts]
 
 
@@ -372,7 +372,7 @@ def _attempt_view(task_id: bytes, attempt: Attempt, service: Service) -> Attempt
 
 
 def change_of(row: TaskRow) -> Change:
-    """The current state of a row, as the Change that a watch would report."""
+    """Return a row's current state as the Change that a watch would report."""
     record = decode_record(row.record)
     last = deciding_attempt(record) or NO_ATTEMPT
     state = TaskState(row.state)
@@ -394,22 +394,22 @@ def change_of(row: TaskRow) -> Change:
 
 
 def result_of_row(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
-    """The result of a task, or its current state, from its row."""
+    """Build a task's result (or current state, if unfinished) from its row."""
     return _result(change_of(row), row, service.tasks.is_provisional, caller)
 
 
 def result_with_worker(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
-    """As `result_of_row`, with the worker of the last attempt."""
+    """Like `result_of_row`, but include the name of the last attempt's worker."""
     change = change_of(row)
     worker_name = service.cluster.node_name(change.worker) if change.attempt else None
     return _result(change, row, service.tasks.is_provisional, caller, worker_name)
 
 
 def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
-    """The result of a task, for a table of results.
+    """Build a task's result for a results table.
 
-    If the task has returned no value, its newest printed metrics are added. A running task also gets its run time so
-    far, its worker, and a note on what holds it up.
+    If the task returned no value, its newest printed metrics are added. A running task also gets its elapsed time, its
+    worker, and a note on what is delaying it.
     """
     result = result_of_row(row, service, caller)
     if result.result is not None or (row.finished_s and _METRICS not in row.record):
@@ -429,14 +429,14 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
 
 
 async def results_of(changes: list[Change], service: Service, caller: Caller) -> list[TaskResult]:
-    """The results of tasks that have just ended, up to 1,000. Raises NotFound."""
+    """Build the results of up to 1,000 tasks that just finished. Raises NotFound."""
     in_rows = _ids_that_need_rows(changes)
     rows = {row.id: row for row in await service.tasks.rows(in_rows)} if in_rows else {}
-    is_provisional = cache(service.tasks.is_provisional)  # Hundreds of tasks end in one commit.
+    is_provisional = cache(service.tasks.is_provisional)  # Hundreds of tasks can finish in one commit.
     node_name = cache(service.cluster.node_name)
 
     def result_of(change: Change) -> TaskResult:
-        """The result for one change. If a large report was left out of the change, it is taken from the row."""
+        """Build the result for one change, reading the report from the row if it was too large for the change."""
         row = rows.get(change.id)
         if change.omitted_bytes:
             if row is None:
@@ -448,7 +448,7 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
 
 
 def _ids_that_need_rows(changes: list[Change]) -> list[bytes]:
-    """The tasks whose results cannot be made from their changes alone."""
+    """Return the IDs of tasks whose results cannot be built from their changes alone."""
     ids = []
     for change in changes:
         if is_entry(change.id) or change.omitted_bytes:
@@ -456,7 +456,7 @@ def _ids_that_need_rows(changes: list[Change]) -> list[bytes]:
             continue
         # Searching the encoded report for field names avoids decoding it.
         has_files = _FILES in change.report or _COPIES in change.report
-        may_have_earlier_files = change.state != SUCCEEDED and change.attempt  # of an earlier attempt, with `resume`
+        may_have_earlier_files = change.state != SUCCEEDED and change.attempt  # with `resume`
         if has_files or may_have_earlier_files:
             ids.append(change.id)
     return ids
@@ -469,7 +469,7 @@ def _result(
     caller: Caller,
     worker_name: str | None = None,
 ) -> TaskResult:
-    """A task's result, as this caller may see it. Entries of arrays and tasks with files need their `row`."""
+    """Build a task's result, redacted for `caller`. Array tasks and tasks with files require `row`."""
     report = decode_report(change.report)
     reason = change.reason
     entry = Entry(b"", number_of(change.id)) if is_entry(change.id) else None
@@ -486,7 +486,7 @@ def _result(
         parameters = parameters_of(spec)
         seconds = _run_time_s(spec, record)
         if files is None and change.state != SUCCEEDED and spec.resumes:
-            files = newest_files(record.attempts)  # An attempt that has not started does not hide them.
+            files = newest_files(record.attempts)  # An attempt that never started must not hide earlier files.
         if spec.resumes:
             origins = tuple(filter(None, map(origin_line, record.attempts)))
             copy = _copied_files(row, spec, record, caller)
@@ -527,7 +527,7 @@ def _result(
 
 
 def _previous_snapshot_hint(row: TaskRow, spec: TaskSpec, record: Record) -> tuple[str, ...]:
-    """A warning for a task that has failed soon after it resumed, if it has an older snapshot."""
+    """Return a warning if a task failed soon after resuming and an older snapshot is available."""
     if row.state != TaskState.FAILED or resume_state(row.id, spec, record).fallback is None:
         return ()
     task = f"{short_id(spec.entry.array)}.NUMBER" if spec.entry is not None else short_id(row.id)
@@ -535,9 +535,9 @@ def _previous_snapshot_hint(row: TaskRow, spec: TaskSpec, record: Record) -> tup
 
 
 def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> SnapshotFilesView | None:
-    """The newest saved copy of the directory of a task with `resume`, from which clients can fetch files.
+    """Return the newest snapshot of a `resume` task, from which clients can fetch files.
 
-    None if the task has succeeded, or has no copy. Other users learn at most when the copy was taken.
+    Returns None if the task succeeded or has no snapshot. Other users see at most when the snapshot was taken.
     """
     assert spec.files is not None
     if row.state == SUCCEEDED or (kept := resume_state(row.id, spec, record).newest) is None:
@@ -549,14 +549,13 @@ def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) 
 
 
 def files_view(files: ReturnedFiles | None) -> FilesView | None:
-    """Returned files, for an answer."""
     return None if files is None else FilesView(files.name, files.bytes, files.count, files.data)
 
 
 def parameters_of(spec: TaskSpec) -> dict[str, str]:
-    """The values that distinguish a task of a sweep from the others; empty for any other task.
+    """Return the values that distinguish an array task from its siblings; empty for any other task.
 
-    For a command, these are its input line or its named parameters. For a handler, they are its params, if small.
+    For a command, these are its input line or named parameters. For a handler, they are its params, if small.
     """
     entry = spec.entry
     params = spec.params
@@ -574,7 +573,7 @@ def parameters_of(spec: TaskSpec) -> dict[str, str]:
 
 
 def parameters_by_number(sweep: Sweep) -> Callable[[int], dict[str, str]]:
-    """A function that returns `parameters_of` an entry without its row. It is fast for ascending numbers."""
+    """Return a function that computes `parameters_of` an array task from its index. Fastest for ascending indexes."""
     array = sweep.first.array
     entries = Entries(sweep.id, sweep.first.spec)
 
@@ -590,13 +589,13 @@ def parameters_by_number(sweep: Sweep) -> Callable[[int], dict[str, str]]:
 
 
 def _as_text(value: msgspec.Raw) -> str:
-    """A JSON value for a table cell: a string without its quotes, and anything else as JSON."""
+    """Format a JSON value for a table cell: strings are unquoted, and anything else stays JSON."""
     text = bytes(value).decode()
     return msgspec.json.decode(text, type=str) if text.startswith('"') else text
 
 
 def _run_time_s(spec: TaskSpec, record: Record) -> float | None:
-    """How long the last attempt ran, plus the earlier attempts that it resumed. None unless it has run and ended."""
+    """Return the last attempt's run time plus that of the attempts it resumed. None unless it ran and finished."""
     attempt = deciding_attempt(record)
     if attempt is None or not (attempt.started_utc and attempt.ended_utc):
         return None
@@ -604,7 +603,7 @@ def _run_time_s(spec: TaskSpec, record: Record) -> float | None:
 
 
 def cause_of(result: TaskResult) -> str:
-    """Why a task ended like this, in a few words; empty if its state says it."""
+    """Return a short explanation of a task's outcome; empty if its state says it all."""
     if result.exit_code and result.reason:
         return f"exit code {result.exit_code}: {result.reason}"
     if result.state == "failed" and result.reason:
@@ -630,13 +629,13 @@ def _error_view(error: ErrorInfo | None) -> ErrorView | None:
 
 
 def _embedded_json(text: bytes) -> msgspec.Raw | None:
-    """Wrap the JSON of a task's params or result, so that an answer includes it unchanged. None if it is empty."""
+    """Wrap a task's params or result so that a response embeds the JSON unchanged. Returns None if it is empty."""
     if not text:
         return None
     try:
         if not text.isascii():
-            text.decode()  # only to check the UTF-8
+            text.decode()  # only to validate the UTF-8
         return _read_json(text)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        # Invalid JSON from a task must not break the whole answer, so it is sent as a string.
+        # Invalid JSON from a task must not break the whole response, so it is sent as a string.
         return msgspec.Raw(encode(text.decode(errors="replace")))

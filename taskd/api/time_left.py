@@ -1,4 +1,4 @@
-"""Estimates how long a sweep will still run, if its successes support an estimate. Failures are often fast."""
+"""Estimates a sweep's remaining run time. Only successes are sampled, because failures are often fast."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from taskd.store.base import Query
 
 SUCCESSES_MIN = 5
 SAMPLE_MAX = 50
-SHORT_S = 5.0  # For shorter tasks, the time between two tasks matters, so their rate is measured.
-OVERDUE_FACTOR = 1.5  # A task that has run so much longer than any success shows that the successes are not typical.
+SHORT_S = 5.0  # For shorter tasks the gaps between tasks matter, so throughput is measured instead.
+OVERDUE_FACTOR = 1.5  # A task running this much longer than any success means that the successes are not typical.
 
 
 async def time_left_s(sweep: Sweep, sweeps: Sweeps, service: Service) -> float | None:
-    """Estimate the seconds until a sweep ends, from a sample of its tasks. None if too few have succeeded."""
+    """Estimate the seconds until a sweep finishes from a sample of its tasks. None if too few have succeeded."""
     count = await sweeps.count(sweep)
     if not count["running"] or count["succeeded"] < max(SUCCESSES_MIN, count["running"]):
         return None
 
     async def sample(state: int) -> list[tuple[float, float]]:
-        """The start and the end of some tasks. One that has resumed counts as if it had run in one piece."""
+        """Sample (start, end) times of tasks in `state`. A resumed task counts as one continuous run."""
         query = Query(states=(state,), array=sweep.newest.id, limit=SAMPLE_MAX)
         runs: list[tuple[float, float]] = []
         async for rows in scan_pages(query, sweeps):
@@ -47,12 +47,13 @@ async def time_left_s(sweep: Sweep, sweeps: Sweeps, service: Service) -> float |
 def estimate_s(
     count: Mapping[str, int], successes: Sequence[tuple[float, float]], starts: Sequence[float], now_utc: float
 ) -> float | None:
-    """The seconds until a sweep with this `count` ends; None if that cannot be known.
+    """Estimate the seconds until a sweep with this `count` finishes, or return None if there is no good estimate.
 
-    `successes` has the start and the end of its latest successes, and `starts` the starts of running tasks, all in UTC.
+    `successes` holds the (start, end) times of the latest successes, and `starts` the start times of running tasks, all
+    in UTC.
 
-    For short tasks, the recent throughput is extrapolated. Otherwise each task is assumed to take the mean duration,
-    and the estimate is when the last waiting task would end.
+    For short tasks, recent throughput is extrapolated. Otherwise each task is assumed to take the mean duration, and
+    the estimate is when the last waiting task would finish.
     """
     durations = [end_utc - start_utc for start_utc, end_utc in successes]
     if len(durations) < SUCCESSES_MIN or not starts:
@@ -68,5 +69,5 @@ def estimate_s(
     remaining_s = sorted(max(0.0, start_utc + mean_s - now_utc) for start_utc in starts)
     if not waiting:
         return round(remaining_s[-1]) or None
-    rounds, place = divmod(waiting - 1, count["running"])  # The slots take the waiting tasks in turn.
+    rounds, place = divmod(waiting - 1, count["running"])  # Waiting tasks fill the slots round-robin.
     return round(remaining_s[place * len(remaining_s) // count["running"]] + (rounds + 1) * mean_s)

@@ -1,6 +1,6 @@
-"""Splits long work on the event loop into steps of a few milliseconds, in fair shares.
+"""Splits long-running work on the event loop into short, fairly scheduled steps.
 
-A list of 100,000 tasks takes seconds to check and to write. Meanwhile other users wait for one step at most.
+A list of 100,000 tasks takes seconds to validate and write. Meanwhile, other users wait for at most one step.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from time import perf_counter
 from typing import TypeVar, cast
 
 STEP_S = 0.001
-FEW = 50  # Up to this many items are processed at once, because together they usually take less than one step.
-FEW_S_MAX = 0.02  # If they take longer than this, the others wait for their turn.
+FEW = 50  # Up to this many items are processed without yielding: together they usually take less than one step.
+FEW_S_MAX = 0.02  # If a small batch takes longer than this, the remaining items are time-sliced.
 # Limits for lists of tasks, in bytes of JSON. In memory they take about ten times as much. A user can have one long
 # list in progress, or several short lists.
 LISTS_BYTES_MAX = 32 << 20
@@ -25,19 +25,19 @@ Result = TypeVar("Result")
 
 
 class TimeSlicer:
-    """Work on one event loop. However many requests have long work, each turn of the loop does one step."""
+    """Time-slices work on one event loop: one step per loop iteration, however many requests are in progress."""
 
     def __init__(self) -> None:
         # Memory for submitted lists until they are durable.
         self.list_memory = FairShare(LISTS_BYTES_MAX, USER_LISTS_BYTES_MAX)
-        self._turn = asyncio.Lock()  # Fair: the longest waiter is next.
-        self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}  # by key: the expiry time and the work
-        self._sharers: Counter[asyncio.Task[object]] = Counter()  # the requests that wait for each shared result
+        self._turn = asyncio.Lock()  # FIFO, so steps are scheduled fairly.
+        self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}  # key -> (expiry time, computation)
+        self._sharers: Counter[asyncio.Task[object]] = Counter()  # requests waiting for each shared result
 
     async def each(self, do: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
-        """Apply `do` to each item and return the results, yielding to the event loop between short steps.
+        """Apply `function` to each item and return the results, yielding to the event loop between short steps.
 
-        If `do` raises, the remaining items are skipped.
+        If `function` raises, the remaining items are skipped.
         """
         if len(items) <= 1:
             return [do(item) for item in items]
@@ -52,17 +52,17 @@ class TimeSlicer:
         return results
 
     async def wait(self) -> None:
-        """Wait until it is the caller's turn for one step."""
+        """Wait until the caller may run one step."""
         async with self._turn:
             await asyncio.sleep(0)
 
     async def shared(self, key: object, age_s: float, make: Callable[[], Coroutine[None, None, Result]]) -> Result:
-        """The result of `make`, shared by all requests with the same key that arrive within `age_s` of the first.
+        """Return the result of `compute`, shared by all requests with the same key within `age_s_max` of the first.
 
-        The work is cancelled when the last of them has left, so that the limit on requests also limits the work.
+        The computation is cancelled when its last waiter leaves, so the request limit also bounds the work.
         """
         now = perf_counter()
-        # Drop the results that have expired.
+        # Drop expired results.
         self._shared = {key: kept for key, kept in self._shared.items() if kept[0] > now}
         if key not in self._shared:
             self._shared[key] = (now + age_s, asyncio.create_task(make()))
@@ -74,13 +74,13 @@ class TimeSlicer:
             self._sharers[work] -= 1
             if not self._sharers[work]:
                 del self._sharers[work]
-                # Only a successful result stays for later requests.
+                # Cache only successful results.
                 if work.cancel() or work.cancelled() or work.exception() is not None:
                     self._shared = {key: kept for key, kept in self._shared.items() if kept[1] is not work}
 
 
 def _work_for(duration_s: float, do: Callable[[Item], Result], items: Iterator[Item], results: list[Result]) -> None:
-    """Append the results of the next items, at least one, until the time is over."""
+    """Process items into `results` until `duration_s` has elapsed. At least one item is processed."""
     deadline = perf_counter() + duration_s
     for item in items:
         results.append(do(item))
@@ -89,9 +89,9 @@ def _work_for(duration_s: float, do: Callable[[Item], Result], items: Iterator[I
 
 
 class FairShare:
-    """A limited amount that users share. Requests are queued, but a user at their own limit does not block others.
+    """A weighted semaphore with a per-user quota. Requests queue, but a user at their quota does not block others.
 
-    A request that is larger than a share, or than the whole amount, is granted to a user who holds nothing.
+    A request larger than the share, or than the total size, is still granted to a user who holds nothing.
     """
 
     def __init__(self, size: int, share: int) -> None:
@@ -102,7 +102,7 @@ class FairShare:
 
     @asynccontextmanager
     async def hold(self, user: str, amount: int) -> AsyncIterator[None]:
-        """Use this amount, as soon as it is free."""
+        """Acquire `amount` for the duration of the block."""
         await self.take(user, amount)
         try:
             yield
@@ -110,7 +110,7 @@ class FairShare:
             self.give_back(user, amount)
 
     async def take(self, user: str, amount: int) -> None:
-        """Wait for this amount. It has to be released afterwards."""
+        """Wait until `amount` is available and acquire it. The caller must `release` it."""
         waiter = asyncio.get_running_loop().create_future()
         self._waiting[waiter] = user, amount
         self._grant_waiting()
@@ -120,11 +120,10 @@ class FairShare:
             if self._waiting.pop(waiter, None) is None:
                 self.give_back(user, amount)
             else:
-                self._grant_waiting()  # Others may have waited behind this request.
+                self._grant_waiting()  # Other requests may have been queued behind this one.
             raise
 
     def give_back(self, user: str, amount: int) -> None:
-        """Release this amount."""
         self._held[user] -= amount
         if not self._held[user]:
             del self._held[user]
@@ -136,9 +135,9 @@ class FairShare:
         return held > 0 and held + amount > self._share
 
     def _grant_waiting(self) -> None:
-        """Grant waiting requests in order until one does not fit. Users who are at their own limit are skipped."""
+        """Grant waiting requests in order until one does not fit, skipping users who are at their quota."""
         total = self._held.total()
-        # Users whose next request does not fit: later ones of the same user must not overtake it.
+        # Users whose next request exceeds their share: their later requests must not overtake it.
         blocked_users: set[str] = set()
         for waiter, (user, amount) in list(self._waiting.items()):
             if user in blocked_users or self.is_beyond_share(user, amount):

@@ -1,6 +1,6 @@
-"""Entries of arrays that the leader has not written yet: how users see them, and waiting for them.
+"""Presents and watches array tasks that have no row yet.
 
-The leader writes the rows of an array's tasks (its entries) gradually. An entry that has no row yet is *to come*.
+The leader materializes an array's tasks (writes their rows) gradually.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ TOO_LATE = "its sweep ended before its turn"
 
 
 async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
-    """The rows of the tasks that exist. An unwritten entry gets a row that is derived from its array's row."""
+    """Return the rows of the tasks that exist, with placeholder rows for unmaterialized array tasks."""
     rows = await service.tasks.rows(ids)
     if len(rows) < len(ids):
         known = {row.id for row in rows}
         missing = [task_id for task_id in ids if task_id not in known]
         sweeps = Sweeps(service)
         for array, spec, absent in await _arrays_of(missing, service):
-            with suppress(NotFound):  # These entries were purged.
+            with suppress(NotFound):  # These array tasks were purged.
                 await sweeps.of(array.id)  # only to raise NotFound for a sweep that is being purged
                 entries = Entries(array.id, spec)
                 part = SweepPart(array)
@@ -49,9 +49,9 @@ async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
 
 
 def _row_to_come(entry: bytes, part: SweepPart, spec: TaskSpec) -> TaskRow:
-    """A stand-in row for an unwritten entry, made from the row of its array.
+    """Build a placeholder row for an unmaterialized array task from its array's row.
 
-    The entry waits while its array waits, is queued while the array runs, and is cancelled once the array has ended.
+    The task is waiting while its array waits, queued while the array runs, and cancelled once the array has finished.
     """
     array = part.row
     state = state_without_row(part) if part.has_ended or array.state == OPEN else array.state
@@ -60,13 +60,13 @@ def _row_to_come(entry: bytes, part: SweepPart, spec: TaskSpec) -> TaskRow:
 
 
 async def _arrays_of(ids: list[bytes], service: Service) -> list[tuple[TaskRow, TaskSpec, list[bytes]]]:
-    """The arrays that these ids belong to, each with its spec and with the ids that are its entries."""
+    """Group array task IDs by array, returning (array row, array spec, task IDs) for each."""
     by_prefix: dict[bytes, list[bytes]] = defaultdict(list)
     for task_id in filter(is_entry, ids):
         by_prefix[array_prefix(task_id)].append(task_id)
     arrays = []
     for prefix, entries in by_prefix.items():
-        # The id of an entry reveals only a prefix of its array's id. Look for the last row with that prefix.
+        # An array task's ID reveals only a prefix of its array's ID. Find the last row with that prefix.
         for row in await service.tasks.list(Query(before=prefix + b"\xff\xff\xff\xff", limit=1)):
             spec = decode_spec(row.spec)
             if row.id.startswith(prefix) and (array := spec.array) is not None:
@@ -75,7 +75,7 @@ async def _arrays_of(ids: list[bytes], service: Service) -> list[tuple[TaskRow, 
 
 
 async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
-    """Raise Conflict for entries of an array that still waits. Only an open array can give an entry a row."""
+    """Raise Conflict for tasks of an array that is still waiting: only an open array can materialize a task."""
     waiting = [row.id for row in rows if is_entry(row.id) and row.state in (TaskState.SCHEDULED, TaskState.WAITING)]
     for array, _, _ in await _arrays_of(waiting, service):
         if array.state in (TaskState.SCHEDULED, TaskState.WAITING):
@@ -86,7 +86,7 @@ async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
 
 
 async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:
-    """Why an unwritten entry waits. None if it does not wait."""
+    """Explain why an unmaterialized array task is waiting, or return None if it is not."""
     for array, spec, _ in await _arrays_of([entry], service):
         why = await service.tasks.explain(array.id)
         count = service.tasks.progress(array.id)
@@ -103,13 +103,13 @@ async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:
 
 
 async def watch_entries(ids: list[bytes], service: Service) -> Watch:
-    """Watch for the end of these tasks. Entries that have no row yet end with their array at the latest."""
+    """Watch for these tasks to finish. Unmaterialized array tasks finish no later than their array."""
     entries = [task_id for task_id in ids if is_entry(task_id)]
     without_row = set(entries).difference(await service.tasks.states(entries)) if entries else set()
     if not without_row:
         return await service.tasks.watch(ids)
     wanted = set(ids) - without_row
-    # An entry without a row exists only if an array has its number.
+    # An array task without a row exists only if an array contains its index.
     to_come_by_array: dict[bytes, list[bytes]] = {}
     for array, _spec, entries_to_come in await _arrays_of(list(without_row), service):
         to_come_by_array[array.id] = entries_to_come
@@ -119,7 +119,7 @@ async def watch_entries(ids: list[bytes], service: Service) -> Watch:
 
 
 class _EntriesWatch:
-    """Waits for the `wanted` tasks. For entries that may never get a row, it also waits for their arrays."""
+    """A Watch that also watches the arrays of unmaterialized tasks, since those tasks may never get a row."""
 
     def __init__(self, watch: Watch, wanted: set[bytes], arrays: dict[bytes, list[bytes]]) -> None:
         self._watch = watch
@@ -128,7 +128,7 @@ class _EntriesWatch:
         self.close = watch.close
 
     async def next(self, timeout_s: float) -> list[Change]:
-        """The wanted tasks that have ended. When an array ends, its unwritten entries are reported as cancelled."""
+        """Return the awaited tasks that finished. When an array finishes, its unmaterialized tasks are cancelled."""
         ended = {change.id: change for change in await self._watch.next(timeout_s)}
         for array in self._arrays.keys() & ended.keys():
             late = replace(ended[array], state=CANCELLED, reason=TOO_LATE, name="")

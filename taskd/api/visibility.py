@@ -1,7 +1,7 @@
-"""`[api] read = "own"`: what users see of other people's tasks.
+"""Redacts other users' tasks when `[api] read = "own"` is set.
 
-Every answer is made from what `visible` returns: lists, results, output, events, and the file with the results that a
-task waited for. So a new route hides the right fields without any code of its own.
+Every response is built from what `redact_row` returns: lists, results, output, events, and the file with the results of
+a task's dependencies. A new route therefore hides the right fields automatically.
 
 Other users' records are rebuilt from an allowlist of fields, never copied with `replace`, so a new field is hidden by
 default.
@@ -28,9 +28,9 @@ from taskd.store.usage import UsageQuery, UsageSlice
 
 
 def visible(row: TaskRow, user: str) -> TaskRow:
-    """A task as this user may see it.
+    """Return `row` as `user` may see it.
 
-    Another user's task keeps only its id, state, queue, owner, times, resources, newest worker, array numbers and Slurm
+    Another user's task keeps only its ID, state, queue, owner, times, resources, newest worker, array indexes and Slurm
     job number. Its type is empty, which marks it as hidden.
     """
     if row.owner == user:
@@ -46,7 +46,7 @@ def visible(row: TaskRow, user: str) -> TaskRow:
         submitted_s=row.submitted_s,
         changed_s=row.changed_s,
         finished_s=row.finished_s,
-        # The commit id determines whether the state is provisional.
+        # The commit ID determines whether the state is provisional.
         epoch=row.epoch,
         node_id=row.node_id,
         boot=row.boot,
@@ -116,7 +116,7 @@ def _visible_change(change: Change, user: str) -> Change:
 
 
 def _visible_event(event: EventView, user: str) -> EventView:
-    if event.owner in ("", user):  # Events of nodes have no owner.
+    if event.owner in ("", user):  # Node events have no owner.
         return event
     return EventView(kind=event.kind, at=event.at, id=event.id, node_id=event.node_id, owner=event.owner)
 
@@ -128,18 +128,18 @@ def _visible_node_task(task: NodeTask, user: str) -> NodeTask:
 
 
 def check_visible(row: TaskRow) -> None:
-    """Raise Forbidden if `visible` has hidden what this task does."""
+    """Raise Forbidden if this row was redacted by `redact_row`."""
     if not row.type:
         raise Forbidden(f"the task belongs to {row.owner}; only its owner and administrators can see this")
 
 
 def viewer(caller: Caller, service: Service) -> str | None:
-    """The user whose tasks this caller may see. None: those of all users."""
+    """Return the only user whose tasks this caller may see, or None if the caller may see all tasks."""
     return caller.user if service.reads_own and not caller.is_admin else None
 
 
 def seen_by(caller: Caller, service: Service) -> Service:
-    """The service as this caller may use it."""
+    """Wrap the service to enforce this caller's visibility and allowlist restrictions."""
     if viewer(caller, service) is not None:
         service = replace(service, tasks=_OwnTasks(service.tasks, caller.user))
     if caller.allowlists:
@@ -150,13 +150,13 @@ def seen_by(caller: Caller, service: Service) -> Service:
 class _OwnTasks:
     """A TaskService that hides other users' tasks.
 
-    Each allowed method is listed explicitly, so that a new method of the service cannot bypass `visible`.
+    Each allowed method is listed explicitly, so that a new method of the service cannot bypass `redact_row`.
     """
 
     def __init__(self, service: TaskService, user: str) -> None:
         self._service = service
         self._user = user
-        # Methods that change something. The endpoints check the owner first.
+        # Mutating methods. The endpoints check the owner first.
         self.submit = service.submit
         self.cancel = service.cancel
         self.requeue = service.requeue
@@ -170,7 +170,7 @@ class _OwnTasks:
         self.stored_series = service.stored_series
         self.recorded_series = service.recorded_series
         self.newest_metrics = service.newest_metrics
-        # Methods that return only ids, states and numbers, which every user may know.
+        # Methods that return only IDs, states and counts, which are visible to every user.
         self.ending_in = service.ending_in
         self.jobs = service.jobs
         self.newest = service.newest
@@ -188,23 +188,23 @@ class _OwnTasks:
         return [visible(row, self._user) for row in await self._service.rows(ids)]
 
     def reported_progress(self, id: bytes, user: str = "") -> ProgressView | None:
-        """The progress of one of the user's own tasks; None for other tasks. The argument `user` is ignored."""
+        """Return a task's progress if it belongs to this wrapper's user, else None. `user` is ignored."""
         return self._service.reported_progress(id, self._user)
 
     def held_up(self) -> dict[bytes, bytes]:
-        """The user's own tasks among those that are held up by their files or their setup."""
+        """Return the user's own tasks that are delayed by file transfers or setup."""
         found = self._service.held_up()
         return {task: array for task, array in found.items() if self.reported_progress(task) is not None}
 
     async def explain(self, id: bytes) -> Explanation | None:
-        """Why a task is waiting. Raises Forbidden for another user's task."""
+        """Explain why a task is waiting. Raises Forbidden for another user's task."""
         await self._check_visible(id)
         return await self._service.explain(id)
 
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
-        """The chunks of a task's output, with their offsets. Raises Forbidden for another user's task."""
+        """Yield (offset, chunk) pairs of a task's output. Raises Forbidden for another user's task."""
         await self._check_visible(id)
         async with aclosing(cast(Any, self._service.output(id, attempt, worker, stream, offset, follow))) as parts:
             async for part in parts:
@@ -226,7 +226,7 @@ class _OwnTasks:
         return await self._service.usage(replace(query, owner=self._user), after)
 
     def _restricted(self, query: Query) -> Query | None:
-        """Restrict a search by hidden fields to the user's own tasks. None if nothing can match."""
+        """Restrict a query on hidden fields to the user's own tasks. Returns None if nothing can match."""
         if query.names or query.labels or query.types:
             if query.owners and self._user not in query.owners:
                 return None
@@ -238,7 +238,7 @@ class _OwnTasks:
         rows, before = await self._service.scan(restricted) if restricted is not None else ([], None)
         return [visible(row, self._user) for row in rows], before
 
-    # `list` must be the last method, because it hides the built-in type `list`.
+    # `list` must be the last method, because it shadows the built-in type.
 
     async def list(self, query: Query) -> list[TaskRow]:
         restricted = self._restricted(query)
@@ -247,7 +247,7 @@ class _OwnTasks:
 
 
 class _OwnWatch:
-    """A Watch that reports the ends of other users' tasks without their names, results and reasons."""
+    """A Watch that reports other users' finished tasks without their names, results and reasons."""
 
     def __init__(self, watch: Watch, user: str) -> None:
         self._watch = watch

@@ -1,1 +1,1 @@
-"""The JSON of the API, for the daemon and for its clients: strict requests, and lenient answers."""
+"""The API's JSON schemas, shared by the daemon and its clients. Requests are strict; responses are lenient."""

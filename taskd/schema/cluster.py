@@ -1,4 +1,4 @@
-"""The JSON of the API about the cluster: nodes, handlers, events, health. See also tasks.py."""
+"""API schemas for the cluster: nodes, handlers, events and health. See also tasks.py."""
 
 from __future__ import annotations
 
@@ -44,9 +44,10 @@ EVENT_KINDS = (
 
 
 class GpuView(ResponseBody, frozen=True):
-    """One GPU, as nvidia-smi reports it. Memory is in bytes, `load` from 0 to 1; null if the driver does not know.
-    `is_used_outside`: a program that taskd did not start uses this GPU, so no new task gets it. `owners`: the users
-    whose tasks have it."""
+    """One GPU, as reported by nvidia-smi. Memory is in bytes and `load` is from 0 to 1; null if the driver does not
+    report it. `is_used_outside`: a process not started by taskd is using this GPU, so new tasks are not assigned to it.
+    `owners`: the users whose tasks hold it.
+    """
 
     name: str
     model: str
@@ -58,9 +59,10 @@ class GpuView(ResponseBody, frozen=True):
 
 
 class UsageView(ResponseBody, frozen=True):
-    """The measured usage of a whole machine, by tasks and by all other programs. `cpu_load` is from 0 to 1, for all
-    `cpus` together. Sizes are bytes. `disk_free` refers to the disk where tasks run. Small changes arrive a minute
-    late."""
+    """The measured usage of a whole machine, including processes outside taskd. `cpu_load` is from 0 to 1, across all
+    `cpus`. Sizes are in bytes. `disk_free` refers to the disk where tasks run. Small changes are reported with a delay
+    of a minute.
+    """
 
     cpus: int
     cpu_load: float
@@ -80,14 +82,14 @@ class NodeTask(ResponseBody, frozen=True):
 
 
 class NodeView(ResponseBody, frozen=True):
-    """One node of the cluster, as the leader sees it. `reserved`: the part of `capacity` that its tasks have asked for.
-    `usage`: the measured usage; null unless the node is a connected worker. `tasks`: the ten tasks that have run
-    longest."""
+    """One cluster node, as seen by the leader. `reserved`: the part of `capacity` requested by its tasks. `usage`: the
+    measured usage; null unless the node is a connected worker. `tasks`: its ten longest-running tasks.
+    """
 
     node_id: int
     name: str
     roles: list[str]
-    state: str  # up, draining, drained, stopped (in good order), lost
+    state: str  # up, draining, drained, stopped (cleanly), lost
     is_leader: bool
     version: str
     address: str
@@ -102,30 +104,30 @@ class NodeView(ResponseBody, frozen=True):
     round_trip_s: float | None
     drain_reason: str
     seen: float
-    # For schedulers: the state of their copy of the tasks. Null if the answering node does not know it.
+    # For schedulers: the state of their replica. Null if the responding node does not know it.
     replication: Replication | None = None
     lag_commits: int | None = None
     lag_s: float | None = None
     may_lead: bool = False
     fingerprint: str = ""  # identifies the newest cluster key that the node reports; empty if it is not connected
-    files_port: int = 0  # the TCP port on which a scheduler serves the files of tasks
-    unavailable_reason: str = ""  # why the node takes no new tasks for now, such as "paused by alice until 17:30"
-    unavailable_code: str = ""  # the same for programs: pause, fault, disk, hours or restart
+    files_port: int = 0  # the TCP port on which a scheduler serves task files
+    unavailable_reason: str = ""  # why the node is not accepting tasks, such as "paused by alice until 17:30"
+    unavailable_code: str = ""  # the machine-readable reason: pause, fault, disk, hours or restart
     usage: UsageView | None = None
     tasks: list[NodeTask] = msgspec.field(default_factory=list)
 
 
 class PauseRequest(RequestBody, frozen=True):
-    """For how many seconds the worker of this node starts no new tasks. `stop` also ends its running tasks."""
+    """Pauses this node's worker: it starts no new tasks for `duration` seconds. `stop` also stops its running tasks."""
 
     duration: Annotated[float, Meta(ge=1, le=30 * 86400)] = 8 * 3600.0
     stop: bool = False
 
 
 class OwnWorker(ResponseBody, frozen=True):
-    """The worker of the node that was asked. `unavailable_reason`: why it takes no new tasks, such as "paused by alice
-    until
-    17:30"; empty if it takes them. `running`: its tasks."""
+    """The responding node's worker. `unavailable_reason`: why it is not accepting tasks, such as "paused by alice until
+    17:30"; empty if it is available. `running`: its number of running tasks.
+    """
 
     name: str
     unavailable_reason: str
@@ -133,39 +135,41 @@ class OwnWorker(ResponseBody, frozen=True):
 
 
 class Reloaded(ResponseBody, frozen=True):
-    """The end of a reload. `errors`: what could not be loaded, and why. `needs_restart`: the changed settings that
-    only a restart applies, as `section.key`."""
+    """The result of a reload. `errors`: what failed to load, and why. `needs_restart`: changed settings that take
+    effect only after a restart, as `section.key`.
+    """
 
     errors: list[str]
     needs_restart: list[str] = []
 
 
 class Nodes(ResponseBody, frozen=True):
-    """All nodes that the cluster remembers."""
+    """All nodes known to the cluster."""
 
     nodes: list[NodeView]
 
 
 class SchedulerView(ResponseBody, frozen=True):
-    """One scheduler, and how far its copy of the tasks is behind the leader: in commits, and in seconds. Null if the
-    node that answers does not know it. `seen`: when a scheduler that is away was last connected. `replicated`: how many
-    tasks a scheduler that is catching up has got so far."""
+    """One scheduler and its replication lag behind the leader, in commits and in seconds (null if the responding node
+    does not know it). `seen`: when a disconnected scheduler was last connected. `replicated`: how many tasks a
+    scheduler that is catching up has received so far.
+    """
 
     node_id: int
     name: str
     replication: Replication | None
     lag_commits: int | None
     lag_s: float | None
-    may_lead: bool  # the scheduler would lead if it had the lowest node id
+    may_lead: bool  # the scheduler would lead if it had the lowest node ID
     seen: float | None = None
     replicated: int | None = None
 
 
 class SupervisorView(ResponseBody, frozen=True):
-    """The process that runs the tasks of a worker, and continues when the worker restarts.
+    """The process that runs a worker's tasks. It survives worker restarts.
 
-    `no_limits_reason`: why tasks can use more than they reserved. `shared_user`: the user that runs the tasks of all
-    owners, if `[worker] task_user` keeps the service from giving each owner a user.
+    `no_limits_reason`: why resource limits are not enforced. `shared_user`: the user that all owners' tasks run as, if
+    `[worker] task_user` prevents the service from giving each owner a separate user.
     """
 
     version: str
@@ -174,7 +178,7 @@ class SupervisorView(ResponseBody, frozen=True):
 
 
 class MovedPort(ResponseBody, frozen=True):
-    """A scheduler listens on the TCP port `port`, because another program had the port `usual` at its start."""
+    """A scheduler that listens on TCP port `port` because its standard port, `usual`, was in use at startup."""
 
     node: str
     usual: int
@@ -182,16 +186,18 @@ class MovedPort(ResponseBody, frozen=True):
 
 
 class ClusterView(ResponseBody, frozen=True):
-    """The cluster as the leader sees it, or as the node that was asked sees it if no leader can be reached. `term`
-    counts changes of leaders. `health` is ok if there are no `problems`, and down without a leader; `reason` has their
-    texts in one line. Only the leader knows the numbers of workers, slots and tasks (`by_leader`), and why it refuses
-    new tasks (`refuses`, empty if it accepts them). `drained` workers and slots get no new tasks. `state_dir` and
-    `supervisor` are those of the node that was asked. `read`: the setting of the leader, then that of the scheduler
-    that was asked, if it differs. `moved_ports` are those of the leader and of the node that was asked.
+    """The cluster as seen by the leader, or by the queried node if no leader is reachable.
+
+    `term` counts leader changes. `health` is ok if there are no `problems`, and down if there is no leader; `reason`
+    summarizes the problems in one line. Only the leader knows the worker, slot and task counts (`by_leader`), and why
+    it is rejecting new tasks (`refuses`, empty if it accepts them). `drained` workers and slots get no new tasks.
+
+    `state_dir` and `supervisor` describe the queried node. `read`: the leader's setting, followed by the queried
+    scheduler's if it differs. `moved_ports` covers the leader and the queried node.
     """
 
     cluster: str
-    node_id: int  # the id of the node that was asked
+    node_id: int  # the ID of the queried node
     name: str
     roles: list[str]
     leader: int | None
@@ -214,12 +220,12 @@ class ClusterView(ResponseBody, frozen=True):
     state_dir: str = ""
     supervisor: SupervisorView | None = None
     read: tuple[str, ...] = ()
-    shares_database: bool = False  # The schedulers have one PostgreSQL database.
+    shares_database: bool = False  # The schedulers share one PostgreSQL database.
     problems: tuple[ProblemView, ...] = ()
     moved_ports: tuple[MovedPort, ...] = ()
 
     def with_problems(self, problems: Sequence[ProblemView]) -> ClusterView:
-        """This view with these problems, and with the `health` and `why` that follow from them."""
+        """Return a copy with these problems, and with `health` and `reason` derived from them."""
         health: Literal["ok", "degraded", "down"] = "degraded" if problems else "ok"
         if any(problem.kind == NO_LEADER and problem.node_id is None for problem in problems):
             health = "down"
@@ -230,9 +236,10 @@ class ClusterView(ResponseBody, frozen=True):
 
 
 class QueueRequest(RequestBody, frozen=True):
-    """Changes to the settings of a queue; a missing field keeps its value. `max_concurrent`: how many of the queue's
-    tasks may run at the same time; null: as many as fit. Queues with a higher `priority` go first. `rate`: how many
-    tasks may start in a second, at even intervals; null: no limit."""
+    """Changes to a queue's settings; omitted fields are unchanged. `max_concurrent`: how many of the queue's tasks may
+    run concurrently (null: unlimited). Queues with a higher `priority` go first. `rate`: how many tasks may start per
+    second, evenly spaced (null: unlimited).
+    """
 
     max_concurrent: Annotated[int, Meta(ge=1, le=LIMIT_MAX)] | UnsetType | None = UNSET
     rate: Annotated[float, Meta(ge=1 / 86400, le=1000)] | UnsetType | None = UNSET
@@ -241,7 +248,7 @@ class QueueRequest(RequestBody, frozen=True):
 
 
 class QueueView(ResponseBody, frozen=True):
-    """The settings of a queue, and how many of its unfinished tasks have a place on a worker (`running`) or not."""
+    """A queue's settings, and how many of its unfinished tasks are assigned to a worker (`running`) or `waiting`."""
 
     name: str
     max_concurrent: int | None
@@ -259,7 +266,7 @@ class Queues(ResponseBody, frozen=True):
 
 
 class LimitView(ResponseBody, frozen=True):
-    """A limit that unfinished tasks use, and how many of these tasks run, in total and by owner."""
+    """A concurrency limit used by unfinished tasks, and how many of those tasks are running, in total and per owner."""
 
     name: str
     running: int
@@ -273,10 +280,10 @@ class Limits(ResponseBody, frozen=True):
 
 
 class OwnerFiles(ResponseBody, frozen=True):
-    """One owner's usage of the file store, including uploads in progress. The owner can send files up to `bytes_max`,
-    which depends on the usage of other owners. `owner` is empty for files whose sender is unknown. `evictable_bytes`
-    are
-    results and states beyond `finished_age_max`. They give way to new files, and are not part of `bytes`."""
+    """One owner's file store usage, including uploads in progress. The owner's quota is `bytes_max`, which depends on
+    other owners' usage. `owner` is empty for files whose uploader is unknown. `evictable_bytes` counts results and
+    states older than `finished_age_max`, which are evicted for new files and are not included in `bytes`.
+    """
 
     owner: str
     bytes: int
@@ -285,7 +292,9 @@ class OwnerFiles(ResponseBody, frozen=True):
 
 
 class FileStore(ResponseBody, frozen=True):
-    """The file store of the leader: its size, `[node] files_max`, and the 1,000 owners that have the most."""
+    """The leader's file store: its size, its limit (`[node] files_max`), and the 1,000 owners with the highest
+    usage.
+    """
 
     bytes: int
     bytes_max: int
@@ -294,8 +303,9 @@ class FileStore(ResponseBody, frozen=True):
 
 
 class HandlerView(ResponseBody, frozen=True):
-    """A type of handler, the JSON Schema of its params, and the workers that run it. `retries` and `timeout` (0: none)
-    apply to tasks that do not set their own. `concurrency` is the most calls that share a process on any worker."""
+    """A handler type, the JSON Schema of its params, and the workers that run it. `retries` and `timeout` (0: none) are
+    defaults for its tasks. `concurrency` is the maximum number of calls that share a process on any worker.
+    """
 
     type: str
     summary: str
@@ -308,13 +318,13 @@ class HandlerView(ResponseBody, frozen=True):
 
 
 class Handlers(ResponseBody, frozen=True):
-    """All types of handlers."""
+    """All handler types."""
 
     handlers: list[HandlerView]
 
 
 class EventView(ResponseBody, frozen=True):
-    """One event: something about a task, a node or the leader has changed."""
+    """A change to a task, a node or the leader."""
 
     kind: str  # one of EVENT_KINDS
     at: float
@@ -331,26 +341,25 @@ class EventFilter(Struct, frozen=True):
     tasks: frozenset[bytes] = frozenset()
 
     def wants_kind(self, kind: str) -> bool:
-        """Whether events of this kind can match."""
         return not self.kinds or kind.startswith(self.kinds)
 
     def wants(self, kind: str, task_id: bytes) -> bool:
-        """Whether an event of this kind and task matches. `task_id` is empty for events of nodes."""
+        """Whether an event passes this filter. `task_id` is empty for node events."""
         return self.wants_kind(kind) and (not self.tasks or task_id in self.tasks)
 
 
 class Health(ResponseBody, frozen=True):
-    """This daemon answers."""
+    """Confirms that this daemon is responding."""
 
     status: Literal["ok"] = "ok"
 
 
 class NoContent(ResponseBody, frozen=True):
-    """The answer to a request that has nothing to report."""
+    """An empty response."""
 
 
 class ApiIndex(ResponseBody, frozen=True):
-    """The answer at the root path: the paths of the main parts of the API."""
+    """The response at the root path, which lists the main API paths."""
 
     name: str
     version: str
@@ -360,8 +369,9 @@ class ApiIndex(ResponseBody, frozen=True):
 
 
 class Ready(ResponseBody, frozen=True):
-    """Whether this node can serve requests now: it is not stopping, and it leads, or its leader answers and accepts
-    tasks."""
+    """Whether this node can serve requests: it is not shutting down, and it either is the leader or has a leader that
+    is responding and accepting tasks.
+    """
 
     ready: bool
     reason: str

@@ -1,4 +1,4 @@
-"""The JSON of the API about curves: the metrics that commands have printed, over their steps or epochs."""
+"""API schemas for curves: the metrics that commands print, plotted over steps or epochs."""
 
 from __future__ import annotations
 
@@ -6,19 +6,22 @@ from taskd.schema.base import ResponseBody
 
 
 class Curve(ResponseBody, frozen=True):
-    """The values of one metric, in the order in which they were printed. A long curve is thinned, and keeps its ends
-    and the lowest and highest value of each interval. All lists have the same length."""
+    """The values of one metric, in the order printed. A long curve is downsampled, preserving its endpoints and the
+    minimum and maximum of each interval. All lists have the same length.
+    """
 
-    axis: str  # what `x` counts: `epoch`, `step`, or `count` for the number of the point
-    x: list[float]  # never falls. Several points can have the same epoch.
+    axis: str  # the unit of `x`: `epoch`, `step`, or `count` for the point's sequence number
+    x: list[float]  # non-decreasing; several points can have the same epoch
     y: list[float | None]  # null for NaN and infinity, and at a gap between two attempts
-    count: int  # the number of points before thinning
-    other_axes: dict[str, list[float]] = {}  # alternatives to `x`, by their axis
+    count: int  # the number of points before downsampling
+    other_axes: dict[str, list[float]] = {}  # alternatives to `x`, by axis
 
 
 class CurveGap(ResponseBody, frozen=True):
-    """An attempt whose output is missing in the curves, wholly or in part. `reason` is `unreachable` if its worker does
-    not answer, `deleted` if the worker has not kept the output, or `too_old` if the task has had very many attempts."""
+    """An attempt whose output is partly or entirely missing from the curves. `reason` is `unreachable` if its worker is
+    not responding, `deleted` if the worker no longer has the output, or `too_old` if the task has had too many
+    attempts.
+    """
 
     task: str
     attempt: int
@@ -31,8 +34,8 @@ class TaskCurves(ResponseBody, frozen=True):
 
     id: str
     state: str
-    index: int | None = None  # for an entry of an array: the entry's number
+    index: int | None = None  # for an array task: its index
     parameters: dict[str, str] = {}
     curves: dict[str, Curve] = {}
     gaps: list[CurveGap] = []
-    unread_bytes: int = 0  # Output that is still being read. Ask again within ten seconds to get more.
+    unread_bytes: int = 0  # Output that is still being read. Poll again within ten seconds to get more.

@@ -1,4 +1,4 @@
-"""The JSON of the API about the private directories of commands, which their workers keep. Sizes are bytes."""
+"""API schemas for the scratch directories that workers retain after commands exit. Sizes are in bytes."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ LOCATED_MAX = 200  # Tasks in one DirectoriesRequest.
 
 
 class PackRequest(RequestBody, frozen=True):
-    """Files of a directory. The patterns are those of `fetch`, and start where the command has started. A file that was
-    sent and has not changed matches only its exact name."""
+    """Selects files from a scratch directory. The patterns have the same syntax as `fetch` and are relative to the
+    command's working directory. An unmodified input file matches only its exact name.
+    """
 
     patterns: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=4096)], ...], Meta(min_length=1, max_length=1000)
@@ -23,13 +24,15 @@ class PackRequest(RequestBody, frozen=True):
 
 
 class DirectoriesRequest(RequestBody, frozen=True):
-    """Tasks whose directories are looked for."""
+    """The tasks whose scratch directories to look up."""
 
     ids: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=LOCATED_MAX)]
 
 
 class ExecRequest(RequestBody, frozen=True):
-    """A command to run where a task has ended. The fields are those of a submission. Without `argv`, it is a shell."""
+    """A command to run in a finished task's directory. The fields are as in a submission. Without `argv`, runs
+    a shell.
+    """
 
     argv: tuple[str, ...] = ()
     id: Annotated[str, Meta(max_length=36)] = ""
@@ -39,31 +42,32 @@ class ExecRequest(RequestBody, frozen=True):
 
 
 class ListedFile(ResponseBody, frozen=True):
-    """A file in a directory. In its name, `?` stands for each byte that is not UTF-8."""
+    """A file in a directory. Bytes in its name that are not valid UTF-8 are replaced with `?`."""
 
     name: str
     bytes: int
 
 
 class RecentFile(ListedFile, frozen=True):
-    """A file, and when it was last written."""
+    """A file and its modification time."""
 
     modified: float
 
 
 class DirectoryListing(ResponseBody, frozen=True):
-    """The new and changed files that a command has not returned. `files` has the largest 1,000, the largest first."""
+    """The new and modified files that a command did not return. `files` lists the largest 1,000, largest first."""
 
     worker_name: str
     count: int
     bytes: int
     files: list[ListedFile]
-    newest: list[RecentFile] = []  # the 100 that were written last, the newest first
+    newest: list[RecentFile] = []  # the 100 most recently modified, newest first
 
 
 class PackedFiles(ResponseBody, frozen=True):
-    """A tar file with the files that match. A small one is in `data`, as gzip in base64. A large one has a `stream`:
-    get it within 10 s, from `/v1/streams/{stream}`. If no file matches, both are null."""
+    """A tar archive of the matching files. A small archive is inlined in `data`, as base64-encoded gzip. A large one
+    has a `stream`, which must be downloaded from `/v1/streams/{stream}` within 10 s. If no file matches, both are null.
+    """
 
     count: int
     bytes: int
@@ -75,8 +79,9 @@ class PackedFiles(ResponseBody, frozen=True):
 
 
 class DirectoryView(ResponseBody, frozen=True):
-    """The directory of a task's newest attempt. `state` is `kept`, `in_use`, `gone` (also if it was never kept),
-    `unreachable` if its worker does not answer, or `forbidden` if the caller may not read it."""
+    """The directory of a task's newest attempt. `state` is `kept`, `in_use`, `gone` (including if it was never kept),
+    `unreachable` if its worker is not responding, or `forbidden` if the caller may not read it.
+    """
 
     id: str
     worker_name: str
@@ -84,28 +89,28 @@ class DirectoryView(ResponseBody, frozen=True):
 
 
 class Directories(ResponseBody, frozen=True):
-    """The directories of tasks. Tasks that are not commands, or have not started, are left out."""
+    """Task directories. Tasks that are not commands or have not started are omitted."""
 
     directories: list[DirectoryView]
 
 
 class ExecAccepted(Accepted, frozen=True):
-    """The task that `exec` has made."""
+    """The task created by `exec`."""
 
     worker_name: str = ""
-    # True: no directory was kept, because the old task had left no files. The new task gets the sent files again.
+    # The original task had no leftover files, so no directory was kept. The new task gets the input files again.
     has_new_directory: bool = False
-    # True: the worker is under disk pressure, so the new task gets no data, no packages and no files sent again.
+    # The worker is under disk pressure, so the new task gets no data, packages or input files.
     omits_inputs: bool = False
 
 
 class Cleaned(ResponseBody, frozen=True):
-    """What was deleted of finished tasks, and what was not."""
+    """What a cleanup of finished tasks deleted and what it retained."""
 
     directories: int
     stored_bytes: int  # freed in the file store
-    in_use: int  # directories, and archives of returned files, that stay because other tasks need them
-    unreachable: list[str]  # the workers that did not answer. They still have their directories.
-    shared_inputs: int = 0  # archives of sent files that stay, because other tasks name them too
-    inline_files: int = 0  # returned files that stay, because they are small and stored in the rows of their tasks
-    cached_on: list[str] = []  # the workers that have got sent files of these tasks, and may still cache them
+    in_use: int  # directories and result archives retained because other tasks need them
+    unreachable: list[str]  # workers that did not respond, and so still have their directories
+    shared_inputs: int = 0  # input archives retained because other tasks also reference them
+    inline_files: int = 0  # returned files retained because they are small and stored in their tasks' rows
+    cached_on: list[str] = []  # workers that received these tasks' input files and may still cache them

@@ -1,4 +1,4 @@
-"""The JSON of the API about Slurm jobs. `squeue`, `sacct`, `scancel` and `scontrol` use it."""
+"""API schemas for Slurm jobs, used by `squeue`, `sacct`, `scancel` and `scontrol`."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ JobNumber = Annotated[int, Meta(ge=1, le=(1 << 31) - 1)]
 
 
 class JobSelection(RequestBody, frozen=True):
-    """Which jobs to list. All given fields must match. Unknown numbers are left out."""
+    """Selects the jobs to list. All specified fields must match. Unknown job numbers are ignored."""
 
-    # The number of an array selects all its entries.
+    # An array's job number selects all its tasks.
     numbers: Annotated[tuple[JobNumber, ...], Meta(max_length=JOBS_NAMED_MAX)] = ()
     owners: Annotated[tuple[Name, ...], Meta(max_length=100)] = ()  # `me` is the caller.
-    # Leaves out jobs that ended more than this many seconds ago. 0 lists only unfinished jobs.
+    # Excludes jobs that finished more than this many seconds ago. 0 lists only unfinished jobs.
     ended_within: Annotated[float, Meta(ge=0, le=1e10)] | None = None
 
 
 class JobView(ResponseBody, frozen=True):
-    """A job, an entry of an array, or all entries of an array that have not been created yet."""
+    """A job, an array task, or all of an array's tasks that have not been created yet."""
 
-    id: str  # for entries that have not been created: the id of their array
+    id: str  # for array tasks not yet created: the array's ID
     number: int
     array_number: int | None
-    indexes: Sequence[Sequence[int]]  # the entry numbers, as pairs of a first and a last one; empty outside of arrays
-    max_concurrent: int  # for entries that have not been created: the array's limit, or 0
+    indexes: Sequence[Sequence[int]]  # array indexes as (first, last) pairs; empty outside of arrays
+    max_concurrent: int  # for array tasks not yet created: the array's limit, or 0
     name: str
     queue: str
     owner: str
@@ -42,7 +42,7 @@ class JobView(ResponseBody, frozen=True):
     state: str
     outcome: str | None  # of the newest attempt
     wait_reason: str  # for a job that has not started: the `reason` of its explanation
-    reason: str  # why the job ended
+    reason: str  # why the job finished
     worker_name: str | None
     submitted: float
     not_before: float | None
@@ -57,26 +57,26 @@ class JobView(ResponseBody, frozen=True):
     resources: dict[str, float]  # memory in bytes
     exclusive: bool
     constraints: list[str]
-    after: list[str]  # the conditions, while the job waits for them
-    command: str  # the script and its arguments, shortened
+    after: list[str]  # the dependencies, while the job is waiting for them
+    command: str  # the script and its arguments, truncated
     directory: str
     labels: dict[str, str]
-    env: dict[str, str]  # the variables SLURM_*; empty unless the caller is the owner or an administrator
+    env: dict[str, str]  # the SLURM_* variables; empty unless the caller is the owner or an administrator
     cpu_s: float
     memory_peak_bytes: int
-    cancelled_by: str | None = None  # who has cancelled the job, if that was not its owner
+    cancelled_by: str | None = None  # who cancelled the job, if not its owner
 
 
 class JobAttempts(RequestBody, frozen=True):
-    """Running attempts: the id of each job, with the number of its attempt. An attempt that has ended is skipped, so a
-    repeated request never reaches a later attempt."""
+    """Running attempts, as a map from job ID to attempt number. Finished attempts are skipped, so a repeated request
+    never affects a later attempt.
+    """
 
     attempts: Annotated[dict[Name, int], Meta(max_length=JOBS_CHANGED_MAX)]
 
 
 class SignalRequest(JobAttempts, frozen=True):
-    """A signal for running jobs: for the process of the `script`, for the tasks of all `steps`, or for `all`
-    processes."""
+    """A signal to send to running jobs: to the `script` process, to the tasks of all `steps`, or to `all` processes."""
 
     signal: Annotated[int, Meta(ge=1, le=SIGNAL_MAX)]
     target: Literal["all", "script", "steps"] = "steps"

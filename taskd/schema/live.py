@@ -1,5 +1,4 @@
-"""The JSON of the API for screens that show the cluster now: the digest of `GET /v1/live`, failures, and the entries of
-an array at a glance."""
+"""API schemas for live views of the cluster: the `GET /v1/live` summary and recent failures."""
 
 from __future__ import annotations
 
@@ -12,9 +11,10 @@ from taskd.schema.problems import ProblemView
 
 
 class LiveNode(ResponseBody, frozen=True):
-    """A machine with a worker. `running`: slots in use. `note`: why the worker takes no new tasks, if so. `used`: the
-    measured load of its cpus, memory and gpus, from 0 to 1. `owners`: the slots in use, by owner. `gpus_outside`: the
-    GPUs that are in use outside taskd."""
+    """A machine with a worker. `running`: slots in use. `note`: why the worker is unavailable, if it is. `used`:
+    measured utilization of its cpus, memory and gpus, from 0 to 1. `owners`: slots in use per owner. `gpus_outside`:
+    GPUs in use outside taskd.
+    """
 
     node_id: int
     name: str
@@ -28,8 +28,9 @@ class LiveNode(ResponseBody, frozen=True):
 
 
 class LiveOwner(ResponseBody, frozen=True):
-    """What one user's tasks use now, and how many of them are ready and waiting. `share`: the user's largest share (0
-    to 1) of slots, cpus, memory or GPUs. The next free slot goes to the user with the smallest share."""
+    """One user's current usage, and how many of their tasks are ready and waiting. `share`: the user's dominant share
+    (0 to 1) of slots, cpus, memory or GPUs. The next free slot goes to the user with the smallest share.
+    """
 
     owner: str
     running: int
@@ -39,9 +40,10 @@ class LiveOwner(ResponseBody, frozen=True):
 
 
 class LiveWait(ResponseBody, frozen=True):
-    """Tasks that wait for one reason. `reason` is one of the words of `explain`, and `text` explains it. `never`: no
-    machine could run them, even when idle. `left_s`: always null, because taskd cannot know it. `first`: the id of
-    one of them, if known."""
+    """Tasks waiting for the same reason. `reason` is one of the `explain` reason codes, and `text` describes it.
+    `never`: no machine could run them, even when idle. `left_s`: always null, because taskd cannot estimate it.
+    `first`: the ID of one of the tasks, if known.
+    """
 
     type: str  # empty if users may see only their own tasks
     queue: str
@@ -54,8 +56,9 @@ class LiveWait(ResponseBody, frozen=True):
 
 
 class LiveCurves(ResponseBody, frozen=True):
-    """The history of the last minutes, oldest first, with one number every `step_s` seconds. `ended` and `failed` are
-    tasks per second."""
+    """Time series for the last few minutes, oldest first, with one sample every `step_s` seconds. `ended` and `failed`
+    are in tasks per second.
+    """
 
     step_s: int
     running: list[int]
@@ -65,12 +68,12 @@ class LiveCurves(ResponseBody, frozen=True):
 
 
 class Live(ResponseBody, frozen=True):
-    """The current state of the cluster, as the leader counts it. All users get the same digest, except for the details
-    of `problems`. The digest has no names or messages of tasks.
+    """A summary of the cluster's current state, from the leader. It is the same for all users, except for the details
+    of `problems`, and contains no task names or messages.
 
-    `tasks`: unfinished tasks by state. `ended` and `failed`: tasks a second, lately. `slots` and `reserved`: what
-    tasks have asked for, and what there is. `used`: what all programs really use of the machines, and what these have.
-    `disks`: how many disks must have a task before it counts as accepted.
+    `tasks`: unfinished tasks by state. `ended` and `failed`: recent tasks per second. `slots` and `reserved`: pairs of
+    the amount requested by tasks and the capacity. `used`: pairs of actual usage by all processes and the machines'
+    total. `disks`: how many disks must store a task before it is accepted.
     """
 
     at: float
@@ -83,17 +86,17 @@ class Live(ResponseBody, frozen=True):
     ended: float = 0.0
     failed: float = 0.0
     slots: tuple[int, int] = (0, 0)
-    reserved: dict[str, tuple[float, float]] = {}  # cpus, gpus, memory in bytes, and what administrators have added
+    reserved: dict[str, tuple[float, float]] = {}  # cpus, gpus, memory in bytes, and custom resources
     used: dict[str, tuple[float, float]] = {}  # cpus, gpus, memory in bytes
     nodes: list[LiveNode] = []
-    schedulers: dict[str, bool] = {}  # by the name of their machine: whether the scheduler is connected
+    schedulers: dict[str, bool] = {}  # machine name -> whether its scheduler is connected
     owners: list[LiveOwner] = []
     waits: list[LiveWait] = []
     curves: LiveCurves | None = None
 
 
 class Failure(ResponseBody, frozen=True):
-    """Failed tasks with one cause. `name` and `command` are those of the newest; `nodes` are where they ran."""
+    """Tasks that failed with the same cause. `name` and `command` are from the newest; `nodes` are where they ran."""
 
     count: int
     type: str
@@ -108,15 +111,16 @@ class Failure(ResponseBody, frozen=True):
 
 
 class Failures(ResponseBody, frozen=True):
-    """The newest failures of the last day that were not retried, by cause. `more`: there are older ones."""
+    """The newest failures from the past day that were not retried, grouped by cause. `more`: older ones exist."""
 
     failures: list[Failure]
     more: bool
 
 
 class Me(ResponseBody, frozen=True):
-    """The caller's user name and rights. `may_change` is false if the caller may only read. `restricted_to` has the
-    caller's type patterns if [api.restricted_users] of this node lists the caller, and is null otherwise."""
+    """The caller's user name and permissions. `may_change` is false for read-only access. `restricted_to` lists the
+    caller's allowed type patterns if the caller is in this node's [api.restricted_users], and is null otherwise.
+    """
 
     user: str
     is_admin: bool

@@ -1,4 +1,4 @@
-"""The JSON of the API for problems. The cluster, the live digest and explanations all have the same list of them."""
+"""API schemas for problems, shared by the cluster view, the live summary and explanations."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ NO_LEADER = "no_leader"  # A problem of this kind means that the cluster is down
 
 
 class ProblemView(ResponseBody, frozen=True):
-    """Something that is wrong now. `kind` is a fixed word, `text` explains it to people, and `advice` says what to do.
-    `node` and `node_id` name the machine; they are empty for a problem of the whole cluster. `detail` is private, such
-    as the error of a module: only administrators and the user `owner` get it."""
+    """An ongoing problem. `kind` is a stable code, `text` is a human-readable description, and `advice` says what to
+    do. `node` and `node_id` identify the machine, and are empty for a cluster-wide problem. `detail` (such as a
+    module's error) is visible only to administrators and to `owner`.
+    """
 
     kind: str
     node_id: int | None
@@ -27,12 +28,12 @@ class ProblemView(ResponseBody, frozen=True):
 
     @property
     def line(self) -> str:
-        """The text with the name of the node."""
+        """The problem's text, prefixed with the node name if there is one."""
         return f"{self.node}: {self.text}" if self.node else self.text
 
 
 def visible_problems(problems: Iterable[ProblemView], user: str, *, is_admin: bool) -> tuple[ProblemView, ...]:
-    """The problems without the details that this user may not read."""
+    """Return the problems with any details that `user` may not read removed."""
     visible = []
     for problem in problems:
         may_read_detail = is_admin or problem.owner == user

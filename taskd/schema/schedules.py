@@ -1,4 +1,4 @@
-"""The JSON of the API about schedules."""
+"""API schemas for schedules."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ _BODY = {"anyOf": [_TASK, {"type": "array", "items": _TASK}]}
 
 
 class ScheduleRequest(RequestBody, frozen=True):
-    """What to submit, and when: `cron` is "minute hour day month weekday" in the time zone `zone`; `every` counts from
-    this request. Each run gets tasks like these, which therefore have neither `id` nor `at`.
+    """What to submit, and when. `cron` is "minute hour day month weekday" in the time zone `zone`; `every` is an
+    interval counted from this request. `tasks` is a template for every run, so it cannot use `id` or `at`.
 
-    After a downtime the last missed run starts (`missed`), or none. While a run has unfinished tasks, the next one is
-    skipped (`overlap`), unless that is allowed."""
+    `missed` selects whether the last missed run starts after downtime. `overlap` selects whether a run is skipped while
+    the previous one has unfinished tasks.
+    """
 
     tasks: Annotated[msgspec.Raw, Meta(extra_json_schema=_BODY)]  # the same JSON as the body of POST /v1/tasks
     cron: Annotated[str, Meta(max_length=255)] = ""
@@ -27,17 +28,17 @@ class ScheduleRequest(RequestBody, frozen=True):
     zone: Annotated[str, Meta(max_length=63)] = "UTC"
     missed: Literal["last", "none"] = "last"
     overlap: Literal["skip", "allow"] = "skip"
-    paused: bool | msgspec.UnsetType = msgspec.UNSET  # If this field is missing, a paused schedule stays paused.
+    paused: bool | msgspec.UnsetType = msgspec.UNSET  # If omitted, a paused schedule stays paused.
 
 
 class ScheduleView(ResponseBody, frozen=True):
-    """A schedule, with the fields of its request. `every` is in seconds. `next` and `last` are the times of its runs,
-    or null. `last_id` is the first task of the last run, and `last_state` the state of all its tasks together; both are
-    empty if these were purged. `skipped` is the time of a later run that was not started, and `skipped_reason` says
-    why.
+    """A schedule, including the fields of its request. `every` is in seconds. `next` and `last` are run times, or null.
+    `last_id` is the first task of the last run, and `last_state` the combined state of that run's tasks; both are empty
+    if the tasks were purged. `skipped` is the time of a later run that was skipped, and `skipped_reason` says why.
 
-    `origin` is "worker" once a machine with only the worker key has changed the schedule. `paused_reason` is empty
-    unless taskd has paused the schedule, because the access that made it has ended."""
+    `origin` is "worker" once the schedule has been changed from a machine that has only the worker key. `paused_reason`
+    is empty unless taskd paused the schedule because the access used to create it is no longer valid.
+    """
 
     name: str
     owner: str

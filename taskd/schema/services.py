@@ -1,4 +1,4 @@
-"""The JSON of the API about services: registration, discovery and call statistics."""
+"""API schemas for services: registration, discovery and call statistics."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ TypeHealth = Literal["up", "degraded", "failing", "down", "no_instance"]
 
 
 class ServiceRequest(RequestBody, frozen=True):
-    """The declaration of a service. It replaces an earlier declaration with the same name as a whole.
+    """A service declaration. It fully replaces any earlier declaration with the same name.
 
-    `types` defaults to the name of the service. `max_concurrent` caps the open calls to this instance; without it,
-    only the worker's slots do. `timeout` (0: none; by default ten minutes) and `retries` apply to tasks that do not set
-    their own."""
+    `types` defaults to the service's name. `max_concurrent` limits in-flight calls to this instance; without it, only
+    the worker's slots do. `timeout` (0: none; default: ten minutes) and `retries` apply to tasks that do not set their
+    own.
+    """
 
     url: Annotated[str, Meta(max_length=URL_CHARS_MAX)]
     types: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=SERVICE_TYPES_MAX)] | UnsetType = UNSET
@@ -31,7 +32,7 @@ class ServiceRequest(RequestBody, frozen=True):
 
 
 class RegisteredService(ResponseBody, frozen=True):
-    """A registration, which is durable. `health` is the result of the first connection check: a service that is `down`
+    """A durable service registration. `health` is the result of the first connection check: a service that is `down`
     receives calls as soon as it accepts connections. `timeout` is in seconds. `url` is shown without its secrets."""
 
     name: str
@@ -46,8 +47,9 @@ class RegisteredService(ResponseBody, frozen=True):
 
 
 class DeregisteredService(ResponseBody, frozen=True):
-    """The instance has no open calls, and receives no new ones. `removed` is false if an earlier request has
-    already removed or replaced it."""
+    """Confirms that the instance has no in-flight calls and will receive no new ones. `removed` is false if an earlier
+    request already removed or replaced it.
+    """
 
     name: str
     node: str
@@ -59,7 +61,7 @@ class CallStatistics(ResponseBody, frozen=True):
 
     `throughput` is calls per second, and `error_rate` is from 0 to 1. The latencies `median` and `p95` are in seconds,
     accurate to 5 %, and null without calls. Each `*_series` has one value per step, oldest first; the last step is
-    still in progress. `failed_tasks` has the tasks of the latest failed calls, newest first, even if a retry has
+    still in progress. `failed_tasks` lists the tasks of the latest failed calls, newest first, even if a retry
     succeeded.
     """
 
@@ -79,10 +81,10 @@ class InstanceView(ResponseBody, frozen=True):
     """A service on one worker, or all Python handlers of one worker (`kind` is `handlers`, and `name` is empty).
 
     `health` is `failing` if the latest calls of one of its types failed, and `down` if it accepts no connections. It is
-    `paused` if its worker takes no tasks, and `offline` if that worker is not connected. `capacity` is the lower of
+    `paused` if its worker is unavailable, and `offline` if that worker is not connected. `capacity` is the lower of
     `max_concurrent` and what the worker's slots allow. Only administrators see `url`. `statistics` is null if the
-    caller may not see them, or if the leader tracks too many instances. `oldest_call` is the age of the oldest open
-    call in seconds, or null without one."""
+    caller may not see them, or if the leader tracks too many instances. `oldest_call` is the age of the oldest
+    in-flight call in seconds, or null without one."""
 
     name: str
     kind: Literal["service", "handlers"]
@@ -103,10 +105,11 @@ class InstanceView(ResponseBody, frozen=True):
 class TypeView(ResponseBody, frozen=True):
     """A task type that has an instance, a backlog or recent calls.
 
-    `healthy_instances` accept calls, and their latest calls of this type did not fail. `health` is `up` if that is true
-    of all `instances`, and `degraded` if of some. Otherwise it is `failing` if an instance still accepts calls, or else
-    `down` or `no_instance`. `capacity` is that of the instances that accept calls; the types of one instance share it.
-    `backlog` counts the tasks that are ready, but have not started."""
+    `healthy_instances` counts instances that accept calls and whose latest calls of this type did not fail. `health` is
+    `up` if all `instances` are healthy, and `degraded` if only some are. Otherwise it is `failing` if an instance still
+    accepts calls, or else `down` or `no_instance`. `capacity` covers the instances that accept calls; an instance's
+    capacity is shared among its types. `backlog` counts tasks that are ready but have not started.
+    """
 
     type: str
     health: TypeHealth

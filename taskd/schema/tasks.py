@@ -1,7 +1,7 @@
-"""The JSON of the API about tasks: requests and answers. The OpenAPI description is made from these types.
+"""API schemas for task requests and responses. The OpenAPI description is generated from these types.
 
-Task ids are UUIDs. Times in answers are UTC seconds since 1970; requests can also use ISO 8601 with a time zone.
-Durations are seconds or text such as "1h30m", sizes are bytes or text such as "2GiB".
+Task IDs are UUIDs. Times in responses are UTC seconds since 1970; requests can also use ISO 8601 with a time zone.
+Durations are seconds or strings such as "1h30m", and sizes are bytes or strings such as "2GiB".
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from taskd.util.formats.limits import (
     WAIT_S_MAX,
 )
 
-FILES_MAX = 56  # Archives of one task. A worker passes them on as open files, all at once.
+FILES_MAX = 56  # Archives per task. A worker passes them all as file descriptors in one batch.
 SEND_EACH_MAX = 16
 CONSTRAINTS_MAX = 32
-ENTRY_ARCHIVES_MAX = 10_000  # Stored files for the entries of one array.
-ENTRY_PATHS_MAX = 100_000  # Paths in these files. Each list of tasks decodes them.
+ENTRY_ARCHIVES_MAX = 10_000  # Stored files with per-task inputs, per array.
+ENTRY_PATHS_MAX = 100_000  # Paths in those files. Every task listing decodes them.
 
 UNFINISHED = ("scheduled", "waiting", "queued", "assigned", "running", "retrying", "cancelling")
 FINISHED = ("succeeded", "failed", "cancelled", "timed_out", "expired")
@@ -63,8 +63,9 @@ class HttpTarget(RequestBody, frozen=True):
 
 
 class BackoffRequest(RequestBody, frozen=True):
-    """The wait before the next attempt: initial x factor^(n-1), at most max, plus or minus a random part of up to
-    jitter (0..1). By default, max is five minutes, or initial if that is longer."""
+    """The delay before the next attempt: initial x factor^(n-1), capped at max, plus or minus a random fraction of up
+    to jitter (0..1). By default, max is five minutes, or initial if that is longer.
+    """
 
     initial: Duration = 1.0
     factor: Annotated[float, Meta(ge=1, le=100)] = 2.0
@@ -73,20 +74,21 @@ class BackoffRequest(RequestBody, frozen=True):
 
 
 class ArrayRequest(RequestBody, frozen=True):
-    """Makes many tasks: for each of `numbers`, such as "1-400,512" or "0-100:10", or for each of `items`. An item is
-    text for a command, which replaces `{}`, and for other types an object that is merged over the params. `packed` are
-    the same items as base64 of JSON lists of 1,000, each compressed with zlib.
+    """Creates one task for each of `numbers`, such as "1-400,512" or "0-100:10", or for each of `items`. For a command,
+    an item is a string that replaces `{}`; for other types, it is an object that is merged over the params. `packed` is
+    an alternative encoding of the items: JSON lists of 1,000, each zlib-compressed and base64-encoded.
 
-    A command can have named parameters instead. Then each item is a list of texts, one for each of `names`. They
+    A command can have named parameters instead. Each item is then a list of strings, one for each of `names`. They
     replace `{name}`, `{name.stem}`, `{name.name}` and `{name.dir}` in `argv`, `name`, `fetch` and the values of `env`.
-    A shell gets them as variables."""
+    A shell receives them as variables.
+    """
 
     numbers: str = ""
     names: Annotated[tuple[ParameterName, ...], Meta(max_length=placeholders.NAMES_MAX)] = ()
     items: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
     packed: tuple[bytes, ...] = ()
-    max_concurrent: Annotated[int, Meta(ge=0, le=ARRAY_CONCURRENCY_MAX)] = 0  # limit on unfinished entries; 0: no limit
-    max_failures: Annotated[int, Meta(ge=0, le=ENTRIES_MAX)] | None = None  # more failures cancel the other entries
+    max_concurrent: Annotated[int, Meta(ge=0, le=ARRAY_CONCURRENCY_MAX)] = 0  # limit on unfinished tasks; 0: no limit
+    max_failures: Annotated[int, Meta(ge=0, le=ENTRIES_MAX)] | None = None  # exceeding this cancels the other tasks
 
 
 class SubmitDirectory(RequestBody, frozen=True):
@@ -100,73 +102,74 @@ class SubmitDirectory(RequestBody, frozen=True):
     inode: Annotated[int, Meta(ge=1)]
     # The owner of the directory. If this is null, owners are not compared.
     uid: Annotated[int, Meta(ge=0, le=(1 << 32) - 1)] | None = None
-    # If true, such a worker returns the task while it lacks the directory. Otherwise the command gets a private one.
+    # If true, a worker without the directory rejects the task. Otherwise the command gets a scratch directory.
     required: bool = False
 
 
 class LocalPackageRequest(RequestBody, frozen=True):
-    """A directory of the project that is built and installed for each attempt."""
+    """A project directory that is built and installed for each attempt."""
 
     path: Path = ""
     is_editable: bool = False  # True: as with `pip install -e`.
     name: Annotated[str, Meta(max_length=255, pattern="^[A-Za-z0-9._-]*$")] = ""  # may be empty
-    # Given to build plugins that would ask git for the version. Empty for other packages.
+    # Passed to build plugins that would otherwise get the version from git. Empty for other packages.
     version: Annotated[str, Meta(max_length=255, pattern="^[A-Za-z0-9.!+_-]*$")] = ""
 
 
 class ProjectRequest(RequestBody, frozen=True):
-    """Runs a task in the project that its archives contain. Paths are relative to the root of these archives."""
+    """Runs a task in the project contained in its archives. Paths are relative to the root of those archives."""
 
     directory: Path = ""  # The task starts here, and `fetch` is relative to this directory.
-    # An archive with `environment/packages.txt`, which lists all packages with exact versions as a requirements.txt
-    # does, and perhaps with a conda environment. Without it, the fields below are not used.
+    # An archive containing `environment/packages.txt` (all packages with pinned versions, in requirements.txt format)
+    # and optionally a conda environment. Without it, the fields below are unused.
     environment: ArchiveName = ""
-    packages: Annotated[int, Meta(ge=0, le=100_000)] = 0  # how many packages that are, for messages
-    # The versions of Python that fit, the preferred one first.
+    packages: Annotated[int, Meta(ge=0, le=100_000)] = 0  # the number of packages, for messages
+    # Compatible Python versions, in order of preference.
     pythons: Annotated[tuple[Annotated[str, Meta(pattern="^3[.][0-9]{1,2}$")], ...], Meta(max_length=16)] = ()
     may_download_python: bool = False  # False: only workers that have one of `pythons` get the task.
     local_packages: Annotated[tuple[LocalPackageRequest, ...], Meta(max_length=200)] = ()
     wheelhouse: Path = ""  # a key of `data`: packages come only from the wheels in that directory
     list_directory: Path = ""  # uv runs here, and reads the nearest pyproject.toml or uv.toml with settings.
-    # Only workers with one of these values of the label `arch` get the task. Empty: any
+    # Only workers whose `arch` label has one of these values get the task. Empty: any.
     processors: Annotated[tuple[Annotated[str, Meta(pattern=f"^{PROCESSOR_PATTERN}$")], ...], Meta(max_length=16)] = ()
-    glibc: Annotated[str, Meta(pattern="^([0-9][.][0-9]{1,3})?$")] = ""  # for conda: the oldest version that will do
+    glibc: Annotated[str, Meta(pattern="^([0-9][.][0-9]{1,3})?$")] = ""  # for conda: the minimum version
 
 
 class Submission(RequestBody, frozen=True):
     """One task to run. `type` is `command` (with argv or shell), `http` (with http), or the type of a handler or
-    a service (with params). Only the last kind has to name its type."""
+    service (with params). It is required only for handlers and services.
+    """
 
     type: Annotated[str, Meta(max_length=255)] = ""
     argv: tuple[str, ...] = ()
     shell: str = ""
     http: HttpTarget | None = None
     params: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
-    # A UUID that the client chose: sending it again does not make a second task.
+    # A client-chosen UUID that makes the submission idempotent.
     id: Annotated[str, Meta(max_length=36)] = ""
     name: Name = ""
-    # If this field is missing, the handler's `queue` applies, or "default".
+    # If omitted, the handler's `queue` applies, or "default".
     queue: Annotated[str, Meta(min_length=1, max_length=255)] | msgspec.UnsetType = msgspec.UNSET
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0  # among the tasks of one user
-    limits: Annotated[tuple[Name, ...], Meta(max_length=8)] = ()  # "matlab:5": at most 5 tasks that name matlab run
+    limits: Annotated[tuple[Name, ...], Meta(max_length=8)] = ()  # "matlab:5": at most 5 tasks with this limit run
     cpus: Amount = 0.0
     memory: Size = 0
     gpus: Amount = 0.0
     resources: Annotated[dict[Name, Amount], Meta(max_length=32)] = {}
     exclusive: bool = False  # The task runs alone on its worker, with all CPUs and GPUs.
-    # For `taskd run -t` and `--port`. The defaults of such a command are a `timeout` of 12 hours and `on_lost` "fail".
+    # For `taskd run -t` and `--port`. Such a command defaults to a `timeout` of 12 hours and `on_lost` "fail".
     terminal: bool = False  # The command starts when a client attaches to its terminal.
-    port: bool = False  # `{port}` in the command, and TASKD_PORT, are a free port of the worker's loopback.
+    port: bool = False  # `{port}` in the command and TASKD_PORT are set to a free loopback port on the worker.
     constraints: Annotated[tuple[Name, ...], Meta(max_length=CONSTRAINTS_MAX)] = ()
     delay: Duration = 0.0
     at: Instant = 0.0
     deadline: Duration = 0.0  # the task must start within this time after its submission
-    # 0: no timeout. Missing: the handler's timeout, ten minutes for an HTTP call, and otherwise none.
+    # 0: no timeout. If omitted: the handler's timeout, ten minutes for an HTTP call, and otherwise none.
     timeout: Duration | msgspec.UnsetType = msgspec.UNSET
     grace: Duration | None = None  # by default 5 s, and a minute with `resume`
-    # If this field is missing, the handler's `retries` applies, or 0.
+    # If omitted, the handler's `retries` applies, or 0.
     retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET
-    backoff: BackoffRequest = BackoffRequest()  # If this field is missing, the handler's `backoff` applies.
+    backoff: BackoffRequest = BackoffRequest()  # If omitted, the handler's `backoff` applies.
     on_lost: Literal["retry", "fail"] | msgspec.UnsetType = msgspec.UNSET  # "retry" by default
     env: Annotated[dict[Name, str], Meta(max_length=100_000)] = {}
     # Maps an environment variable (or a ${VARIABLE} in HTTP headers) to the name of a secret.
@@ -175,35 +178,35 @@ class Submission(RequestBody, frozen=True):
     submit_dir: SubmitDirectory | None = None
     # The umask of a command or function. Null means 0o022 (18 in JSON).
     umask: Annotated[int, Meta(ge=0, le=0o777)] | None = None
-    # For a command, `send` names archives to unpack in its working directory, and `fetch` has patterns of the files to
-    # return. For a function, `send` lists all files that its params name.
+    # For a command, `send` lists archives to unpack in its working directory, and `fetch` lists patterns for the files
+    # to return. For a function, `send` lists all files that its params reference.
     send: Annotated[tuple[ArchiveName, ...], Meta(max_length=FILES_MAX)] = ()
     fetch: Annotated[tuple[Annotated[str, Meta(min_length=1, max_length=255)], ...], Meta(max_length=100)] = ()
-    # What is unpacked once on each worker, by the path of the link that the task gets: one archive, or a list of parts.
+    # Data unpacked once per worker, keyed by the path of the link that the task gets: one archive, or a list of parts.
     # Together they hold one file or directory, with the same base name as the link.
     data: Annotated[dict[Path, ArchiveName | DataParts], Meta(max_length=16)] = {}
     project: ProjectRequest | None = None
-    resume: bool = False  # Each attempt, also of a retry, finds the directory as the one before it has left it.
-    # For an array of commands: paths with placeholders. Each entry gets the files that they name for it.
+    resume: bool = False  # Each attempt, including those of retries, starts in the directory left by the previous one.
+    # For an array of commands: paths with placeholders. Each task gets the files that the paths expand to for it.
     send_each: Annotated[tuple[Path, ...], Meta(max_length=SEND_EACH_MAX)] = ()
-    # The files that hold these paths: one tar archive for each path, at the given offset of an uploaded file.
+    # The uploaded files that hold these paths: one tar archive per path, at the given offset.
     per_task_archives: dict[ArchiveName, ArchiveOffsets] = {}
-    after_files: bool = False  # The files that the tasks in `after` have returned are in inputs/NAME or inputs/NUMBER.
+    after_files: bool = False  # Provide the files returned by the tasks in `after` under inputs/NAME or inputs/NUMBER.
     # Standard input of a command: up to 1 MiB as base64 (`input`), or the name of a file that was uploaded like an
     # archive (`input_file`).
     input: bytes = b""
     input_file: ArchiveName = ""
-    software: Name = ""  # the name of an entry in the worker's [worker.software], to run the command with
+    software: Name = ""  # the entry in the worker's [worker.software] to run the command with
     labels: Annotated[dict[Name, Name], Meta(max_length=64)] = {}
-    # Tasks that must have succeeded before, or ended (`any:ID`), or ended without success (`failed:ID`). `@name` is an
-    # earlier task of the same list.
+    # Tasks that must first succeed, finish in any state (`any:ID`), or finish unsuccessfully (`failed:ID`). `@name`
+    # refers to an earlier task in the same list.
     after: Annotated[tuple[Name, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
-    # An Apprise URL that gets a message at the end. Tasks of one request with the same URL share one message.
+    # An Apprise URL to notify when the task finishes. Tasks in one request with the same URL share one message.
     notify: str = ""
-    notify_on: Literal["end", "failure"] = "end"  # `failure`: no message is sent if all tasks have succeeded.
+    notify_on: Literal["end", "failure"] = "end"  # `failure`: no message is sent if all tasks succeed.
     array: ArrayRequest | None = None
     many: bool = False  # The params are a list, and one process calls the handler with each of them.
-    parent: Annotated[str, Meta(max_length=36)] = ""  # the id of the running task that submits this one
+    parent: Annotated[str, Meta(max_length=36)] = ""  # the ID of the running task that submits this one
 
     def __post_init__(self) -> None:
         if not self.type:
@@ -212,12 +215,13 @@ class Submission(RequestBody, frozen=True):
 
 
 class Selection(RequestBody, frozen=True):
-    """Tasks by id (or an unambiguous end of an id, or `last`), or by their properties. All given fields must match;
-    several values of one field match any of them. `states` also takes `unfinished` and `finished`.
+    """Selects tasks by ID (or an unambiguous ID suffix, or `last`), or by their properties. All specified fields must
+    match; multiple values in one field are alternatives. `states` also accepts `unfinished` and `finished`.
 
-    Without `ids` or `owners`, only the caller's own tasks are selected. `owners` also takes `me` and `all`.
+    Without `ids` or `owners`, only the caller's own tasks are selected. `owners` also accepts `me` and `all`.
 
-    A field that is given must not be empty: an empty list of ids must never come to mean all tasks."""
+    A specified field must not be empty, so that an empty list of IDs can never select all tasks.
+    """
 
     ids: Annotated[tuple[Name, ...], Meta(min_length=1)] = ()
     states: Choices = ()
@@ -226,29 +230,30 @@ class Selection(RequestBody, frozen=True):
     owners: Choices = ()
     names: Choices = ()
     labels: Annotated[dict[Name, Name], Meta(min_length=1, max_length=64)] = {}
-    # A sweep: selects its current entries, which are left out otherwise.
+    # A sweep: selects its current tasks, which are otherwise excluded.
     within: Annotated[Name, Meta(min_length=1)] = msgspec.field(default="", name="in")
-    ended_within: Duration | None = None  # omits tasks that ended longer ago; not for cancelling
+    ended_within: Duration | None = None  # omits tasks that finished longer ago; not for cancelling
     cursor: Annotated[str, Meta(max_length=36)] = ""  # where an earlier call stopped
 
 
 class FileReplacement(RequestBody, frozen=True):
-    """Other files for the retries of some tasks. `send`, `data` and `project` are as in a submission, and together
-    replace all three of the old task. Only the owner of the tasks may replace files."""
+    """Replacement files for the retries of some tasks. `send`, `data` and `project` are as in a submission, and
+    together replace all three on the original task. Only the tasks' owner may replace files.
+    """
 
-    ids: tuple[Name, ...]  # whole ids of old tasks, as a plan of the retry lists them
+    ids: tuple[Name, ...]  # full IDs of the original tasks, as listed in the retry plan
     send: Annotated[tuple[ArchiveName, ...], Meta(max_length=FILES_MAX)] = ()
     data: Annotated[dict[Path, ArchiveName | DataParts], Meta(max_length=16)] = {}
     project: ProjectRequest | None = None
-    per_task_archives: dict[ArchiveName, ArchiveOffsets] = {}  # Paths that are not in here keep their old archives.
+    per_task_archives: dict[ArchiveName, ArchiveOffsets] = {}  # Paths not listed here keep their old archives.
 
 
 class RetryRequest(Selection, frozen=True):
-    """The tasks to retry. A task that `files` does not name is retried with the files that were sent before.
+    """The tasks to retry. A task that is not listed in `files` is retried with its original files.
 
-    `memory` and `timeout` replace the values of the old tasks. `constraints` replace those about the same labels.
-    With `previous_snapshot`, tasks with `resume` continue from the last snapshot of their running program, if they have
-    one, instead of from their final state.
+    `memory` and `timeout` replace the original values. `constraints` replace existing constraints on the same labels.
+    With `previous_snapshot`, `resume` tasks continue from the last snapshot taken while their program was running, if
+    there is one, instead of from their final state.
     """
 
     files: tuple[FileReplacement, ...] = ()
@@ -259,8 +264,9 @@ class RetryRequest(Selection, frozen=True):
 
 
 class WaitRequest(RequestBody, frozen=True):
-    """Wait until these tasks have ended, at most `timeout` seconds. With `stream`, the answer has one line for each
-    task as it ends."""
+    """Waits up to `timeout` seconds for these tasks to finish. With `stream`, the response has one line per task, sent
+    as the task finishes.
+    """
 
     ids: tuple[Name, ...]
     timeout: Annotated[float, Meta(ge=0, le=WAIT_S_MAX)] = 30.0
@@ -268,21 +274,22 @@ class WaitRequest(RequestBody, frozen=True):
 
 
 class DrainRequest(RequestBody, frozen=True):
-    """Why a node should get no new tasks."""
+    """The reason for draining a node."""
 
     reason: Annotated[str, Meta(max_length=1000)] = ""
 
 
-# -- Answers -----------------------------------------------------------------------------------------------------------
+# -- Responses ---------------------------------------------------------------------------------------------------------
 
 
 class Accepted(ResponseBody, frozen=True):
-    """The accepted tasks, in the order of the request. `durability`: they are on one disk (`local`) or more
-    (`replicated`)."""
+    """The accepted tasks, in request order. `durability`: whether they are stored on one disk (`local`) or more
+    (`replicated`).
+    """
 
     ids: list[str]
     durability: Literal["local", "replicated"] = "local"
-    existing: int = 0  # how many of the tasks existed already, found by the client's ids or Idempotency-Key
+    existing: int = 0  # how many of the tasks already existed, matched by client-supplied ID or Idempotency-Key
 
 
 class ErrorView(ResponseBody, frozen=True):
@@ -294,18 +301,19 @@ class ErrorView(ResponseBody, frozen=True):
 
 
 class LeftoverFilesView(ResponseBody, frozen=True):
-    """The new and changed files that were in a command's directory at its end, and were not returned. Its worker keeps
-    them for a while."""
+    """The new and modified files that were in a command's directory when it exited, and were not returned. Its worker
+    retains them for a while.
+    """
 
     count: int
     bytes: int
     largest_bytes: int
-    significant: bool  # There was no `fetch`, a pattern has matched nothing, or more bytes have stayed than came back.
-    lost: bool  # The worker had no room to keep them.
+    significant: bool  # There was no `fetch`, a pattern matched nothing, or more bytes were left than returned.
+    lost: bool  # The worker did not have enough disk space to retain them.
 
 
 class AttemptView(ResponseBody, frozen=True):
-    """One attempt of a task. `outcome` is null while it is open."""
+    """One attempt of a task. `outcome` is null while it is in progress."""
 
     number: int
     worker: int
@@ -314,7 +322,7 @@ class AttemptView(ResponseBody, frozen=True):
     started: float | None
     ended: float | None
     outcome: str | None
-    fence: str  # the fencing token that the task also finds in its environment
+    fence: str  # the fencing token, also available in the task's environment
     exit_code: int | None = None
     signal: int | None = None
     error: ErrorView | None = None
@@ -325,15 +333,16 @@ class AttemptView(ResponseBody, frozen=True):
     stderr_bytes: int = 0
     memory_peak_bytes: int = 0
     cpu_s: float = 0.0
-    missed_submit_dir: bool = False  # The attempt started in its private directory, not in `submit_dir`.
+    missed_submit_dir: bool = False  # The attempt started in its scratch directory, not in `submit_dir`.
     warnings: tuple[str, ...] = ()  # for example, that leftover processes of the attempt were killed
     leftover: LeftoverFilesView | None = None  # null if there was nothing to keep, or if only the worker knows
-    origin: str = ""  # with `resume`: what the attempt has started from, in words
+    origin: str = ""  # with `resume`: a description of what the attempt resumed from
 
 
 class FilesView(ResponseBody, frozen=True):
-    """The archive of the files that a command has returned. A small archive is in `data`, as gzip in base64, and not in
-    the file store. Other users see neither its name nor its data."""
+    """The archive of files returned by a command. A small archive is inlined in `data`, as base64-encoded gzip, instead
+    of being in the file store. Other users see neither its name nor its data.
+    """
 
     name: str
     bytes: int
@@ -342,9 +351,10 @@ class FilesView(ResponseBody, frozen=True):
 
 
 class SnapshotFilesView(ResponseBody, frozen=True):
-    """The newest copy of the directory of a task with `resume` that has not succeeded. If the task has returned no
-    files, clients take those that match `fetch` from this copy. The patterns start at `directory`. `index` names a file
-    in the file store, whose format is taskd's own. Other users see only when the copy was `taken`."""
+    """The newest snapshot of a `resume` task that has not succeeded. If the task returned no files, clients extract
+    those that match `fetch` from this snapshot. The patterns are relative to `directory`. `index` references a file in
+    the file store, in an internal format. Other users see only when the snapshot was `taken`.
+    """
 
     taken: float
     index: str = ""
@@ -353,7 +363,7 @@ class SnapshotFilesView(ResponseBody, frozen=True):
 
 
 class TaskResult(ResponseBody, frozen=True):
-    """How a task ended: the answer of `result`, `wait` and submissions with `wait`. `result` can be any JSON."""
+    """A task's outcome, as returned by `result`, `wait` and submissions with `wait`. `result` can be any JSON."""
 
     id: str
     state: str
@@ -361,42 +371,43 @@ class TaskResult(ResponseBody, frozen=True):
     exit_code: int | None = None
     signal: int | None = None
     error: ErrorView | None = None
-    reason: str = ""  # why the task ended in this state; for a failed command, its last line on stderr
+    reason: str = ""  # why the task finished in this state; for a failed command, its last line on stderr
     attempts: int = 0
-    provisional: bool = False  # a scheduler is not known to have this result, and may bring another one
+    provisional: bool = False  # a scheduler has not confirmed this result, and may have a conflicting one
     name: str = ""
-    index: int | None = None  # for an entry of an array: the entry's number
-    array: str | None = None  # for an entry of an array: the array's id
+    index: int | None = None  # for an array task: its index
+    array: str | None = None  # for an array task: the array's ID
     files: FilesView | None = None
     retried_as: str | None = None
     warnings: tuple[str, ...] = ()  # the warnings of the last attempt
-    # For an entry of an array: its named parameters, its line as `item`, or the params of its handler as text.
+    # For an array task: its named parameters, its input line as `item`, or its handler params as strings.
     parameters: dict[str, str] = {}
-    # How long the last attempt has run, with those that it resumes.
+    # The run time of the last attempt, including the attempts that it resumed.
     seconds: float | None = None
     memory_peak: int | None = None  # bytes; null if unknown
-    # `dependency`: a task that it waited for has ended otherwise than it had to. `broken_workers`: all failed entries
-    # of an array ran on workers where none succeeded. `administrator`: it was cancelled, but not by its owner.
-    # Otherwise empty.
+    # `dependency`: a dependency did not finish in the required state. `broken_workers`: all of an array's failed tasks
+    # ran on workers where none succeeded. `administrator`: cancelled by someone other than its owner. Otherwise empty.
     reason_code: str = ""
     leftover: LeftoverFilesView | None = None  # of the last attempt
-    # Only in `results`, and only without a `result`: the newest numbers in the output of a command.
+    # Only in `results`, and only without a `result`: the latest metrics in a command's output.
     metrics: dict[str, float | str] = {}
     worker_name: str | None = None  # the worker of the last attempt. In `results`, only while the task runs.
-    # Only in `results`: why the command of a running task may not be at work, such as "installs 41 packages".
+    # Only in `results`: what is delaying a running task's command, such as installing packages.
     note: str = ""
-    origins: tuple[str, ...] = ()  # with `resume`: a line for each attempt, which says what it has started from
+    origins: tuple[str, ...] = ()  # with `resume`: one line per attempt, describing what it resumed from
     snapshot: SnapshotFilesView | None = None
 
 
 class ProgressView(ResponseBody, frozen=True):
-    """How far an attempt has come: the fraction that is done, from 0 to 1, and a text. The task reports them while its
-    code runs. Before and afterwards they are the worker's, and `phase` is `getting_files`, `unpacking`, `installing`,
-    `starting`, `blocked` or `sending_results`. `idle_s` is for how many seconds that phase has made no progress.
-    `snapshot_problem` says why the directory of a task with `resume` has not been copied for a long time, or that its
-    results wait for room in the file store. `origin` is the newest line of `origins` in a result. `archive` names the
-    results while they are being uploaded. It is set only in a streamed wait for one task, and only for the task's owner
-    and administrators."""
+    """An attempt's progress: the completed fraction, from 0 to 1, and a status text. The task reports these while its
+    code runs. Before and after that the worker reports them, and `phase` is `getting_files`, `unpacking`, `installing`,
+    `starting`, `blocked` or `sending_results`. `idle_s` is how many seconds that phase has gone without progress.
+
+    `snapshot_problem` explains why a `resume` task has had no snapshot for a long time, or reports that its results are
+    waiting for space in the file store. `origin` is the newest line of a result's `origins`. `archive` is the name of
+    the result archive while it is being uploaded. It is set only in a streamed wait for one task, and only for the
+    task's owner and administrators.
+    """
 
     fraction: float | None
     text: str
@@ -421,42 +432,42 @@ class TaskView(ResponseBody, frozen=True):
     changed: float
     finished: float | None
     attempt: int  # the number of the last attempt; 0 if there is none
-    worker: int | None  # the node id of the newest attempt's worker
+    worker: int | None  # the node ID of the newest attempt's worker
     worker_name: str | None
     started: float | None
     exit_code: int | None
-    reason: str  # why the task ended in this state; for a failed command, its last line on stderr
+    reason: str  # why the task finished in this state; for a failed command, its last line on stderr
     labels: dict[str, str]
-    command: str  # the command line, URL or type of the handler, shortened
-    provisional: bool = False  # a scheduler is not known to have this result, and may bring another one
-    # The newest task that is a retry of this one; searches for a state leave out retried tasks.
+    command: str  # the command line, URL or handler type, truncated
+    provisional: bool = False  # a scheduler has not confirmed this result, and may have a conflicting one
+    # The newest retry of this task. Searches by state exclude retried tasks.
     retried_as: str | None = None
     retry_of: str | None = None  # the task that this one is a retry of
-    # For an array: the current entries of its sweep (total, to_come, queued, running, succeeded, failed, cancelled).
+    # For an array: its sweep's current task counts (total, to_come, queued, running, succeeded, failed, cancelled).
     count: dict[str, int] | None = None
-    array: str | None = None  # for an entry of an array: the array's id
-    index: int | None = None  # for an entry of an array: the entry's number
+    array: str | None = None  # for an array task: the array's ID
+    index: int | None = None  # for an array task: its index
     progress: ProgressView | None = None  # what the running task last reported, if anything
-    job_number: int | None = None  # the number of a Slurm job, which can be used in place of the id
-    array_job_number: int | None = None  # for an entry of an array: the array's `job_number`
-    cancelled_by: str | None = None  # who has cancelled the task, if that was not its owner
-    sweep: str | None = None  # for an array or an entry: the id of the first array, of which the others are retries
-    snapshotted: float | None = None  # with `resume`: when the newest copy of its directory was taken
+    job_number: int | None = None  # the Slurm job number, which can be used in place of the ID
+    array_job_number: int | None = None  # for an array task: the array's `job_number`
+    cancelled_by: str | None = None  # who cancelled the task, if not its owner
+    sweep: str | None = None  # for an array or array task: the ID of the sweep's first array
+    snapshotted: float | None = None  # with `resume`: when the newest snapshot was taken
     earlier_seconds: float = 0.0  # with `resume`: the total run time of the earlier attempts
-    attempts_begun: int = 0  # how many attempts have begun. Unlike `attempt`, without those that were taken back.
+    attempts_begun: int = 0  # how many attempts were launched; unlike `attempt`, excludes recalled ones
 
     @property
     def is_finished(self) -> bool:
-        """Whether the task has ended."""
+        """Whether the task is in a terminal state."""
         return self.state not in UNFINISHED
 
 
 class StoredFiles(ResponseBody, frozen=True):
-    """What has become of one `kind` of a task's files: `sent`, `returned`, or the last `state` of a task with `resume`.
+    """The status of one `kind` of a task's files: `sent`, `returned`, or the last `state` of a `resume` task.
 
-    `status` is `stored`, `cleaned` by `taskd clean`, `evicted` for their room, `purged` because no listed task kept
-    them any more, or `missing` without a recorded reason, as sent files are after `finished_age_max`. In a sweep,
-    `count` tasks have such files.
+    `status` is `stored`, `cleaned` by `taskd clean`, `evicted` to free space, `purged` because no listed task retained
+    them any longer, or `missing` without a recorded reason (as sent files are after `finished_age_max`). In a sweep,
+    `count` is the number of tasks with such files.
     """
 
     kind: str
@@ -493,55 +504,57 @@ class TaskDetail(TaskView, frozen=True):
     error: ErrorView | None = None
     result: Any = None
     attempts: list[AttemptView] = []
-    after: list[str] = []  # the tasks that this task waits for: "ID", "any:ID" or "failed:ID"
+    after: list[str] = []  # this task's dependencies: "ID", "any:ID" or "failed:ID"
     array_spec: dict[str, str | int | None] | None = None  # numbers, max_concurrent, max_failures, names (with commas)
-    parameters: dict[str, str] = {}  # for an entry of an array with `names`: its values
-    item: str | None = None  # for an entry of an array: the entry's item
-    send: list[str] = []  # only the owner and administrators see the names of the archives
+    parameters: dict[str, str] = {}  # for a task of an array with `names`: its values
+    item: str | None = None  # for an array task: its item
+    send: list[str] = []  # only the owner and administrators see the archive names
     fetch: list[str] = []
     resume: bool = False
-    send_each: list[str] = []  # for an array: the paths with placeholders, of which each entry gets its own files
+    send_each: list[str] = []  # for an array: the paths with placeholders that select each task's files
     after_files: bool = False
-    data: dict[str, tuple[str, ...]] = {}  # the same holds for these, and for the environment of the project
+    # Archive names are hidden as for `send`, here and in the project's environment.
+    data: dict[str, tuple[str, ...]] = {}
     project: Annotated[dict[str, Any], shaped_like(ProjectRequest)] | None = None
     input_bytes: int = 0
     input_file: str = ""  # shown only to the owner and administrators
     software: str = ""
     limits: list[str] = []
-    unfinished_arrays: list[str] = []  # for an array: those of its sweep that have not ended
+    unfinished_arrays: list[str] = []  # for an array: the unfinished arrays of its sweep
     time_left: float | None = None  # for a running sweep: estimated seconds, if enough of its tasks have succeeded
-    newest_retry: str | None = None  # the task to which `retried_as` leads in the end
-    notify_task: str | None = None  # the id of the task that sends the message about this task's end
-    exec_of: str | None = None  # the ended task for which `taskd exec` has started this one
-    # The newest numbers in the output of a command. As in a result, "NaN", "Infinity" and "-Infinity" are text.
+    newest_retry: str | None = None  # the last task in the `retried_as` chain
+    notify_task: str | None = None  # the ID of the task that sends a notification when this one finishes
+    exec_of: str | None = None  # the finished task in whose directory `taskd exec` started this one
+    # The latest metrics in a command's output. As in a result, "NaN", "Infinity" and "-Infinity" are strings.
     metrics: dict[str, float | str] = {}
-    retained: bool = False  # After its end, the task stays listed for a year instead of `finished_age_max`.
-    # For a finished task: the task and its stored files stay at least until then. Null if they stay for ever.
+    retained: bool = False  # Once finished, the task stays listed for a year instead of `finished_age_max`.
+    # For a finished task: the task and its stored files are retained at least until then. Null means indefinitely.
     safe_until: float | None = None
     stored: list[StoredFiles] = []  # only with `with_stored`. A sweep of over 20,000 tasks shows only its sent files.
 
 
 class TaskPage(ResponseBody, frozen=True):
-    """One page of tasks, newest first. `cursor` is for the next page; null at the end."""
+    """One page of tasks, newest first. `cursor` fetches the next page, and is null on the last page."""
 
     tasks: list[TaskView]
     cursor: str | None
 
 
 class PlannedExample(ResponseBody, frozen=True):
-    """How many tasks one item of a submission stands for, and what the first of them runs."""
+    """How many tasks one item of a submission expands to, and the command of the first."""
 
     count: int
     command: str
 
 
 class Plan(ResponseBody, frozen=True):
-    """What a submission would become, with each value as taskd understood it. Nothing was submitted, so there are no
-    ids."""
+    """A preview of a submission, with each value as taskd interpreted it. Nothing was submitted, so there are
+    no IDs.
+    """
 
     tasks: list[TaskDetail]
-    count: int = 0  # how many tasks would run. An array counts with its entries.
-    commands: list[str] = []  # for one array of commands: the first 20 as lines for a shell
+    count: int = 0  # how many tasks would run, with arrays expanded
+    commands: list[str] = []  # for a single array of commands: the first 20, as shell command lines
     explanation: Explanation | None = None  # for a single task: why it would wait if it were ready now
     examples: list[PlannedExample] = []  # one for each of `tasks`
 
@@ -553,32 +566,34 @@ class Attempts(ResponseBody, frozen=True):
 
 
 class Waited(ResponseBody, frozen=True):
-    """The results of the tasks that have ended, in the order of the request, and how many have not ended."""
+    """The results of the finished tasks, in request order, and how many tasks are still pending."""
 
     results: list[TaskResult]
     pending: int
 
 
 class AcceptedResults(Accepted, frozen=True):
-    """The answer to a submission with `wait`: the accepted tasks, the results of those that ended in time, and how many
-    did not."""
+    """The response to a submission with `wait`: the accepted tasks, the results of those that finished in time, and how
+    many did not.
+    """
 
     results: list[TaskResult] = []
     pending: int = 0
 
 
 class OutputPart(ResponseBody, frozen=True):
-    """A part of the output: bytes that an attempt wrote, as base64."""
+    """A chunk of an attempt's output, base64-encoded."""
 
     stream: Literal["stdout", "stderr"]
     data: bytes
     attempt: int
-    missing: int = 0  # bytes just before `data` that the worker has dropped or lost
+    missing: int = 0  # bytes just before `data` that the worker dropped or lost
 
 
 class NewStream(ResponseBody, frozen=True):
-    """A stream into an attempt on the machine `worker`. The client connects to it within 10 s, at the socket for files,
-    with `GET /v1/streams/{stream}/client`."""
+    """A stream to an attempt on the machine `worker`. The client must connect within 10 s, on the file server's socket,
+    with `GET /v1/streams/{stream}/client`.
+    """
 
     stream: str
     worker: str
@@ -588,8 +603,9 @@ SkipReason = Literal["stale", "blocked", "other_owner", "provisional", "cancelle
 
 
 class AffectedTasks(ResponseBody, frozen=True):
-    """The tasks that a call changed or made. If more are selected than one call handles, `cursor`
-    is for the next call; else it is null."""
+    """The tasks that a call changed or created. If the selection is too large for one call, pass `cursor` to the next
+    call; otherwise it is null.
+    """
 
     ids: list[str]
     cursor: str | None = None
@@ -610,12 +626,16 @@ class SkippedDependent(ResponseBody, frozen=True):
 
 
 class RetriedTasks(AffectedTasks, frozen=True):
-    """The new tasks. `retry_of` has the old task for each of `ids`. `old_files` are the new tasks that run with the
-    files that were sent before, even if these have changed since. `without_state` counts the tasks with `resume` that
-    start from the beginning, because their state was deleted. `without_upstream` counts those that lack the result of a
-    task in `after`, because that task is no longer listed. `added` are the new tasks that were not selected: failed
-    prerequisites, and dependents that the failure had cancelled. `not_retried` has all other dependents. `ongoing` are
-    earlier retries of the selected tasks that have not finished; those tasks are not retried again."""
+    """The tasks created by a retry. `retry_of` lists the original task for each of `ids`.
+
+    `old_files` lists the new tasks that run with the originally sent files, even if those have since changed.
+    `without_state` counts `resume` tasks that start from scratch because their state was deleted. `without_upstream`
+    counts tasks that are missing the result of an `after` dependency because it is no longer listed.
+
+    `added` lists new tasks that were not selected: failed prerequisites, and dependents that the failure had cancelled.
+    `not_retried` lists all other dependents. `ongoing` lists unfinished earlier retries of the selected tasks; those
+    tasks are not retried again.
+    """
 
     retry_of: list[str] = []
     old_files: list[str] = []
@@ -633,8 +653,9 @@ class RetryPlan(ResponseBody, frozen=True):
 
 
 class SnapshotView(ResponseBody, frozen=True):
-    """A copy of the directory of a task with `resume`. `index` and `packs` name files in the file store, whose format
-    is taskd's own. `final`: the command had ended."""
+    """A snapshot of a `resume` task's directory. `index` and `packs` reference files in the file store, in an internal
+    format. `final`: it was taken after the command exited.
+    """
 
     index: str
     packs: tuple[str, ...]
@@ -644,9 +665,10 @@ class SnapshotView(ResponseBody, frozen=True):
 
 
 class UsedDirectoryView(ResponseBody, frozen=True):
-    """The directory of the attempt with this fencing token, which its worker may still have. The newest copy has as
-    much work as the attempt had done at the time `snapshotted`. `lost`: the attempt was lost. `repaired`: it may have
-    changes by `taskd exec` that no copy has."""
+    """The directory of the attempt with this fencing token, which may still exist on its worker. The newest snapshot
+    covers the attempt's work up to the time `snapshotted`. `lost`: the attempt was lost. `repaired`: the directory may
+    contain changes made with `taskd exec` that are not in any snapshot.
+    """
 
     fence: str
     snapshotted: float
@@ -655,9 +677,10 @@ class UsedDirectoryView(ResponseBody, frozen=True):
 
 
 class Checkpoint(ResponseBody, frozen=True):
-    """What the next attempt of a task with `resume` can start from. It takes the first that is available: `fallback`,
-    one of the `directories`, or one of the `snapshots`, which are newest first. `chain` is the same for a task and its
-    retries. `snapshot_pending`: the last directory has later work than the copies, or was entered by `exec`."""
+    """The sources that a `resume` task's next attempt can restore from. It uses the first one available: `fallback`,
+    one of `directories`, or one of `snapshots` (newest first). `chain` is shared by a task and its retries.
+    `snapshot_pending`: the last directory is newer than the snapshots, or was accessed with `exec`.
+    """
 
     chain: str
     snapshots: list[SnapshotView]
@@ -667,8 +690,9 @@ class Checkpoint(ResponseBody, frozen=True):
 
 
 class NodeFit(ResponseBody, frozen=True):
-    """Why a node does not run a task now. `ever`: whether it could if it were idle and connected; null if it is away
-    and its offer is unknown."""
+    """Why a node is not running a task now. `ever`: whether it could if it were idle and connected; null if it is
+    disconnected and its offer is unknown.
+    """
 
     node_id: int
     name: str
@@ -680,21 +704,23 @@ class NodeFit(ResponseBody, frozen=True):
 
 
 class Explanation(ResponseBody, frozen=True):
-    """Why a task is waiting. `reason` is one of a fixed list of words; `text` explains it to people."""
+    """Why a task is waiting. `reason` is one of a fixed set of codes, and `text` is a human-readable explanation."""
 
     id: str
     state: str
     reason: str
     text: str
     position: int | None  # how many ready tasks are ahead of this task, among those that a connected worker could run
-    until: float | None  # when the reason will end by itself, if known
+    until: float | None  # when the reason will clear on its own, if known
     nodes: list[NodeFit]
     problems: tuple[ProblemView, ...] = ()  # problems of the whole cluster; listed only while the task waits
 
 
 class ErrorBody(ResponseBody, frozen=True, omit_defaults=True):
-    """What is wrong, where, and what to do next. Programs decide by `code`, `field` and `details`. People read
-    `message` and `advice`, whose words can change. With `files_missing`, `details` has the `archives` to upload."""
+    """What is wrong, where, and what to do next. Clients should branch on `code`, `field` and `details`. `message` and
+    `advice` are human-readable, and their wording can change. For `files_missing`, `details` lists the `archives` to
+    upload.
+    """
 
     code: str
     message: str
@@ -704,6 +730,6 @@ class ErrorBody(ResponseBody, frozen=True, omit_defaults=True):
 
 
 class ErrorResponse(ResponseBody, frozen=True):
-    """The body of every error answer."""
+    """The body of every error response."""
 
     error: ErrorBody

@@ -1,4 +1,4 @@
-"""The JSON of the API about who has used how much."""
+"""API schemas for resource usage accounting."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from taskd.schema.base import ResponseBody
 
 
 class UsageRow(ResponseBody, frozen=True):
-    """What the attempts of one user, queue or machine have reserved and used. A task that ran on several machines is in
-    the `tasks` of the last machine only.
+    """The resources reserved and used by the attempts of one user, queue or machine. A task that ran on several
+    machines counts toward `tasks` on the last machine only.
 
-    Use is measured for commands, when they end; the use of GPUs is not measured. `cpu_unknown_attempts` and
-    `memory_unknown_attempts` count the attempts that are missing in `cpu_hours_used` and `memory_gib_hours_used`. These
-    two are null if no attempt was measured. Used memory is the peak of each attempt, multiplied by its time."""
+    Usage is measured for commands when they exit; GPU usage is not measured. `cpu_unknown_attempts` and
+    `memory_unknown_attempts` count the attempts missing from `cpu_hours_used` and `memory_gib_hours_used`, which are
+    null if no attempt was measured. Used memory is each attempt's peak multiplied by its duration.
+    """
 
     name: str
     tasks: int
@@ -28,10 +29,12 @@ class UsageRow(ResponseBody, frozen=True):
 
 
 class UsageReport(ResponseBody, frozen=True):
-    """The usage between two times, with the most reserved CPU hours first.
+    """Usage over a time range, sorted by reserved CPU hours in descending order.
 
-    Tasks that ended before `complete_since` may have been deleted. If no task is missing, it equals `since`. `owner` is
-    set if the caller may see only their own tasks. `warnings` explain, for people, why the sums may be incomplete."""
+    Tasks that finished before `complete_since` may have been deleted. If no task is missing, it equals `since`. `owner`
+    is set if the caller may see only their own tasks. `warnings` are human-readable reasons why the totals may be
+    incomplete.
+    """
 
     since: float
     until: float

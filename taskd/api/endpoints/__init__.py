@@ -1,1 +1,1 @@
-"""The functions that answer requests, one module for each part of the API."""
+"""Request handlers, one module per area of the API."""

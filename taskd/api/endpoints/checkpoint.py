@@ -1,4 +1,4 @@
-"""The state from which a task with `resume` continues: for its next attempt, and for a retry."""
+"""The state that a `resume` task continues from, in its next attempt or in a retry."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from taskd.store.base import Query
 
 
 async def checkpoint(request: ApiRequest, service: Service) -> ApiResponse:
-    """The copies and directories from which the next attempt of a task can start."""
+    """The snapshots and directories that a task's next attempt can start from."""
     row = await find_own_row(request, service)
     spec = decode_spec(row.spec)
     state = resume_state(row.id, spec, decode_record(row.record)) if spec.resumes else ResumeState(row.id)
@@ -43,16 +43,16 @@ def _copy_view(kept: KeptCopy) -> SnapshotView:
 
 
 async def find_repairs(owners: Iterable[str], since_utc: float, service: Service) -> dict[str, int]:
-    """Find the directories that these users may have changed ("repaired") with `taskd exec` since this time.
+    """Find the directories that these users may have modified ("repaired") with `taskd exec` since `since_utc`.
 
-    A retry must resume from such a directory, because no copy has the changes. Returns the node id of each directory's
-    worker, by its fencing token. Only the database is read, so this works even if a worker is gone.
+    A retry must resume from such a directory, because no snapshot has the changes. Returns each directory's worker node
+    ID, keyed by fencing token. Reads only the database, so it works even if a worker is gone.
     """
     repaired = {}
     async for row in scan_rows(
         Query(types=("command",), owners=tuple(owners), ended_after_utc=since_utc), service.tasks
     ):
-        if b"exec_of" not in row.spec or decode_spec(row.spec).exec_of is None:  # The first test is much quicker.
+        if b"exec_of" not in row.spec or decode_spec(row.spec).exec_of is None:  # The first check is much faster.
             continue
         for _, attempt, directory in places_of(row):
             has_started = attempt.outcome is not Outcome.SPAWN_FAILED
@@ -64,11 +64,11 @@ async def find_repairs(owners: Iterable[str], since_utc: float, service: Service
 async def without_deleted_copies(
     states: dict[bytes, ResumeState], origins: Mapping[bytes, str], service: Service
 ) -> dict[bytes, ResumeState]:
-    """The resume states of finished tasks, corrected for copies that the file store has deleted.
+    """Adjust the resume states of finished tasks for snapshots that the file store deleted.
 
-    `states` and `origins` are by task id. If a task's newest copy was deleted, its retry continues in the directory on
-    its worker. If that is gone too, or belongs to another origin, the state is dropped, unless an offline scheduler may
-    still have the copy. A copy that is missing without a recorded deletion changes nothing.
+    `states` and `origins` are keyed by task ID. If a task's newest snapshot was deleted, its retry continues in the
+    directory on its worker. If that is also gone or belongs to another origin, the state is dropped, unless an offline
+    scheduler may still have the snapshot. A missing snapshot with no recorded deletion is ignored.
     """
     newest_archives = {
         task_id: set(state.newest.copy.archives) for task_id, state in states.items() if state.newest is not None
@@ -96,9 +96,9 @@ async def without_deleted_copies(
 
 
 async def _last_places(states: dict[bytes, ResumeState], service: Service) -> dict[bytes, AttemptPlace]:
-    """For each of these states, by task id, the last attempt that has run in its directory, if that is still listed.
+    """Map each state's task ID to the last attempt that ran in its directory, if that attempt is still on record.
 
-    The attempt can belong to an earlier task, because a retry that never started only passes on what it has inherited.
+    The attempt can belong to an earlier task, because a retry that never started just passes on what it inherited.
     """
     fences = [directory.fence for state in states.values() for directory in state.directories]
     task_ids = list(set(map(task_of_fence, fences)))
@@ -115,9 +115,9 @@ async def _last_places(states: dict[bytes, ResumeState], service: Service) -> di
 
 
 async def protect_only_states(retries: Iterable[TaskSpec], service: Service) -> None:
-    """Ask the workers to keep the directories with the only state of these retries, or with one that they abandon.
+    """Tell workers to keep the directories that hold the only state of these retries, or a state that they abandon.
 
-    A worker does not know the retries that wait at the leader, nor that the copy of a directory was deleted.
+    A worker does not know about retries queued at the leader, or that a directory's snapshot was deleted.
     """
     workers = {}  # by directory
     for spec in retries:

@@ -1,4 +1,4 @@
-"""Deletes the kept directories and the stored files of finished tasks. The tasks themselves stay."""
+"""Deletes the kept directories and stored files of finished tasks. The tasks themselves remain."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ _selection = msgspec.json.Decoder(Selection)
 
 
 async def clean(request: ApiRequest, service: Service) -> ApiResponse:
-    """Delete the directories and archives of the selected tasks, and report what was deleted and what stays.
+    """Delete the directories and archives of the selected tasks, and report what was deleted and what remains.
 
-    Files that other tasks need are kept. A sweep stands for all its entries and retries.
+    Files that other tasks need are kept. A sweep includes all its tasks and retries.
     """
     selection = decode(_selection, request.body)
     files = _FilesOfTasks()
@@ -72,17 +72,17 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 class _FilesOfTasks:
-    """Where some finished tasks have files."""
+    """Collects the archives and directories of finished tasks."""
 
     def __init__(self) -> None:
         self.order = CleanOrder()
-        self.directories: dict[DirectoryId, int] = {}  # the worker of each
-        self.sent: set[str] = set()  # the archives in `order` that are inputs
+        self.directories: dict[DirectoryId, int] = {}  # values are worker node IDs
+        self.sent: set[str] = set()  # a subset of those in `order`
         self.inline_count = 0
         self.caching_workers: set[int] = set()
 
     def add(self, row: TaskRow) -> None:
-        """Note the archives and directories of a task for deletion, and count the files that cannot be deleted."""
+        """Mark a task's archives and directories for deletion, and count the files that cannot be deleted."""
         self.order.owners.add(row.owner)
         for name in names_in(row.spec, row.record):
             self.order.tasks.add(row.id)
@@ -92,7 +92,7 @@ class _FilesOfTasks:
             self.caching_workers.update(attempt.worker for attempt in decode_record(row.record).attempts)
         for place in places_of(row):
             report = decode_report(place.attempt.report)
-            # A task of `taskd exec` only borrows its directory. A success that left no files keeps no directory.
+            # An exec task only borrows its directory. A successful attempt that left no files keeps no directory.
             is_own = place.directory.fence == place.attempt.key(row.id).fence
             if is_own and (report.left is not None or place.attempt.outcome is not Outcome.OK):
                 self.directories[place.directory] = place.attempt.worker
@@ -103,8 +103,8 @@ class _FilesOfTasks:
 async def _finished_tasks(selection: Selection, request: ApiRequest, service: Service) -> AsyncIterator[TaskRow]:
     """Yield the finished tasks of a selection.
 
-    A sweep is expanded to the entries of all its arrays. The ended arrays themselves are included too, unless the
-    selection filters by state. Raises Forbidden, and Conflict for a task that is named and has not ended.
+    A sweep expands to the tasks of all its arrays. Finished arrays are included too, unless the selection filters by
+    state. Raises Forbidden, or Conflict if a task selected by ID has not finished.
     """
     sweeps = Sweeps(service)
     arrays: dict[bytes, None] = {}
@@ -119,7 +119,7 @@ async def _finished_tasks(selection: Selection, request: ApiRequest, service: Se
                     yield row
                 else:
                     raise Conflict(f"task {id_text(row.id)} has not ended")
-    # A sweep has failed if one entry has. So `--state failed` must not take the results of the others.
+    # A sweep counts as failed if any of its tasks failed, so `--state failed` must not delete the others' results.
     states = FINAL.intersection(find_states(selection.states, "states") or FINAL)
     if not states:
         return
@@ -133,10 +133,10 @@ async def _finished_tasks(selection: Selection, request: ApiRequest, service: Se
 
 
 async def _idle_owners(selection: Selection, request: ApiRequest, service: Service) -> list[str]:
-    """The owners for whom even the archives that no task names can be deleted.
+    """Return the owners whose unreferenced archives can also be deleted.
 
     The request must select all their tasks, and none may be unfinished: an unfinished task may have stored a result
-    that its row does not name yet.
+    that its row does not reference yet.
     """
     if selection != Selection(owners=selection.owners) or request.origin == "worker":
         return []
@@ -145,7 +145,7 @@ async def _idle_owners(selection: Selection, request: ApiRequest, service: Servi
 
 
 async def _needed_directories(owners: set[str], service: Service) -> set[str]:
-    """The fencing tokens of the directories in which unfinished tasks will start, by `taskd exec` or `resume`."""
+    """Return the fencing tokens of the directories that unfinished `taskd exec` or `resume` tasks will start in."""
     needed: set[str] = set()
     if not owners:
         return needed

@@ -1,4 +1,4 @@
-"""The cluster and its nodes: lists, health, events, and changes by administrators."""
+"""Cluster and node endpoints: listings, health, events, and administrative changes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ from taskd.schema.problems import NO_LEADER, ProblemView, visible_problems
 from taskd.schema.tasks import DrainRequest
 from taskd.version import VERSION
 
-# How long to wait for the leader's view of the cluster. A person is waiting, and this node's own view is useful too.
+# How long to wait for the leader's view of the cluster. Short, because a user is waiting and the local view is also
+# useful.
 LEADER_TIMEOUT_S = 2.0
 TAR_TYPE = "application/x-tar"
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -53,17 +54,17 @@ _INDEX = ApiIndex("taskd", VERSION, "/openapi.json", "/v1/cluster", "/v1/tasks")
 
 
 async def nodes(request: ApiRequest, service: Service) -> ApiResponse:
-    """All nodes, including those that are away."""
+    """All nodes, including offline ones."""
     return answer(Nodes(_nodes_with_tasks(service)))
 
 
 async def node(request: ApiRequest, service: Service) -> ApiResponse:
-    """One node, by its id or name."""
+    """One node, by ID or name."""
     return answer(_find_node(request.argument, service))
 
 
 async def drain(request: ApiRequest, service: Service) -> ApiResponse:
-    """Give a node no new tasks; running tasks continue."""
+    """Stop assigning new tasks to a node; running tasks continue."""
     view = _find_worker(request, service)
     reason = decode(_drain_request, request.body).reason if request.body else ""
     await service.cluster.drain(view.node_id, reason)
@@ -71,16 +72,16 @@ async def drain(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def resume(request: ApiRequest, service: Service) -> ApiResponse:
-    """Use a drained node again."""
+    """Return a drained node to service."""
     view = _find_worker(request, service)
     await service.cluster.drain(view.node_id, None)
     return answer(_find_node(str(view.node_id), service), did=f"resumed {view.name}")
 
 
 async def forget(request: ApiRequest, service: Service) -> ApiResponse:
-    """Forget the node with an id, or all nodes of a name that are away. The answer describes the first of them."""
+    """Forget the node with this ID, or all offline nodes with this name. The response describes the first one."""
     views = _find_nodes(request.argument, service, lambda view: not _is_connected(view))
-    # Workers first: forgetting one fails if it still has tasks, and then the scheduler of that name should stay too.
+    # Workers first: forgetting one fails if it still has tasks, and then the scheduler of that name should also remain.
     views.sort(key=lambda view: "worker" not in view.roles)
     for view in views:
         await service.cluster.forget(view.node_id)
@@ -96,15 +97,15 @@ def _is_connected(view: NodeView) -> bool:
 
 
 def _find_worker(request: ApiRequest, service: Service) -> NodeView:
-    """The node that the URL names. If several have that name, a connected worker is preferred."""
+    """Find the node in the request path. If several have that name, prefer a connected worker."""
     return _find_node(request.argument, service, lambda view: "worker" in view.roles, _is_connected)
 
 
 def _find_nodes(text: str, service: Service, *preferences: Callable[[NodeView], bool]) -> list[NodeView]:
-    """The node with this id, or else the nodes with this name. Raises NotFound.
+    """Return the node with this ID, or else the nodes with this name. Raises NotFound.
 
-    Names are not unique: a machine with two services has two nodes, and old nodes may be remembered. Each of the
-    `preferences` narrows the choice, unless it would leave nothing. By default, connected nodes are preferred.
+    Names are not unique: a machine with two services has two nodes, and old nodes may still be on record. Each of
+    `preferences` narrows the result, unless that would leave it empty. By default, connected nodes are preferred.
     """
     views = _nodes_with_tasks(service)
     found = [view for view in views if str(view.node_id) == text]
@@ -118,7 +119,7 @@ def _find_nodes(text: str, service: Service, *preferences: Callable[[NodeView], 
 
 
 def _find_node(text: str, service: Service, *preferences: Callable[[NodeView], bool]) -> NodeView:
-    """As `_find_nodes`, for one node. Raises NotFound, Ambiguous."""
+    """Like `_find_nodes`, but for exactly one node. Raises NotFound, Ambiguous."""
     found = _find_nodes(text, service, *preferences)
     if len(found) > 1:
         raise Ambiguous(f"several nodes are called {text}; give one of their ids: {_ids_text(found)}", field="id")
@@ -136,9 +137,9 @@ async def cluster(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _cluster_view(request: ApiRequest, service: Service) -> ClusterView:
-    """The leader's view of the cluster, with the fields that describe this node filled in.
+    """Return the leader's view of the cluster, with this node's own fields filled in.
 
-    Falls back to this node's own view. If the leader does not answer, that is added as a problem.
+    Falls back to the local view. If the leader does not respond, that is added as a problem.
     """
     own = service.node.status()
     if OWN.read(request.query) or own.leader is None or own.by_leader:
@@ -161,7 +162,7 @@ async def _cluster_view(request: ApiRequest, service: Service) -> ClusterView:
                 moved_ports=leader_view.moved_ports + own.moved_ports,
             )
     except (TaskdError, TimeoutError, msgspec.DecodeError):
-        pass  # Fall back to this node's own view: the status is needed most when something is wrong.
+        pass  # Fall back to the local view: the status matters most when something is broken.
     own = service.node.status()
     if own.leader is None or own.by_leader:
         return own
@@ -171,13 +172,12 @@ async def _cluster_view(request: ApiRequest, service: Service) -> ClusterView:
 
 
 async def handlers(request: ApiRequest, service: Service) -> ApiResponse:
-    """The types of handlers, with the schemas of their params."""
+    """The handler types, with the schemas of their params."""
     return answer(Handlers(service.cluster.handlers()))
 
 
 async def events(request: ApiRequest, service: Service) -> ApiResponse:
-    """All changes from now on, as server-sent events. A reader that is too slow is disconnected; its last event is
-    `gap`."""
+    """All changes from now on, as server-sent events. A slow reader is disconnected after a final `gap` event."""
     kinds = KIND.read(request.query)
     for kind in kinds:
         if not any(known.startswith(kind) for known in EVENT_KINDS):
@@ -192,7 +192,7 @@ async def events(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def leader_changed(request: ApiRequest, leader: int, epoch: int, at_utc: float) -> bytes:
-    """The event "another scheduler leads now", encoded for this request. Empty if the request's filters exclude it."""
+    """Encode a `leader.changed` event for this request. Return b"" if the request's filters exclude it."""
     kinds = KIND.read(request.query)
     if TASK.read(request.query) or (kinds and not LEADER_CHANGED.startswith(kinds)):
         return b""
@@ -207,7 +207,7 @@ def _server_sent_event(event: EventView) -> bytes:
 
 
 async def health(request: ApiRequest, service: Service) -> ApiResponse:
-    """Whether the daemon answers at all."""
+    """Whether the daemon is responding."""
     return answer(Health())
 
 
@@ -222,19 +222,19 @@ async def ready(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def reload(request: ApiRequest, service: Service) -> ApiResponse:
-    """Reload this node, and answer when the new handlers take calls."""
+    """Reload this node, and respond once the new handlers accept calls."""
     reloaded = await service.node.reload()
     return answer(reloaded, did="asked for a reload, which had errors" if reloaded.errors else "reloaded the daemon")
 
 
 async def pause(request: ApiRequest, service: Service) -> ApiResponse:
-    """Start no new tasks on this node for a while."""
+    """Temporarily stop starting new tasks on this node."""
     _check_may_pause(request)
     return await _set_pause(request, service, decode(_pause_request, request.body or b"{}"))
 
 
 async def end_pause(request: ApiRequest, service: Service) -> ApiResponse:
-    """Start new tasks on this node again."""
+    """Resume starting new tasks on this node."""
     _check_may_pause(request)
     return await _set_pause(request, service, None)
 
@@ -259,7 +259,7 @@ async def _set_pause(request: ApiRequest, service: Service, wanted: PauseRequest
 
 
 async def end_executor(request: ApiRequest, service: Service) -> ApiResponse:
-    """End the processes of an Executor. It is not an error if it has none."""
+    """Stop an Executor's processes. It is not an error if it has none."""
     if not EXECUTOR_ID.fullmatch(request.argument):
         raise NotFound("the id of an Executor has 32 hexadecimal digits", field="id")
     await service.tasks.end_executor(request.argument)
@@ -267,12 +267,12 @@ async def end_executor(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def metrics(request: ApiRequest, service: Service) -> ApiResponse:
-    """Metrics of this node in the Prometheus text format."""
+    """This node's metrics in the Prometheus text format."""
     return ApiResponse(content_type=METRICS_TYPE, body=service.node.metrics())
 
 
 async def backup(request: ApiRequest, service: Service) -> ApiResponse:
-    """A consistent copy of the scheduler's data."""
+    """A consistent backup of the scheduler's data."""
     return ApiResponse(content_type=TAR_TYPE, stream=service.node.backup(), did="downloaded a backup")
 
 

@@ -1,4 +1,4 @@
-"""The curves of a task, or of the tasks of a sweep. They are read from stored output at each request."""
+"""Curves of a task or of a sweep's tasks, parsed from stored output on each request."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _decode_series = msgspec.msgpack.Decoder(StreamSeries).decode
 
 
 async def curves(request: ApiRequest, service: Service) -> ApiResponse:
-    """A line for the task, or for each current entry of a sweep that the leader has written."""
+    """One line for the task, or for each current task of a sweep that the leader has created so far."""
     reader = _CurveReader(service, POINTS.read(request.query) or CURVE_POINTS_MAX)
     selection = await find_selection(request, service)
     if not isinstance(selection, TaskRow):
@@ -57,20 +57,20 @@ async def curves(request: ApiRequest, service: Service) -> ApiResponse:
 
 class _ReadStream(NamedTuple):
     found: StreamSeries
-    gap: str = ""  # a reason of CurveGap
+    gap: str = ""  # a CurveGap reason
 
 
 class _CurveReader:
-    """Reads the curves for one request, from the reports of attempts and from the output on workers."""
+    """Reads the curves for one request from attempt reports and from the output stored on workers."""
 
     def __init__(self, service: Service, points_max: int) -> None:
         self._service = service
         self._points_max = points_max
-        self._unreachable: set[int] = set()  # Each worker is waited for only once.
-        self._joining = asyncio.Lock()  # Each further thread would take the global lock from the event loop.
+        self._unreachable: set[int] = set()  # Wait for each of these workers only once.
+        self._joining = asyncio.Lock()  # More threads would compete with the event loop for the GIL.
 
     async def lines(self, pages: AsyncIterator[list[bytes]]) -> AsyncIterator[bytes]:
-        """Yield a JSON line with the curves of each task in these pages of ids, in order. Several are read at once."""
+        """Yield a JSON line of curves for each task in these pages of IDs, in order. Reads several concurrently."""
         async for page in pages:
             for start in range(0, len(page), TASKS_AT_ONCE):
                 rows = await self._service.tasks.rows(page[start : start + TASKS_AT_ONCE])
@@ -86,7 +86,7 @@ class _CurveReader:
                     await asyncio.gather(*reads, return_exceptions=True)
 
     async def read_task(self, row: TaskRow) -> TaskCurves:
-        """The curves of one task, joined from the stdout and stderr of its attempts.
+        """Return one task's curves, merged from the stdout and stderr of its attempts.
 
         Attempts whose output is missing are listed as gaps. Raises Forbidden, Unavailable.
         """
@@ -94,7 +94,7 @@ class _CurveReader:
         spec = decode_spec(row.spec)
         attempts = await self._attempts(row, resumes=spec.resumes) if spec.type == "command" else []
         gaps = [self._gap(*attempts[-ATTEMPTS_MAX - 1], "too_old")] if len(attempts) > ATTEMPTS_MAX else []
-        # Many attempts share the points, which bounds the work of joining them.
+        # Divide the point budget among the attempts, to bound the cost of merging them.
         points_max = max(POINTS_MIN, self._points_max * 3 // max(3, len(attempts)))
         parts = []
         unread_bytes = 0
@@ -114,7 +114,7 @@ class _CurveReader:
         return TaskCurves(id_text(row.id), state, index, parameters_of(spec), found, gaps, unread_bytes)
 
     async def _attempts(self, row: TaskRow, *, resumes: bool) -> list[tuple[bytes, Attempt]]:
-        """The attempts that have led to the present state of a task, oldest first, each with the id of its task."""
+        """Return the attempts that led to a task's current state, oldest first, each with its task ID."""
         if not resumes:
             return _started_attempts(row)[-1:]
         attempts: list[tuple[bytes, Attempt]] = []
@@ -126,10 +126,10 @@ class _CurveReader:
         return attempts
 
     async def _read_stream(self, attempt: Attempt, query: SeriesQuery) -> _ReadStream:
-        """The metrics in one stream of an attempt, and the reason if a part of the stream is missing.
+        """Read the metrics in one stream of an attempt, with a gap reason if part of the stream is missing.
 
-        They come from the attempt's report if that has the whole stream, or else from its worker. If the worker has
-        nothing, they come from the last copy of the directory or from the tail in the report, whichever is newer.
+        Uses the attempt's report if it has the whole stream, or else the worker. If the worker has nothing, uses the
+        latest snapshot or the tail in the report, whichever is newer.
         """
         tail, tail_offset = recorded_tail(attempt, query.stream)
         gap_reason = ""
@@ -151,9 +151,10 @@ class _CurveReader:
         return _ReadStream(_decode_series(answer), gap_reason)
 
     async def _ask_worker(self, worker: int, query: SeriesQuery) -> StreamSeries | None:
-        """The metrics that a worker reads from its stored output. None if it cannot, or sends too many points.
+        """Fetch the metrics that a worker parses from its stored output. Return None if it cannot or sends too many
+        points.
 
-        A worker that fails to answer is not asked again during this request.
+        A worker that does not respond is not queried again during this request.
         """
         if worker not in self._unreachable:
             with suppress(Unavailable, NotFound, TimeoutError, ValueError):
@@ -169,10 +170,10 @@ class _CurveReader:
 
 
 def _gap_reason(attempt: Attempt, stdout: _ReadStream, stderr: _ReadStream) -> str:
-    """Why output of this attempt is missing, as a reason of CurveGap. Empty if nothing is missing."""
+    """Return the CurveGap reason why this attempt's output is missing, or "" if nothing is missing."""
     if reason := stdout.gap or stderr.gap:
         return reason
-    # A worker keeps no file for an empty stream. An open attempt without files has ended a moment ago.
+    # A worker keeps no file for an empty stream. An open attempt without files has only just finished.
     has_file = stdout.found.is_found or stderr.found.is_found
     if has_file or attempt.outcome is None:
         return ""
@@ -180,13 +181,13 @@ def _gap_reason(attempt: Attempt, stdout: _ReadStream, stderr: _ReadStream) -> s
 
 
 async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow, None]:
-    """A task and the tasks whose state it has inherited, newest first."""
+    """Yield a task and the tasks whose state it inherited, newest first."""
     chain_ids = [row.id]
     if is_entry(row.id):
-        with suppress(NotFound):  # An entry can exist without its array.
+        with suppress(NotFound):  # An array task can exist without its array.
             history = (await Sweeps(service).of_row(row)).history(number_of(row.id))
             chain_ids = history[history.index(row.id) :]
-    for task_id in islice(chain_ids, RETRIES_FOLLOWED_MAX):  # For a single task, the list grows.
+    for task_id in islice(chain_ids, RETRIES_FOLLOWED_MAX):  # For a standalone task, the list grows during the loop.
         for run in await service.tasks.rows([task_id]):
             if run.owner != row.owner:
                 return

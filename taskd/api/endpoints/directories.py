@@ -1,4 +1,4 @@
-"""Lists and packs the files in the private directory of a command, while it runs and after its end."""
+"""Lists and packs the files in a command's scratch directory, while it runs and after it finishes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _directories_request = msgspec.json.Decoder(DirectoriesRequest)
 
 
 async def list_files(request: ApiRequest, service: Service) -> ApiResponse:
-    """The files that a command has left so far."""
+    """The files that a command has written so far."""
     worker, found = await _query_directory(await find_own_command(request, service), request, service)
     files = [ListedFile(name, size_bytes) for name, size_bytes in found.largest]
     return answer(
@@ -42,7 +42,7 @@ async def list_files(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def pack_files(request: ApiRequest, service: Service) -> ApiResponse:
-    """Let the worker pack the files that match. Only a small archive passes through the leader's daemon."""
+    """Have the worker pack the matching files. Only small archives pass through the leader's daemon."""
     row = await find_own_command(request, service)
     patterns = decode(_pack_request, request.body).patterns
     for pattern in expand_braces(patterns):
@@ -55,7 +55,7 @@ async def pack_files(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def read_stream(request: ApiRequest, service: Service) -> ApiResponse:
-    """The archive that `pack_files` has announced. The name of the stream is the permission."""
+    """The archive announced by `pack_files`. Knowing the stream's name grants access."""
     return await service.node.read_stream(request.caller, request.argument)
 
 
@@ -66,7 +66,7 @@ async def locate(request: ApiRequest, service: Service) -> ApiResponse:
         raise TooLarge(f"one request takes at most {LOCATED_MAX} tasks", field="ids")
     rows = await service.tasks.rows(ids)
     last_places = {}
-    workers_by_directory = {}  # only of the tasks whose files the caller may read
+    workers_by_directory = {}  # only for tasks whose files the caller may read
     for row in rows:
         places = places_of(row)
         if not places:
@@ -88,7 +88,7 @@ async def _query_directory(
 ) -> tuple[str, FoundFiles]:
     """Ask the task's worker to list the files in its directory, or to pack those that match `patterns`.
 
-    A large archive is sent to the stream named `stream`. Returns the worker's name and its answer. Raises TaskdError.
+    A large archive is sent to the stream named `stream`. Returns the worker's name and its response. Raises TaskdError.
     """
     number = ATTEMPT.read(request.query)
     places = places_of(row)

@@ -1,4 +1,4 @@
-"""`taskd exec` for a command that has ended: a new task on the same worker, among the files that it has left."""
+"""`taskd exec` for a finished command: runs a new task on the same worker, in the directory that it left."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ _exec_request = msgspec.json.Decoder(ExecRequest)
 
 
 async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
-    """Submit a command that runs in the directory of an ended task, on the same worker.
+    """Submit a command that runs in a finished task's directory, on the same worker.
 
-    It is not a retry, so nothing changes for the old task or for the tasks that wait for it.
+    This is not a retry, so it does not affect the original task or its dependents.
     """
     row = await find_own_command(request, service)
     plain = await _as_plain_task(request, service)
@@ -47,7 +47,7 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
         raise WorkerUnreachable("the worker of the task is not connected")
     check_allows_exec(worker)
     original = place.spec.exec_of.task if place.spec.exec_of is not None else row.id
-    # Data and packages are the first to be evicted, and a full disk has no space to restore them.
+    # Data and packages are evicted first, and a full disk has no space to restore them.
     omits_inputs = worker.unavailable_code == "disk" and _needs_stored_inputs(place.spec, fence)
     if omits_inputs:
         place = place._replace(spec=replace(place.spec, files=None))
@@ -74,9 +74,10 @@ async def _as_plain_task(request: ApiRequest, service: Service) -> NewTask:
 
 
 async def _fence_of_kept_directory(place: AttemptPlace, service: Service) -> str:
-    """The fencing token that identifies the attempt's directory, if its worker still has that directory.
+    """Return the fencing token of the attempt's directory, if its worker still has it.
 
-    Empty if the directory is gone but held no files, so that a new one will do. Raises DirectoryGone if files are lost.
+    Returns "" if the directory is gone but held no files, so a new one will do. Raises DirectoryGone if files were
+    lost.
     """
     states = await ask_worker(place.attempt.worker, StateQuery([place.directory]), list[DirectoryState], service)
     if states != ["gone"]:
@@ -88,7 +89,7 @@ async def _fence_of_kept_directory(place: AttemptPlace, service: Service) -> str
 
 
 def _needs_stored_inputs(old: TaskSpec, fence: str) -> bool:
-    """Whether the worker would have to provide data, packages or, in a new directory, the files that were sent."""
+    """Whether the worker would have to provide data, packages or (in a new directory) the uploaded files."""
     files = old.files
     if files is None:
         return False
@@ -97,7 +98,7 @@ def _needs_stored_inputs(old: TaskSpec, fence: str) -> bool:
 
 
 def _exec_spec(place: AttemptPlace, plain: TaskSpec, target: ExecTarget, node: str) -> TaskSpec:
-    """The command of `plain`, with the variables, resources, packages and data of the old attempt."""
+    """Build a spec that runs `base`'s command with the original attempt's variables, resources, packages and data."""
     old = place.spec
     files = plain.files
     if old.files is not None:
@@ -127,9 +128,9 @@ def _exec_spec(place: AttemptPlace, plain: TaskSpec, target: ExecTarget, node: s
 
 
 def _name_after(entered: TaskSpec, entered_id: bytes) -> str:
-    """The name for a command that enters this task, such as "exec train"."""
+    """Return the name for an exec task that enters `target`, such as "exec train"."""
     if entered.exec_of is not None:
-        return entered.name  # It already begins with "exec".
+        return entered.name  # It already starts with "exec".
     if entered.name:
         return f"exec {entered.name[:200]}"
     if entered.entry is not None:
@@ -138,6 +139,6 @@ def _name_after(entered: TaskSpec, entered_id: bytes) -> str:
 
 
 async def _conditions_for_inputs(old: TaskSpec, service: Service) -> tuple[Condition, ...]:
-    """Conditions that already hold, and give the new task the same TASKD_INPUTS. Purged tasks are left out."""
+    """Return already-satisfied conditions that give the new task the same TASKD_INPUTS. Purged tasks are omitted."""
     states = await service.tasks.states([condition.id for condition in old.after]) if old.after else {}
     return tuple(replace(it, allows_failure=True, allows_success=True) for it in old.after if it.id in states)

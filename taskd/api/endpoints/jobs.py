@@ -1,4 +1,4 @@
-"""Requests about Slurm jobs: a list with all that `squeue` and `sacct` show, signals, and requeueing."""
+"""Slurm job endpoints: listings for `squeue` and `sacct`, signals, and requeueing."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from taskd.schema.jobs import JobAttempts, JobSelection, JobView, SignalRequest
 from taskd.schema.tasks import AffectedTasks
 from taskd.store.base import Query
 
-NUMBERS_AT_ONCE = 50  # Jobs that are looked up in one turn of the event loop. One row can have several MiB.
-REQUEUES_MAX = 1000  # Each attempt stays in the record of its job.
+NUMBERS_AT_ONCE = 50  # Jobs looked up per event loop iteration. One row can be several MiB.
+REQUEUES_MAX = 1000  # Every attempt is kept in its job's record.
 
 _selection = msgspec.json.Decoder(JobSelection)
 _attempts = msgspec.json.Decoder(JobAttempts)
@@ -34,7 +34,7 @@ _signal_request = msgspec.json.Decoder(SignalRequest)
 
 
 async def list_jobs(request: ApiRequest, service: Service) -> ApiResponse:
-    """The selected jobs with the entries of their arrays, a line for each, in no fixed order."""
+    """The selected jobs and their array tasks, one per line, in no particular order."""
     selection = decode(_selection, request.body)
     selection = replace(selection, owners=find_owners(selection.owners, request))
     views = JobViews(service, request.caller)
@@ -50,7 +50,7 @@ async def _lines(views: AsyncIterator[list[JobView]]) -> AsyncIterator[bytes]:
 async def _views(selection: JobSelection, views: JobViews, service: Service) -> AsyncIterator[list[JobView]]:
     """Yield the views of the selected jobs in batches.
 
-    An array gives one view for each entry that has a row, and one view for all its other entries together.
+    An array yields one view per materialized task, and one view for all its unmaterialized tasks.
     """
     ended_after_utc = 0.0 if selection.ended_within is None else service.node.now_utc() - selection.ended_within
     pages = _jobs_by_number(selection, service) if selection.numbers else _jobs_by_filter(selection, service)
@@ -60,7 +60,7 @@ async def _views(selection: JobSelection, views: JobViews, service: Service) -> 
         for array in (row for row in rows if is_array(row.id)):
             numbers_with_row: set[int] = set()
             only_unfinished = selection.ended_within == 0
-            # Of an open array, these entries are enough to find the numbers that have no row yet.
+            # For an open array, these states are enough to determine the unmaterialized indexes.
             states = find_states(["unfinished", "cancelled"], field="") if only_unfinished else ()
             async for entries in scan_pages(Query(array=array.id, states=states, limit=ROWS_AT_ONCE), service.tasks):
                 numbers_with_row.update(number_of(entry.id) for entry in entries)
@@ -70,15 +70,15 @@ async def _views(selection: JobSelection, views: JobViews, service: Service) -> 
 
 
 def _is_wanted(row: TaskRow, ended_after_utc: float) -> bool:
-    """Whether this is a Slurm job that is unfinished, or ended after this time.
+    """Whether this is a Slurm job that is unfinished or finished after `finished_after_utc`.
 
-    The job number is checked because the search is by a label, which users can give to any task.
+    The job number is checked because the search uses a label, which users can put on any task.
     """
     return row.job_number > 0 and (not row.finished_s or row.finished_s > ended_after_utc)
 
 
 async def _jobs_by_number(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
-    """The rows with these job numbers. An entry is left out if its array is named too."""
+    """Yield the rows with these job numbers. An array task is omitted if its array is also selected."""
     ids: list[bytes] = []
     for count, number in enumerate(set(selection.numbers), 1):
         ids += await service.tasks.jobs(number, CHOICES_SHOWN)
@@ -101,7 +101,7 @@ async def _rows_of(ids: list[bytes], service: Service) -> AsyncIterator[list[Tas
 
 
 def _jobs_by_filter(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
-    """The tasks with the label of Slurm jobs that match the owners and `ended_within`, in pages."""
+    """Scan, in pages, the tasks with the Slurm job label that match the owners and `ended_within`."""
     query = Query(owners=selection.owners, labels=(JOB_LABEL,), limit=ROWS_AT_ONCE)
     if selection.ended_within == 0:
         query = replace(query, states=find_states(["unfinished"], "ended_within"))
@@ -114,7 +114,7 @@ def _jobs_by_filter(selection: JobSelection, service: Service) -> AsyncIterator[
 
 
 async def signal_jobs(request: ApiRequest, service: Service) -> ApiResponse:
-    """Send a signal to running jobs. The answer has the jobs whose worker was asked to do that."""
+    """Send a signal to running jobs. The response lists the jobs whose worker was asked to deliver it."""
     wanted = decode(_signal_request, request.body)
     keys = [key for _, key in await _running_attempts(wanted, request, service)]
     ids = [id_text(task_id) for task_id in await service.tasks.send_signal(keys, wanted.signal, wanted.target)]
@@ -122,10 +122,10 @@ async def signal_jobs(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def requeue_jobs(request: ApiRequest, service: Service) -> ApiResponse:
-    """End running attempts as `preempted`, so that their jobs run again.
+    """Stop running attempts as `preempted`, so that their jobs run again.
 
-    The answer has the jobs whose worker was asked to do that. The request is not stored: repeat it until the attempt
-    has ended.
+    The response lists the jobs whose worker was asked to stop them. The request is not persisted: repeat it until the
+    attempt has finished.
     """
     found = await _running_attempts(decode(_attempts, request.body), request, service)
     if not all(may_requeue for may_requeue, _ in found):
@@ -139,11 +139,11 @@ async def requeue_jobs(request: ApiRequest, service: Service) -> ApiResponse:
 async def _running_attempts(
     wanted: JobAttempts, request: ApiRequest, service: Service
 ) -> list[tuple[bool, AttemptKey]]:
-    """The attempts that are still open, each with whether its job may run again. Raises Forbidden, InvalidRequest."""
+    """Return (may requeue, key) for each requested attempt that is still open. Raises Forbidden, InvalidRequest."""
     numbers = {_whole_id(text): number for text, number in wanted.attempts.items()}
 
     def attempt_of(row: TaskRow) -> tuple[bool, AttemptKey] | None:
-        """Whether the job may be requeued, and the key of the named attempt. None if that attempt is not running."""
+        """Return whether the job may be requeued and the requested attempt's key, or None if it is not running."""
         check_owner(row, request)
         if not row.job_number:
             raise InvalidRequest(f"the task {id_text(row.id)} is not a Slurm job", field="attempts")

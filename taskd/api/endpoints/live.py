@@ -1,4 +1,4 @@
-"""The endpoints for live screens: the digest of the cluster, and failures by cause."""
+"""Endpoints for live views: the cluster summary, and failures grouped by cause."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ from taskd.util.formats.causes import causes_of, own_values
 from taskd.util.formats.natural_order import natural_key
 
 FAILURES_MAX = 1000
-FAILURES_AT_ONCE = 100  # Rows in memory at once. One row can have several MiB of params and output.
+FAILURES_AT_ONCE = 100  # Rows in memory at a time. One row can hold several MiB of params and output.
 FAILURES_AGE_S = 86_400.0
-SHARED_S = 3.0  # Requests for failures that arrive within this time share one answer.
+SHARED_S = 3.0  # Requests for failures within this time share one response.
 
 
-_NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+|…|\{[#\w.]+\}")  # or what `causes_of` has put in its place
+_NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+|…|\{[#\w.]+\}")  # or a placeholder that `causes_of` substituted for one
 
 
 async def me(request: ApiRequest, service: Service) -> ApiResponse:
-    """The caller's user name and rights."""
+    """The caller's user name and permissions."""
     caller = request.caller
     patterns = list(caller.allowlists[0]) if caller.allowlists else None
     return answer(Me(caller.user, caller.is_admin, caller.may_change, patterns))
 
 
 async def live(request: ApiRequest, service: Service) -> ApiResponse:
-    """The digest of the cluster, as server-sent events `tick`, at most two a second."""
+    """The cluster summary, as server-sent `tick` events, at most two per second."""
     stream = server_sent(service.node.live(request.caller), b"event: tick\ndata: %b\n\n".__mod__)
     return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
 
@@ -48,7 +48,7 @@ async def live(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def failures(request: ApiRequest, service: Service) -> ApiResponse:
-    """The newest failures that were not retried, by cause. Those of the caller come first."""
+    """Recent failures that were not retried, grouped by cause. The caller's come first."""
     user = request.caller.user
     shared = service.time_slicer.shared
     found = await shared(("failures", viewer(request.caller, service)), SHARED_S, lambda: _failures(service, ()))
@@ -60,7 +60,7 @@ async def failures(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
-    """The tasks that have failed lately and were not retried, grouped by cause. The newest group comes first."""
+    """Group the recently failed tasks that were not retried by cause, newest group first."""
     failed = await _read_failed_tasks(service, owners)
     causes = await asyncio.to_thread(causes_of, list(failed.entry_failures.values()))
     cause_by_id = dict(zip(failed.entry_failures, causes, strict=True))
@@ -75,12 +75,12 @@ async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
 
 class _FailedTasks(NamedTuple):
     views: list[TaskView]
-    entry_failures: dict[str, tuple[str, dict[str, str]]]  # by id: the message and the values of each failed entry
+    entry_failures: dict[str, tuple[str, dict[str, str]]]  # each one's message and values, by ID
     has_more: bool
 
 
 async def _read_failed_tasks(service: Service, owners: tuple[str, ...]) -> _FailedTasks:
-    """Read the tasks that have failed lately and were not retried. Stops after FAILURES_MAX rows."""
+    """Read the recently failed tasks that were not retried. Stops after FAILURES_MAX rows."""
     since_utc = service.node.now_utc() - FAILURES_AGE_S
     rows_read = 0
     query = Query(
@@ -99,7 +99,7 @@ async def _read_failed_tasks(service: Service, owners: tuple[str, ...]) -> _Fail
         rows, cursor = await service.tasks.scan(replace(query, before=cursor))
         rows_read += len(rows)
         for row in rows:
-            # An array fails only because its entries fail, and the entries are listed.
+            # An array fails only because its tasks fail, and those are listed.
             if is_array(row.id) or row.id.startswith(DOCTOR_ID_START):
                 continue
             if await sweeps.current(row) == row.id:
@@ -112,13 +112,13 @@ async def _read_failed_tasks(service: Service, owners: tuple[str, ...]) -> _Fail
 
 
 def _group_key(view: TaskView) -> tuple[str, ...]:
-    """The key by which failures are grouped. Numbers in messages are masked, because they differ between tasks."""
+    """Return the key for grouping failures. Numbers in messages are masked, because they differ between tasks."""
     program = view.command.partition(" ")[0] if view.type == "command" else ""
     return view.owner, view.type, program, view.state, str(view.exit_code), _NUMBER.sub("#", view.reason)
 
 
 def _group_summary(views: list[TaskView]) -> Failure:
-    """Summarise tasks that failed for the same cause, with the newest as the example."""
+    """Summarize tasks that failed for the same cause, with the newest as the example."""
     views.sort(key=lambda view: view.finished or 0.0, reverse=True)
     newest = views[0]
     exit = f"exit {newest.exit_code}" if newest.exit_code else ""

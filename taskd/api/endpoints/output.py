@@ -1,10 +1,10 @@
-"""Returns what a task wrote: from its record if that has everything, else from the worker where it ran.
+"""Serves a task's output: from its record if that is complete, otherwise from the worker where it ran.
 
-`follow` follows the task, not one attempt: it waits until an attempt starts, and continues with the next one until the
-task has ended. With `attempt` it stays with that one.
+`follow` follows the task, not one attempt: it waits for an attempt to start, and moves on to the next until the task
+finishes. With `attempt`, it follows only that attempt.
 
-The answer for one stream is plain bytes, with a line in place of any bytes that are missing. For `both` or with `lines`
-it is lines of JSON, whose data is only what the task wrote.
+The response for one stream is raw bytes, with a notice line in place of any missing bytes. For `both` or with `lines`,
+it is JSON lines whose data is only what the task wrote.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from taskd.schema.tasks import OutputPart
 
 StreamName = Literal["stdout", "stderr"]
 
-# No event reports that a task has started, so its row is polled: often at first, then more rarely.
+# No event reports that a task started, so its row is polled with exponential backoff.
 POLL_S_MIN = 0.02
 POLL_S_MAX = 0.5
 _MAY_LEAVE_NOTHING = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED})
-# Parts of stdout and stderr together that are buffered for a reader that is slower than the task.
+# Parts of stdout and stderr combined that are buffered for a slow reader.
 PARTS_WAITING_MAX = 8
 
 STREAM = Choice("stream", "Which stream; `both` returns JSON lines", ("stdout", "stderr", "both"), "stdout")
@@ -60,8 +60,11 @@ ATTEMPT = WholeNumber("attempt", "Number of the attempt. Default: the newest", 1
 
 
 class _WantedOutput(Struct, frozen=True):
-    """Which output a client wants. `number` is None for the newest attempt, or for all attempts with `follow`. An
-    `offset` below 0 counts from the end of what is written so far."""
+    """The output that a client requested.
+
+    `number` is None for the latest attempt, or for all attempts with `follow`. A negative `offset` counts from the end
+    of the output so far.
+    """
 
     task_id: bytes
     stream: StreamName
@@ -104,7 +107,7 @@ _Parts = AsyncGenerator[OutputPart, None]
 
 
 async def _plain_bytes(parts: _Parts) -> AsyncIterator[bytes]:
-    """Output as plain bytes, with a notice wherever a part is missing."""
+    """Yield output as raw bytes, with a notice wherever a part is missing."""
     async with aclosing(parts):
         async for part in parts:
             notice = b"[taskd: %d bytes are missing here: the worker has not kept them]\n" % part.missing
@@ -112,7 +115,7 @@ async def _plain_bytes(parts: _Parts) -> AsyncIterator[bytes]:
 
 
 async def _lines(*streams: _Parts) -> AsyncIterator[bytes]:
-    """Output as lines of JSON, one stream after the other. An error after the first part is the last line."""
+    """Yield output as JSON lines, one stream after another. An error after the first part becomes the last line."""
     has_begun = False
     try:
         for parts in streams:
@@ -132,13 +135,13 @@ async def _lines(*streams: _Parts) -> AsyncIterator[bytes]:
 async def _output_so_far(
     wanted: _WantedOutput, attempt: Attempt | None, offset: int, may_lack: Container[int], service: Service
 ) -> _Parts:
-    """Yield what an attempt has written so far, from `offset` on.
+    """Yield what an attempt has written so far, starting at `offset`.
 
-    The attempt's report has the tail of the output. If that covers the request, the worker is not asked. If the worker
-    does not answer or has nothing, the tail is the fallback, with a count of the bytes missing before it.
+    The attempt's report has the tail of the output. If that covers the request, the worker is not queried. If the
+    worker does not respond or has nothing, the tail is the fallback, with a count of the bytes missing before it.
 
-    The worker's error is raised if its answer breaks off or there is no tail, unless the attempt's outcome is in
-    `may_lack`.
+    The worker's error is raised if its response is cut off or there is no tail, unless the attempt's outcome is in
+    `tolerated_outcomes`.
     """
     if attempt is None:
         return
@@ -164,7 +167,7 @@ async def _output_so_far(
             tail, tail_offset = await _copied_tail(wanted, attempt, service)
     if tail is None:
         return
-    # Add the part of the tail that the worker has not delivered.
+    # Add the part of the tail that the worker did not send.
     stream_end = tail_offset + len(tail)
     position = _absolute_offset(reader.offset, stream_end)
     if position < stream_end:
@@ -173,21 +176,18 @@ async def _output_so_far(
 
 
 def _absolute_offset(offset: int, stream_end: int) -> int:
-    """The position in a stream that `offset` means. A negative offset counts back from the end."""
+    """Resolve `offset` to a stream position. A negative offset counts back from the end."""
     return offset if offset >= 0 else max(0, stream_end + offset)
 
 
 async def _copied_tail(wanted: _WantedOutput, attempt: Attempt, service: Service) -> tuple[bytes | None, int]:
-    """The tail of a stream and its offset, as saved with the last copy of an ended attempt's directory.
-
-    The tail is None if there is no such copy.
-    """
+    """Return a stream's tail and its offset from a finished attempt's last snapshot, or (None, 0) if there is none."""
     copied = await copied_stream(wanted.task_id, attempt, wanted.stream, service) if attempt.outcome else None
     return (None, 0) if copied is None else (copied.tail, copied.tail_offset)
 
 
 def recorded_tail(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
-    """The end of a stream in the report, and the offset where it starts. None if no report describes the output."""
+    """Return a stream's tail and its offset from the attempt's report, or (None, 0) if no report describes it."""
     if attempt.outcome is None or not attempt.report:
         return None, 0
     report = decode_report(attempt.report)
@@ -209,7 +209,7 @@ class _WorkerReader:
         self._service = service
 
     async def parts(self, *, follow: bool) -> _Parts:
-        """Yield the output from `offset` on, and advance `offset`. With `follow`, continue until the attempt ends.
+        """Yield the output from `offset` on, and advance `offset`. With `follow`, continue until the attempt finishes.
 
         Each part counts the bytes that the worker has dropped before it. Raises Unavailable, NotFound.
         """
@@ -229,13 +229,13 @@ class _WorkerReader:
             await close_stream(chunks)
 
 
-# -- Output to come ----------------------------------------------------------------------------------------------------
+# -- Following output --------------------------------------------------------------------------------------------------
 
 
 class _Cursor:
-    """A position in the output of a task. It moves through the attempts in the order of the record.
+    """A position in a task's output, which moves through the attempts in record order.
 
-    An adoption moves an attempt to the end of the record, so the cursor may return to one that it has left.
+    Adoption moves an attempt to the end of the record, so the cursor may return to an attempt that it already left.
     """
 
     def __init__(self, wanted: _WantedOutput) -> None:
@@ -244,14 +244,14 @@ class _Cursor:
         self._key: AttemptKey | None = None
         self._generation = 0
         self._has_left = False
-        self._left_at: dict[AttemptKey, int] = {}  # offsets
+        self._left_at: dict[AttemptKey, int] = {}
 
     def find_attempt(self, record: Record) -> Attempt | None:
         """Return the attempt to read now; None if it does not exist yet."""
         keys = [attempt.key(self._wanted.task_id) for attempt in record.attempts]
         if self._key is None:
             attempt = _find_attempt(record, self._wanted.number)
-        elif self._key not in keys:  # A record need not keep attempts that were returned.
+        elif self._key not in keys:  # A record may drop attempts that were requeued.
             attempt = next((it for it in record.attempts if it.number > self._key.number), None)
         else:
             attempt, *later = record.attempts[keys.index(self._key) :]
@@ -277,18 +277,18 @@ class _Cursor:
 
 
 async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
-    """Yield output as it is written, until the task (or the wanted attempt) has ended.
+    """Yield output as it is written, until the task (or the selected attempt) finishes.
 
-    Each round reads the task's row. If the attempt is over, the rest of its output is sent, and the next attempt
-    follows. Otherwise its output is streamed from the worker. The first part is empty, so that the answer can begin.
+    Each iteration reads the task's row. If the attempt finished, its remaining output is sent before moving to the next
+    attempt. Otherwise its output is streamed from the worker. The first part is empty, so that the response can start.
     """
     cursor = _Cursor(wanted)
-    has_sent_all = False  # everything that the attempt wrote was passed on
+    has_sent_all = False  # all of the attempt's output was sent
     pause_s = POLL_S_MIN
     with closing(await watch_entries([wanted.task_id], service)) as watch:
         yield OutputPart(wanted.stream, b"", attempt=0)
         while True:
-            # Read before the row, so that the row shows every end that the watch has seen.
+            # Read this before the row, so that the row reflects every completion that the watch has seen.
             was_watched = watch.open > 0
             state, record = await _read_task(wanted, service)
             attempt = cursor.find_attempt(record)
@@ -311,14 +311,14 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
                 raise Stopping("this daemon is stopping", advice="ask again")
             if attempt is not None and not has_sent_all:
                 reader = _WorkerReader(wanted, attempt, cursor.offset, service)
-                # If the worker does not answer, it will soon return or count as lost. A later read of the row shows
-                # which.
+                # If the worker does not respond, it will soon reconnect or be declared lost. A later read of the row
+                # shows which.
                 with suppress(Unavailable, NotFound):
                     async with aclosing(reader.parts(follow=True)) as parts:
                         async for part in parts:
                             pause_s = POLL_S_MIN
                             yield part
-                    # The end of the stream means the end of the attempt, unless the attempt has not started there.
+                    # The end of the stream means the attempt finished, unless it never started there.
                     has_sent_all = reader.has_output
                 cursor.offset = reader.offset
             await watch.next(pause_s)
@@ -333,13 +333,13 @@ async def _read_task(wanted: _WantedOutput, service: Service) -> tuple[TaskState
 
 
 def _is_over(attempt: Attempt, state: TaskState, record: Record) -> bool:
-    """Whether no more output is to come. A lost attempt is awaited until it has a successor, as it may be adopted."""
+    """Whether the attempt will produce no more output. A lost attempt may be adopted until it has a successor."""
     may_be_adopted = attempt.is_presumed_lost and attempt is record.attempts[-1] and not state.is_final
     return attempt.outcome is not None and not may_be_adopted
 
 
 def _find_attempt(record: Record, number: int | None) -> Attempt | None:
-    """The attempt with this number, or the newest one. Of two with one number, the survivor of their partition."""
+    """Return the attempt with this number, or the latest. If a partition produced two, return the survivor."""
     return next((attempt for attempt in reversed(record.attempts) if number in (None, attempt.number)), None)
 
 
@@ -347,11 +347,11 @@ def _find_attempt(record: Record, number: int | None) -> Attempt | None:
 
 
 async def _merged(*sources: _Parts) -> _Parts:
-    """Interleave the parts of all sources, until each has ended or one fails."""
+    """Interleave the parts of all sources until all are exhausted or one fails."""
     queue: asyncio.Queue[OutputPart | Exception | None] = asyncio.Queue(PARTS_WAITING_MAX)
 
     async def pump(source: _Parts) -> None:
-        """Copy the parts of one source to the queue, followed by its error, or by None at a normal end."""
+        """Copy one source's parts to the queue, followed by its error, or None on normal completion."""
         last: Exception | None = None
         try:
             async with aclosing(source):

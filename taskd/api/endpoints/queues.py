@@ -1,4 +1,4 @@
-"""The endpoints for queues and limits, which decide which task runs next."""
+"""Endpoints for queues and limits, which determine which task runs next."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def queue(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
-    """Change the settings of a queue that the request names."""
+    """Change the queue settings that the request specifies."""
     name = request.argument
     changes = msgspec.to_builtins(decode(_queue_request, request.body))
     check_name(name, "id")
@@ -38,7 +38,7 @@ async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def remove_queue(request: ApiRequest, service: Service) -> ApiResponse:
-    """Forget the settings of a queue. The answer is what they were."""
+    """Remove a queue's settings. The response contains the previous settings."""
     found = _find_queue(request.argument, service)
     await service.cluster.set_metadata("queue", "", found.name, b"", may_use_reserve=request.may_use_reserve)
     return answer(found, did=f"removed queue {found.name}")

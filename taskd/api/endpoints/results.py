@@ -1,4 +1,4 @@
-"""The results of the tasks of a sweep."""
+"""Results of a sweep's tasks."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ PREFER = Words("prefer", "For each number, prefer the newest entry in these stat
 
 
 class SelectedEntries(NamedTuple):
-    """The entries of a sweep that a request names."""
+    """The tasks of a sweep that a request selects."""
 
     sweep: Sweep
     numbers: Iterator[int]
-    array: TaskRow | None = None  # if the request names the whole sweep
+    array: TaskRow | None = None  # set if the request selects the whole sweep
 
 
 async def results(request: ApiRequest, service: Service) -> ApiResponse:
-    """The result of each current entry of a sweep, or of the named entries, in the order of their numbers.
+    """The result of each current task of a sweep, or of the selected tasks, in index order.
 
-    For any other task, its result. This request does not wait: the state shows whether an entry has ended.
+    For any other task, its result. This request does not wait: the state shows whether a task has finished.
     """
     view = result_of_row if WITHOUT_METRICS.read(request.query) else result_with_metrics
     result_of = partial(view, service=service, caller=request.caller)
@@ -55,7 +55,7 @@ async def results(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def find_selection(request: ApiRequest, service: Service) -> SelectedEntries | TaskRow:
-    """What the path and `numbers` name: entries of a sweep, or another task. Raises InvalidRequest, NotFound."""
+    """Resolve the path and `numbers` to tasks of a sweep, or to a single task. Raises InvalidRequest, NotFound."""
     ranges = _selected_ranges(request)
     if chosen := await find_entries(request.argument, request, service, "id"):
         sweep, named = chosen
@@ -77,7 +77,7 @@ def _is_within(number: int, ranges: Collection[tuple[int, int]]) -> bool:
 
 
 def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:
-    """The sorted, inclusive ranges in the query field `numbers`; by default, all numbers. Raises InvalidRequest."""
+    """Parse the `numbers` parameter into sorted, inclusive ranges (default: all indexes). Raises InvalidRequest."""
     ranges = sorted(read_range(text, NUMBERS.name) for text in NUMBERS.read(request.query))
     if len(ranges) > SELECTED_RANGES_MAX or any(last >= first for (_, last), (first, _) in pairwise(ranges)):
         raise InvalidRequest(f"give at most {SELECTED_RANGES_MAX} ranges that do not overlap", field=NUMBERS.name)
@@ -87,9 +87,9 @@ def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:
 async def entry_pages(
     selection: SelectedEntries, preferred: Collection[int], service: Service
 ) -> AsyncIterator[list[bytes]]:
-    """The ids of the selected entries, in pages.
+    """Yield the IDs of the selected array tasks, in pages.
 
-    Each number gives its newest run in one of the `preferred` states, or else simply its newest run.
+    For each index, use its newest run in a `preferred` state, or else its newest run.
     """
     sweep, numbers, _ = selection
     while page := {number: sweep.current_entry(number) for number in islice(numbers, ROWS_AT_ONCE)}:
@@ -102,8 +102,8 @@ async def entry_pages(
 async def _preferred_runs(
     sweep: Sweep, numbers: Collection[int], preferred: Collection[int], service: Service
 ) -> dict[int, bytes]:
-    """For each of these numbers that was retried: the id of its newest run in a `preferred` state, if there is any."""
-    runs: list[bytes] = []  # the oldest first
+    """Map each retried index to the ID of its newest run in a `preferred` state, if there is one."""
+    runs: list[bytes] = []  # oldest first
     for number in numbers:
         was_retried = sweep.part_with(number) is not sweep.first
         if was_retried:
@@ -121,11 +121,11 @@ async def _result_lines(
     service: Service,
     result_of: Callable[[TaskRow], TaskResult],
 ) -> AsyncIterator[bytes]:
-    """Yield JSON lines: the results in `first`, then one result for each entry in `pages`."""
+    """Yield JSON lines: the results in `first`, then one result per array task in `pages`."""
     parameters_of = parameters_by_number(sweep)
 
     def without_row(entry: bytes) -> TaskResult:
-        """A stand-in result for an entry that the leader has not written: it is queued, or was cancelled."""
+        """Return a result for an unmaterialized array task, which is either queued or cancelled."""
         number = number_of(entry)
         part = sweep.part_with(number)
         state = state_without_row(part).word

@@ -1,4 +1,4 @@
-"""The endpoints that run finished tasks again, as new tasks. The old ones do not change."""
+"""Endpoints that retry finished tasks as new tasks. The originals do not change."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _retry_request = msgspec.json.Decoder(RetryRequest)
 
 
 async def retry(request: ApiRequest, service: Service) -> ApiResponse:
-    """Run a finished task again, or those tasks of a sweep that have ended without success."""
+    """Retry a finished task, or the unsuccessful tasks of a sweep."""
     async with _user_lock(request, service):
         row = await find_own_row(request, service)
         if row.state not in FINAL and not is_array(row.id):
@@ -54,7 +54,7 @@ async def retry(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
-    """Retry the finished tasks of a selection. Each becomes a new task, but entries of a sweep become new arrays."""
+    """Retry the finished tasks of a selection. Each becomes a new task; tasks of a sweep become new arrays."""
     wanted = decode(_retry_request, request.body)
     if request.caller.allowlists:
         check_retry(request.caller, wanted)
@@ -64,7 +64,7 @@ async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
-    """The tasks that `retry_selected` would repeat, if they have files that the caller can replace."""
+    """The tasks that `retry_selected` would retry, if they have files that the caller can replace."""
     selection = decode(_selection, request.body)
     rows, _ = await _find_retryable(selection, request, service)
     repeats = RetryBuilder(request, service, [], RetryRequest())
@@ -73,20 +73,23 @@ async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _user_lock(request: ApiRequest, service: Service) -> AbstractAsyncContextManager[None]:
-    """Serializes a user's retries from their first read on, so that each sees which tasks were already retried."""
+    """Return a lock that serializes a user's retries, so that each sees which tasks were already retried.
+
+    It must be held from the first read on.
+    """
     return service.time_slicer.list_memory.hold(request.caller.user, USER_LISTS_BYTES_MAX)
 
 
 async def _find_retryable(
     selection: Selection, request: ApiRequest, service: Service
 ) -> tuple[list[TaskRow], bytes | None]:
-    """The selected tasks that one call retries, newest first, and the cursor for the next call."""
+    """Return the selected tasks that one call retries, newest first, and the cursor for the next call."""
     found: list[TaskRow] = []
     size = 0
     cursor = None
     async with aclosing(selected(selection, TaskState if selection.ids else FINAL, request, service)) as batches:
         async for batch in batches:
-            rows = [row for row in batch if row.state in FINAL or is_array(row.id)]  # A sweep need not have ended.
+            rows = [row for row in batch if row.state in FINAL or is_array(row.id)]  # A sweep need not be finished.
             # Results and output are not needed, and may be large.
             found += [replace(row, record=b"") for row in rows]
             size += sum(len(row.spec) for row in rows)
@@ -101,7 +104,7 @@ async def _find_retryable(
 async def _submit_retries(
     rows: list[TaskRow], request: ApiRequest, service: Service, wanted: RetryRequest, cursor: bytes | None = None
 ) -> ApiResponse:
-    """Submit these tasks again. Raises Conflict if the user has named them by id, and nothing is left to run."""
+    """Resubmit these tasks. Raises Conflict if they were selected by ID and nothing is left to run."""
     are_named = bool(wanted.ids)
     each = service.time_slicer.each
     earlier = await _already_made(request, service)
@@ -137,9 +140,9 @@ async def _submit_retries(
 async def _collect(
     rows: list[TaskRow], builder: RetryBuilder, service: Service, *, are_named: bool
 ) -> tuple[str, list[SkippedDependent]]:
-    """Add retries of these tasks, of their failed prerequisites, and of the dependents that were cancelled.
+    """Add retries of these tasks, their failed prerequisites, and their cancelled dependents.
 
-    Returns why a selected task was skipped (or ""), and the dependents that are not retried.
+    Returns the reason why a selected task was skipped (or ""), and the dependents that are not retried.
     """
     rows = sorted(rows, key=list_position)  # The retries are queued in the order of the original submissions.
     skip_reason = await builder.add_selected([row for row in rows if row.type != NOTIFY], are_named=are_named)
@@ -156,9 +159,9 @@ async def _collect(
 
 
 async def _already_made(request: ApiRequest, service: Service) -> list[tuple[bytes, TaskSpec]]:
-    """The new tasks that an earlier copy of this request has already made.
+    """Return the tasks that an earlier delivery of this request already created.
 
-    A request is sent again after a change of leaders. Its ids are consecutive, so they are probed until none is found.
+    A request is resent after a failover. Its IDs are consecutive, so they are probed until none is found.
     """
     ids = RequestIds(request.first_id, service.node.now_utc())
     made: list[tuple[bytes, TaskSpec]] = []

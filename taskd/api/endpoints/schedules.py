@@ -1,7 +1,7 @@
-"""Schedules: list, add, change and remove them, and make the tasks of a run.
+"""Schedule endpoints (list, add, change, remove), and submission of scheduled runs.
 
-The *access* of a schedule is the user, token or key that authorised it. The schedule is paused when that is revoked.
-Its *origin* is "worker", which is trusted less, once a machine with only the worker key has changed it.
+A schedule's `access` is the user, token or key that authorized it; the schedule is paused when that is revoked. Its
+`origin` becomes the less trusted "worker" once a machine with only the worker key changes it.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ async def list_schedules(request: ApiRequest, service: Service) -> ApiResponse:
     rows.sort(key=lambda row: (row.name, row.owner))
     views = []
     for row in rows:
-        await service.time_slicer.wait()  # Finding the next time of one schedule may take milliseconds.
+        await service.time_slicer.wait()  # Computing a schedule's next run time may take milliseconds.
         views.append(await _view(row, service))
     return answer(ScheduleList(views))
 
@@ -64,7 +64,7 @@ async def show_schedule(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
-    """Add or replace a schedule. The same request again changes nothing."""
+    """Add or replace a schedule. Idempotent."""
     name = request.argument
     owner = _requested_owner(request)
     if not _NAME.fullmatch(name):
@@ -79,7 +79,7 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
         schedule = replace(schedule, paused=before.paused)
     schedule = _with_rights(schedule, before, owner, request, service)
     if row is not None and before is not None:
-        # An unchanged schedule is not stored again, unless a wrong clock has left its times in the future.
+        # An unchanged schedule is not rewritten, unless a wrong clock left its timestamps in the future.
         watermark = service.cluster.metadata.watermark(owner, watermark_name("dealt", row))
         is_in_future = before.is_in_future(watermark, service.node.now_utc())
         is_unchanged = replace(before, since_utc=schedule.since_utc, ran_utc=0.0) == schedule
@@ -94,13 +94,15 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _with_tasks_of_owner(schedule: Schedule, before: Schedule | None, owner: str) -> Schedule:
-    """Another user's version of a schedule, with the tasks as `owner` wrote them. Raises Forbidden if they differ."""
+    """Return another user's edit of a schedule, with the tasks as `owner` wrote them. Raises Forbidden if they
+    differ.
+    """
     if before is None or not _are_same_tasks(before.tasks, schedule.tasks):
         raise Forbidden(
             f"only {owner} can write the tasks of their schedules, because those run with their files and secrets. "
             "Administrators can pause, resume, run or remove a schedule, and change its times"
         )
-    return replace(schedule, tasks=before.tasks)  # Different texts can have equal values, such as 1 and true.
+    return replace(schedule, tasks=before.tasks)  # Different JSON can compare equal, such as 1 and true.
 
 
 async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:
@@ -112,10 +114,9 @@ async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
-    """Start a run now. The run gets the time of the request, so a request that is relayed again makes the same
-    tasks."""
+    """Start a run now. The run uses the request's timestamp, so relaying the request again creates the same tasks."""
     row = _find_schedule(request, service)
-    RequestIds(request.first_id, service.node.now_utc())  # Rejects an id from a clock that is far ahead.
+    RequestIds(request.first_id, service.node.now_utc())  # Rejects an ID from a clock that is far ahead.
     schedule = _stored_schedule(row)
     if reason := schedule.paused_because or await _why_access_ended(schedule.access, service):
         if not schedule.paused_because:
@@ -132,7 +133,7 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _requested_owner(request: ApiRequest) -> str:
-    """The user whose schedule is meant; by default the caller. Raises Forbidden."""
+    """Return the user whose schedules the request refers to; by default the caller. Raises Forbidden."""
     caller = request.caller
     owner = OWNER.read(request.query) or caller.user
     if owner != caller.user and not caller.is_admin:
@@ -141,7 +142,7 @@ def _requested_owner(request: ApiRequest) -> str:
 
 
 def _find_schedule(request: ApiRequest, service: Service) -> MetadataRow:
-    """The schedule in the path, of this user or of the owner that an administrator has named."""
+    """Find the schedule in the request path, owned by the caller or by the user that an administrator specified."""
     name = request.argument
     owner = _requested_owner(request)
     row = service.cluster.metadata.get("schedule", owner, name)
@@ -177,9 +178,9 @@ def _migrated_task(task: msgspec.Raw) -> msgspec.Raw:
 
 
 async def _validated_schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, service: Service) -> Schedule:
-    """Build the Schedule for a request, checking all that can be checked before the first run.
+    """Build the Schedule for a request, validating everything that can be checked before the first run.
 
-    Its tasks are validated with dummy ids, and their files are kept from now on. Raises InvalidRequest, TooLarge,
+    Its tasks are validated with dummy IDs, and their files are retained from now on. Raises InvalidRequest, TooLarge,
     FilesMissing.
     """
     every_s = round(parsed(duration_s, asked.every, "every") if isinstance(asked.every, str) else asked.every)
@@ -211,7 +212,7 @@ async def _validated_schedule(asked: ScheduleRequest, owner: str, request: ApiRe
 
 
 def _access_of(request: ApiRequest, service: Service) -> Access:
-    """The node, user and token through which this request was accepted. The key is not set."""
+    """Return the node, user and token through which this request was accepted. The key is not set."""
     node_id = service.node.node_id if request.relayed_by is None else request.relayed_by
     return Access(node_id, request.caller.user, request.caller.token)
 
@@ -219,14 +220,14 @@ def _access_of(request: ApiRequest, service: Service) -> Access:
 def _with_rights(
     schedule: Schedule, before: Schedule | None, owner: str, request: ApiRequest, service: Service
 ) -> Schedule:
-    """The schedule with the origin and the access that it has after this request.
+    """Return the schedule with its origin and access updated for this request.
 
     The caller's access replaces the old one if the caller adds the schedule, changes its tasks, or resumes it after a
-    revocation. After any other change the old access stays, except that the owner's token replaces a local login.
+    revocation. Any other change keeps the old access, except that the owner's token replaces a local login.
     """
     origin = _least_trusted(request.origin, before.origin) if before is not None else request.origin
     schedule = replace(schedule, origin=origin)
-    # While two keys are accepted, the request may have come with the older one.
+    # During key rotation, the request may have used the older key.
     access = replace(_access_of(request, service), key=service.node.key_ids()[-1] if origin == "worker" else "")
     if before is None or before.access is None:
         return replace(schedule, access=access)
@@ -236,30 +237,31 @@ def _with_rights(
         return replace(schedule, access=access)
     if not _are_same_tasks(before.tasks, schedule.tasks):
         return replace(schedule, access=access)
-    # These tasks may come from a stolen token or key, so they must still end when that token or key ends.
+    # These tasks may come from a stolen token or key, so they must still stop when it is revoked.
     is_first_token = request.caller.user == owner and bool(access.token) and not before.access.token
     kept = access if is_first_token else before.access
     return replace(schedule, access=replace(kept, key=before.access.key or access.key))
 
 
 def _are_same_tasks(one: msgspec.Raw, other: msgspec.Raw) -> bool:
-    """Whether two JSON texts describe the same tasks.
+    """Whether two JSON documents describe the same tasks.
 
-    Values are compared, because a client that pauses a schedule sends its tasks back with other spaces and escapes.
+    Parsed values are compared, because a client that pauses a schedule sends its tasks back with different whitespace
+    and escapes.
     """
     try:
         return bool(json.loads(bytes(one)) == json.loads(bytes(other)))
     except (ValueError, RecursionError):
-        return True  # The safe answer: it renews no access, and an administrator's tasks are not stored.
+        return True  # The safe result: it renews no access, and an administrator's tasks are not stored.
 
 
 def _least_trusted(origin: Role, other: Role) -> Role:
-    """The less trusted of two origins: "worker" is trusted less than "scheduler"."""
+    """Return the less trusted of two origins: "worker" is trusted less than "scheduler"."""
     return other if origin == "scheduler" else origin
 
 
 async def _view(row: MetadataRow, service: Service) -> ScheduleView:
-    """A schedule as users see it, with its next run, the state of its last run, and any run skipped since then."""
+    """Build a schedule's view, with its next run, the state of its last run, and any run skipped since then."""
     schedule = _stored_schedule(row)
     dealt_utc = max(service.cluster.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_utc)
     last_utc = _last_run_utc(row, schedule, service)
@@ -303,8 +305,10 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
 
 
 async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
-    """Submit the tasks of a run that is due. Returns the reason if the run is left out. Returns None if the run was
-    started, the schedule was paused, or the leader should try again later."""
+    """Submit the tasks of a due run. If the run is skipped or fails, return the reason.
+
+    Returns None if the run started, the schedule was paused, or the leader should retry later.
+    """
     row = service.cluster.metadata.get("schedule", run.owner, run.name)
     if row is None or row.commit_id != run.commit_id:
         return None
@@ -329,7 +333,7 @@ async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
 
 
 async def _why_access_ended(access: Access | None, service: Service) -> str:
-    """Why the user, token or key behind a schedule is no longer accepted. Empty if it is still accepted."""
+    """Return why the user, token or key behind a schedule is no longer accepted, or "" if it still is."""
     if access is None:
         return ""
     if access.key and access.key not in service.node.key_ids():
@@ -370,24 +374,24 @@ def _marked_as_scheduled(task: NewTask) -> NewTask:
 
 
 def _submit_request(body: bytes, owner: str, origin: Role) -> ApiRequest:
-    """The request that the owner would send to submit these tasks, so that they get the usual validation."""
+    """Build the request that the owner would send to submit these tasks, so that they get standard validation."""
     return ApiRequest("POST", "/v1/tasks", {}, Caller(owner, is_admin=False), body, origin=origin)
 
 
 def _id_makers(row: MetadataRow, at_utc: float, service: Service) -> list[Callable[[int], bytes]]:
-    """The functions that make the task ids of a run: one for the current cluster key, then one for the previous key."""
+    """Return the functions that generate a run's task IDs: for the current cluster key, then for the previous one."""
     return [run_ids(digest, at_utc).id for digest in service.node.digests(f"{row.owner}\0{row.name}\0{at_utc:.3f}")]
 
 
 def _last_run_utc(row: MetadataRow, schedule: Schedule, service: Service) -> float:
-    """When the last run was; 0: never."""
+    """Return the time of the last run, or 0 if there was none."""
     return service.cluster.metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_utc
 
 
 async def _states_of_run(row: MetadataRow, schedule: Schedule, at_utc: float, service: Service) -> dict[bytes, int]:
-    """The states of the tasks of the run at `at_utc`, by id.
+    """Return the states of the tasks of the run at `at_utc`, by ID.
 
-    The ids of a run are not stored, so all its possible ids are computed again, including those of arrays.
+    A run's IDs are not stored, so all possible IDs are recomputed, including those of arrays.
     """
     wanted = []
     for id_of in _id_makers(row, at_utc, service):

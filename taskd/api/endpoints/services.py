@@ -1,4 +1,4 @@
-"""Registration of services at the local worker, and the list of all services."""
+"""Registers services with the local worker, and lists all services."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _service_request = msgspec.json.Decoder(ServiceRequest)
 
 
 async def register(request: ApiRequest, service: Service) -> ApiResponse:
-    """Register a service at this machine's worker, or replace its declaration."""
+    """Register a service with this machine's worker, or replace its declaration."""
     owner = _owner(request)
     fields = msgspec.to_builtins(decode(_service_request, request.body))
     try:
@@ -43,7 +43,7 @@ async def register(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def deregister(request: ApiRequest, service: Service) -> ApiResponse:
-    """Send a service no new calls, and respond when its open calls have finished."""
+    """Stop sending calls to a service, and respond when its in-flight calls have finished."""
     owner = _owner(request)
     url = URL.read(request.query)
     if URL.name in request.query and not is_http_url(url):
@@ -65,7 +65,7 @@ async def deregister(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _owner(request: ApiRequest) -> str:
-    """The restricted user for whom a request acts, or "" for an administrator. Raises Forbidden."""
+    """Return the restricted user that a request acts for, or "" for an administrator. Raises Forbidden."""
     caller = request.caller
     if caller.is_remote or caller.is_task:
         raise Forbidden("services register only through the local socket, and not from a task")
@@ -80,12 +80,12 @@ def _owner(request: ApiRequest) -> str:
 
 
 def _on_behalf_of(owner: str, request: ApiRequest) -> ApiRequest:
-    """The request to forward. The worker sees this daemon's user, an administrator, so it must be told the owner."""
+    """Add the owner to a forwarded request, because the worker sees only this daemon's user, an administrator."""
     return replace(request, query={**request.query, OWNER.name: owner})
 
 
 async def list_services(request: ApiRequest, service: Service) -> ApiResponse:
-    """The instances and types that the caller may see, with the statistics of their calls."""
+    """The instances and types that the caller may see, with their call statistics."""
     caller = request.caller
     found = await service.cluster.services()
     if caller.is_admin:
@@ -106,7 +106,7 @@ def _visible_instance(instance: InstanceView, caller: Caller) -> InstanceView:
 
 
 def _without_activity(found: ServiceList) -> ServiceList:
-    """For `[api] read = "own"`: omit the statistics, and the types that only other users' tasks may name."""
+    """For `[api] read = "own"`: omit the statistics, and the types that only other users' tasks may reference."""
     return replace(
         found,
         types=[replace(view, statistics=None) for view in found.types if view.instances],

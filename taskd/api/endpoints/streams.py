@@ -1,4 +1,4 @@
-"""The request for a stream into a running command: for `taskd exec`, `taskd run -t` and `--port`."""
+"""Opens a stream into a running command, for `taskd exec`, `taskd run -t` and `--port`."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from taskd.schema.tasks import NewStream
 
 
 async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
-    """Ask the shim of the task to connect to a new stream, and answer with the secret name of that stream."""
+    """Have the task's shim connect to a new stream, and respond with the stream's secret name."""
     row = await find_own_command(request, service)
-    if request.caller.is_remote or request.caller.token:  # A standby relays only the id of a token.
+    if request.caller.is_remote or request.caller.token:  # A standby relays only the token's ID.
         raise Forbidden("a task cannot be entered over HTTPS: log in to a machine of the cluster, for example with ssh")
     attempt = decode_record(row.record).open_attempt
     if attempt is None:
@@ -36,6 +36,6 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def check_allows_exec(worker: NodeView) -> None:
-    """Raise Forbidden if the settings of this worker do not let users enter its tasks."""
+    """Raise Forbidden if this worker's settings do not allow entering its tasks."""
     if worker.labels.get(EXEC_LABEL) == EXEC_OFF:
         raise Forbidden(f"{worker.name} does not let anybody enter its tasks: see [worker] allow_exec")

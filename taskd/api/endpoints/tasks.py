@@ -1,4 +1,4 @@
-"""The requests of users about tasks: submit, list, show, cancel, retry, explain. See also wait.py and output.py."""
+"""Task endpoints: submit, list, show, cancel and explain. See also wait.py and output.py."""
 
 from __future__ import annotations
 
@@ -60,15 +60,15 @@ from taskd.schema.tasks import (
 from taskd.store.base import Query
 from taskd.util.formats.limits import PAGE_TASKS_MAX, WAIT_S_MAX
 
-PLAN_MAX = 1000  # Tasks in one dry run. Few, because the answer is many times as large as the request.
+PLAN_MAX = 1000  # Tasks per dry run. Low, because the response is many times larger than the request.
 PLANNED_COMMANDS_MAX = 20
-SELECTED_MAX = 100_000  # Tasks that one call cancels or retries. The answer's cursor shows where to continue.
-# Rows in memory at once. One row can have several MiB of params and output, which lists do not show.
+SELECTED_MAX = 100_000  # Tasks that one call cancels or retries. The response's cursor shows where to continue.
+# Rows in memory at a time. One row can hold several MiB of params and output, which lists do not show.
 LISTED_AT_ONCE = 50
 SEARCH_S_MAX = 60.0
 TICK_S = 0.5
 KEY_CHARS_MAX = 255
-SHORT_BYTES = 4 << 10  # A list of tasks up to this size does not wait for memory in `TimeSlicer.list_memory`.
+SHORT_BYTES = 4 << 10  # A task list up to this size does not wait for memory in `TimeSlicer.list_memory`.
 
 WAIT = Span("wait", "Wait up to this time for all tasks to end, and return the results", WAIT_S_MAX)
 STREAM = Flag("stream", "Return JSON lines: what was accepted, then each result as it arrives")
@@ -101,10 +101,10 @@ _selection = msgspec.json.Decoder(Selection)
 
 
 async def submit(request: ApiRequest, service: Service) -> ApiResponse:
-    """Accept one task or thousands, durably.
+    """Durably accept one task or a list of tasks.
 
-    Tasks that already exist, by an Idempotency-Key or by the client's own ids, are not created again. With `wait` or
-    `stream`, the answer also has the results.
+    Tasks that already exist, by Idempotency-Key or by client-supplied ID, are not created again. With `wait` or
+    `stream`, the response also includes the results.
     """
     wait_s = WAIT.read(request.query)
     is_stream = STREAM.read(request.query)
@@ -126,17 +126,17 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
         tasks = await new_tasks(request, service, id_of)
         count = len(tasks)
         tasks += notifications_for(tasks)
-        # A list is accepted whole or not at all, so its conflicts are looked for first. A single task that exists
-        # changes nothing, and is compared afterwards. That saves a read for each new task.
+        # A list is accepted atomically, so check it for conflicts first. Resubmitting a single existing task is a
+        # no-op, so it is compared afterward, which saves a read per new task.
         compared = await count_known(tasks, service) if may_be_known and len(tasks) > 1 else 0
         receipt = await submit_with_inputs(tasks, service, may_use_reserve=request.may_use_reserve)
         known = receipt.known
-        del tasks[count:]  # The answer has only the tasks of the request.
+        del tasks[count:]  # The response lists only the request's own tasks.
 
         def existed_before(place: int) -> bool:
             """Whether the task at this index existed before the client sent this request."""
-            # A leader may have accepted these tasks and failed before it answered. Then their ids are known now, but
-            # for the client the tasks are new.
+            # A leader may have accepted these tasks and failed before responding. Their IDs then already exist, but the
+            # tasks are new to the client.
             task_id = tasks[place].id
             own_id = request_ids.id(place)
             if task_id not in known:
@@ -146,9 +146,9 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
             return task_id != own_id
 
         existing = sum(await time_slicer.each(existed_before, range(len(tasks)))) if known else 0
-        if existing > compared:  # A single task, or another request with the same ids was faster.
-            await count_known(tasks, service)  # Raises Conflict if an existing task has other content.
-        tasks.reverse()  # The next line frees the tasks one by one: freeing a long list at once takes 40 ms.
+        if existing > compared:  # A single task, or a concurrent request with the same IDs won the race.
+            await count_known(tasks, service)  # Raises Conflict if an existing task has different content.
+        tasks.reverse()  # The next line frees the tasks one by one: freeing a long list in one go takes 40 ms.
         ids = await time_slicer.each(lambda _: tasks.pop().id, range(len(tasks)))
         accepted = Accepted(await time_slicer.each(id_text, ids), receipt.durability, existing)
     did = f"submitted {some_tasks(accepted.ids)}"
@@ -161,7 +161,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def some_tasks(ids: list[str]) -> str:
-    """A short summary of tasks, for the audit file."""
+    """Summarize a list of task IDs for the audit log."""
     if not ids:
         return "nothing"
     if len(ids) == 1:
@@ -170,7 +170,7 @@ def some_tasks(ids: list[str]) -> str:
 
 
 async def plan(request: ApiRequest, service: Service) -> ApiResponse:
-    """Check a submission and return what it would become, without accepting it."""
+    """Validate a submission and return the tasks that it would create, without accepting it."""
     if len(split_list(request.body)) > PLAN_MAX:
         raise TooLarge(f"a plan takes at most {PLAN_MAX} tasks")
     tasks = await new_tasks(request, service, lambda place: bytes(16))
@@ -183,7 +183,7 @@ async def plan(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _first_commands(task: NewTask) -> list[str]:
-    """The first commands of an array; none for another task."""
+    """Return the first commands of an array, or [] for any other task."""
     if task.spec.array is None or task.spec.type != "command":
         return []
     entries = Entries(task.id, task.spec)
@@ -192,7 +192,7 @@ def _first_commands(task: NewTask) -> list[str]:
 
 
 def _example(task: NewTask) -> PlannedExample:
-    """For a dry run: how many tasks this task or array stands for, and what the first of them runs."""
+    """For a dry run, return how many tasks this task or array represents, and what the first one runs."""
     spec = task.spec
     if spec.array is not None:
         spec = Entries(task.id, spec).spec(spec.array.numbers[0][0])
@@ -201,7 +201,7 @@ def _example(task: NewTask) -> PlannedExample:
 
 
 def _shell_line(entry: TaskSpec, array: TaskSpec) -> str:
-    """The command of an entry as a line for a shell, preceded by the variables that differ between entries."""
+    """Format an array task's command as a shell line, preceded by the variables that differ between tasks."""
     variables = [f"{name}={shlex.quote(value)}" for name, value in entry.env.items() if value != array.env[name]]
     return " ".join([*variables, shlex.join(entry.argv or ("sh", "-c", entry.shell))])
 
@@ -236,7 +236,7 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _page(query: Query, limit: int, search_s: float | None, service: Service) -> ApiResponse:
-    """Answer with up to `limit` matching tasks, and a cursor if more may follow.
+    """Respond with up to `limit` matching tasks, and a cursor if more may follow.
 
     After `search_s` seconds, the page is returned even if it is not full.
     """
@@ -259,7 +259,7 @@ async def _page(query: Query, limit: int, search_s: float | None, service: Servi
 
 
 async def _list_view(row: TaskRow, sweeps: Sweeps, service: Service) -> TaskView:
-    """A row as a list shows it. A retried sweep appears under its first id, with its overall state and counts."""
+    """Build a row's list view. A retried sweep appears under its first ID, with its overall state and counts."""
     if not (is_array(row.id) or is_entry(row.id)):
         return task_view(row, service)
     sweep = await sweeps.of_row(row)
@@ -285,18 +285,18 @@ async def show(request: ApiRequest, service: Service) -> ApiResponse:
     if (current := await sweeps.current(row)) != row.id:
         detail = replace(detail, newest_retry=id_text(current))
     if is_array(row.id) or is_entry(row.id):
-        with suppress(NotFound):  # An entry can exist without its array.
+        with suppress(NotFound):  # An array task can exist without its array.
             detail = await _with_sweep(detail, row, sweeps, service)
     if WITH_STORED.read(request.query) and (row.owner == request.caller.user or request.caller.is_admin):
-        with suppress(Unavailable, DiskFull):  # The rest is still worth showing, and the status lists this fault.
+        with suppress(Unavailable, DiskFull):  # The rest is still useful, and the status reports this error.
             detail = replace(detail, stored=await stored_files(row, service))
     return answer(detail)
 
 
 def _with_retention(detail: TaskDetail, rows: list[TaskRow], service: Service) -> TaskDetail:
-    """Add how long the task is kept: at least until `safe_until`, and much longer if it is `notable`.
+    """Add the task's retention: it is kept at least until `safe_until`, and much longer if it is `retained`.
 
-    `rows` are the rows that decide this: the task's own, or the arrays of its sweep.
+    `rows` determine the retention: the task's own row, or the arrays of its sweep.
     """
     age_max_s = service.cluster.finished_age_max_s()
     ends = [row.finished_s for row in rows]
@@ -307,12 +307,12 @@ def _with_retention(detail: TaskDetail, rows: list[TaskRow], service: Service) -
 async def _with_sweep(detail: TaskDetail, row: TaskRow, sweeps: Sweeps, service: Service) -> TaskDetail:
     """Add the details that depend on the whole sweep.
 
-    An array gets the counts and the time left. An entry gets the ids of its next and its previous run.
+    An array gets the counts and the time left. An array task gets the IDs of its next and previous runs.
     """
     sweep = await sweeps.of_row(row)
     detail = _with_retention(replace(detail, sweep=id_text(sweep.id)), [part.row for part in sweep.parts], service)
     if sum(1 + count_of(part.array) for part in sweep.parts if not part.was_cancelled) > HISTORY_ROWS_MAX:
-        detail = replace(detail, retained=False)  # The sweep is too large to be kept longer.
+        detail = replace(detail, retained=False)  # The sweep is too large to be retained.
     if is_array(row.id):
         unfinished = [id_text(part.id) for part in reversed(sweep.unfinished)]
         time_left = await time_left_s(sweep, sweeps, service)
@@ -341,7 +341,7 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
     if why is None and is_entry(row.id) and row.state not in FINAL:
         why = await explain_to_come(row.id, service)
     if why is None:
-        row = await _read_again(row, service)  # The task has ended, perhaps just now.
+        row = await _read_again(row, service)  # The task has finished, perhaps just now.
         result = result_of_row(row, service, request.caller)
         cause = cause_of(result)
         text = f"it has ended: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
@@ -355,13 +355,13 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _read_again(row: TaskRow, service: Service) -> TaskRow:
-    """The row as it is now. An array has the state of its sweep."""
+    """Reread a row. An array gets the state of its sweep."""
     rows = await service.tasks.rows([row.id])
     return await Sweeps(service).with_sweep_state(rows[0] if rows else row)
 
 
 async def _explain_sweep(array_id: bytes, sweeps: Sweeps, service: Service) -> Explanation | None:
-    """Why a sweep has not ended, from the explanations of its unfinished arrays. None if it has ended."""
+    """Explain why a sweep is unfinished, based on its unfinished arrays. Return None if it has finished."""
     sweep = await sweeps.of(array_id)
     found = [why for part in sweep.unfinished if (why := await service.tasks.explain(part.id))]
     if not found:
@@ -378,7 +378,7 @@ async def _explain_sweep(array_id: bytes, sweeps: Sweeps, service: Service) -> E
 
 
 async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
-    """Cancel one task: at once if it is waiting, with TERM, a grace period and KILL if it is running."""
+    """Cancel one task: immediately if it is waiting; with SIGTERM, a grace period and SIGKILL if it is running."""
     row = await find_own_row(request, service)
     await check_cancellable([row], service)
     cancelled = await _cancel_rows([row], request, service, is_by_id=True)
@@ -414,7 +414,7 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
             except TaskdError:
                 if not cancelled:
                     raise
-                break  # The answer lists what was done so far. Continuing from the cursor shows the error.
+                break  # The response lists what was done so far. Continuing from the cursor surfaces the error.
             rows_read += len(rows)
             cursor = rows[-1].id
             if rows_read >= SELECTED_MAX:
@@ -425,10 +425,10 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _with_unwritten(selection: Selection, request: ApiRequest, service: Service) -> Selection:
-    """Make a selection within a sweep also cancel the entries that have no row yet, which no search finds.
+    """Extend a selection within a sweep to its unmaterialized tasks, which no query finds.
 
-    If it selects all unfinished entries, the whole sweep is selected instead. A narrower selection raises Conflict,
-    because the entries without a row would still run.
+    If it selects all unfinished tasks, the whole sweep is selected instead. A narrower selection raises Conflict,
+    because the unmaterialized tasks would still run.
     """
     sweeps = Sweeps(service)
     sweep = await sweeps.of(await find_array(selection.within, request, service))
@@ -445,9 +445,9 @@ async def _with_unwritten(selection: Selection, request: ApiRequest, service: Se
 
 
 async def _cancel_rows(rows: list[TaskRow], request: ApiRequest, service: Service, *, is_by_id: bool) -> list[bytes]:
-    """Cancel tasks and whole sweeps. Returns the ids of those that had not ended."""
+    """Cancel tasks and whole sweeps. Return the IDs of those that had not finished."""
     sweeps = Sweeps(service)
-    meant: dict[bytes, bytes] = {}  # the id for the answer, by the id to cancel
+    meant: dict[bytes, bytes] = {}  # ID to cancel -> ID to report
     for row in rows:
         if is_array(row.id):
             sweep = await sweeps.of(row.id)

@@ -1,4 +1,4 @@
-"""The endpoint that adds up who has used how much: see docs/decisions/0081-task-history-and-usage.md."""
+"""The resource usage report endpoint. See docs/decisions/0081-task-history-and-usage.md."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ UNTIL = TextLine("until", "The end, in the same form. Default: now", 64)
 BY = Choice("by", "How to group the rows", get_args(GroupBy), "user")
 
 SINCE_DEFAULT = "7d"
-ROWS_MAX = 10_000  # Users can invent any number of queues. Further names share the row OTHERS.
+ROWS_MAX = 10_000  # Users can create any number of queues. Names beyond this share the OTHERS row.
 OTHERS = "(others)"
 HOUR_S = 3600
 GIB = 1 << 30
 
 
 async def usage(request: ApiRequest, service: Service) -> ApiResponse:
-    """What the tasks that are kept have reserved and used, between two times."""
+    """The resources that stored tasks reserved and used between two times."""
     now_utc = service.node.now_utc()
     read_time = partial(past_instant_utc, now_utc=now_utc)
     since_utc = parsed(read_time, SINCE.read(request.query) or SINCE_DEFAULT, SINCE.name)
@@ -37,12 +37,12 @@ async def usage(request: ApiRequest, service: Service) -> ApiResponse:
         raise InvalidRequest(f"the start must be before the end, {format_instant(until_utc)}", field=SINCE.name)
     by = cast(GroupBy, BY.read(request.query))
     query = UsageQuery(since_utc, until_utc, by, viewer(request.caller, service) or "", service.cluster.worker_sizes())
-    # A stream, because a node that relays the request does not wait for minutes for the start of an answer.
+    # Stream the response, because a relaying node does not wait minutes for a response to start.
     return ApiResponse(stream=_answer(query, now_utc, service))
 
 
 async def _answer(query: UsageQuery, now_utc: float, service: Service) -> AsyncIterator[bytes]:
-    """Yield an empty part once the store has answered, then the report as JSON."""
+    """Yield an empty chunk once the store responds, then the report as JSON."""
     totals = _UsageTotals(service)
     part = await service.tasks.usage(query, b"")
     yield b""
@@ -53,7 +53,7 @@ async def _answer(query: UsageQuery, now_utc: float, service: Service) -> AsyncI
 
 
 class _UsageTotals:
-    """The sums of all slices so far."""
+    """Accumulates usage slices."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -72,7 +72,7 @@ class _UsageTotals:
             self._first_end_utc = min(part.first_end_utc, self._first_end_utc or part.first_end_utc)
 
     async def report(self, query: UsageQuery, now_utc: float) -> UsageReport:
-        """The final report, with the most reserved CPU hours first, and with warnings about what the sums may lack."""
+        """Build the report, sorted by reserved CPU hours (highest first), with warnings about what may be missing."""
         groups = self._groups
         rows = await self._service.time_slicer.each(
             lambda name: _row(name, groups[name]), sorted(groups, key=natural_key)
@@ -92,10 +92,10 @@ class _UsageTotals:
         return UsageReport(query.since_utc, query.until_utc, query.by, rows, total, complete_since_utc, owner, warnings)
 
     def _complete_since(self, since_utc: float, now_utc: float) -> tuple[float, str]:
-        """The time from which no task can be missing, and a warning if that is after `since_utc`."""
+        """Return the time from which the history is complete, and a warning if that is after `since_utc`."""
         age_max_s = self._service.cluster.finished_age_max_s()
         kept_since_utc = now_utc - age_max_s if age_max_s else 0.0
-        # The setting may have been shorter in the past, and no row records that. Only the oldest task shows it.
+        # The retention may have been shorter in the past, which only the oldest task reveals.
         first_end_utc = self._first_end_utc or now_utc
         complete_since_utc = max(since_utc, kept_since_utc, first_end_utc)
         if kept_since_utc > since_utc:
@@ -113,7 +113,7 @@ class _UsageTotals:
 
 
 def _row(name: str, sums: UsageSums) -> UsageRow:
-    """One row of the report, in hours. The used CPU time or memory is None if no attempt was measured."""
+    """Build one report row, in hours. Used CPU time or memory is None if no attempt was measured."""
     is_cpu_unknown = 0 < sums.attempts == sums.cpu_unknown_attempts
     is_memory_unknown = 0 < sums.attempts == sums.memory_unknown_attempts
     return UsageRow(

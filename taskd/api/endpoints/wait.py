@@ -1,5 +1,6 @@
-"""Waits for tasks to end. Returns one answer when all have ended or the time is up, or one line of JSON for each task
-as it ends.
+"""Waits for tasks to finish.
+
+Returns either one response when all have finished or the timeout expires, or one JSON line per task as it finishes.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ from taskd.protocol.messages import id_text
 from taskd.schema.tasks import Accepted, AcceptedResults, ProgressView, TaskResult, Waited, WaitRequest
 from taskd.util.formats.limits import WAIT_S_MAX
 
-# After this time the answer is started, so that no proxy takes the silence for a dead connection.
+# For longer waits the response starts early, so that proxies do not mistake the silence for a dead connection.
 SILENCE_S_MAX = 60.0
-RESULTS_BYTES_MAX = 64 << 20  # Total size of the results in one answer. A stream has no limit.
-COUNT_S = 1.0  # Time between two progress lines in a stream, for an array or for the only awaited task.
-HELD_UP_S = 10.0  # Time between two searches for awaited tasks that are held up, while none is.
-COUNTED_MAX = 100  # Arrays in one request that get progress lines.
-RESULTS_AT_ONCE = 256  # Lines in one part of a stream.
-PART_BYTES_MAX = 1 << 20  # The size of their reports. A part stays in memory until the client has read it.
+RESULTS_BYTES_MAX = 64 << 20  # Total size of the results in one response. Streams have no limit.
+COUNT_S = 1.0  # Interval between progress lines, for an array or a single awaited task.
+HELD_UP_S = 10.0  # How often to check for delayed tasks while there are none.
+COUNTED_MAX = 100  # Arrays per request that get progress lines.
+RESULTS_AT_ONCE = 256
+PART_BYTES_MAX = 1 << 20  # Total report size per chunk. A chunk stays in memory until the client reads it.
 
 WAIT_PATH = "/v1/tasks/wait"
 WAIT = Span("wait", "Wait up to this time for the task to end, and return its state", WAIT_S_MAX)
@@ -49,7 +50,7 @@ _wait_request = msgspec.json.Decoder(WaitRequest)
 
 
 async def result(request: ApiRequest, service: Service) -> ApiResponse:
-    """How a task ended. With `wait`, the answer comes when it has ended; otherwise its state shows whether it has."""
+    """A task's result. With `wait`, respond when it finishes; otherwise its state shows whether it has finished."""
     wait_s = WAIT.read(request.query) or 0.0
     row = await Sweeps(service).with_sweep_state(await find_row(request, service))
     if TaskState(row.state).is_final or not wait_s:
@@ -58,7 +59,7 @@ async def result(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _later_result(task_id: bytes, wait_s: float, service: Service, caller: Caller) -> AsyncIterator[bytes]:
-    """Yield an empty part to begin the answer, then the task's result, or its current state after `wait_s`."""
+    """Yield an empty chunk to start the response, then the task's result, or its current state after `wait_s`."""
     with closing(await watch_all([task_id], service)) as watch:
         yield b""
         async for changes in _ended_batches(watch, wait_s):
@@ -71,7 +72,7 @@ async def _later_result(task_id: bytes, wait_s: float, service: Service, caller:
 
 
 async def wait(request: ApiRequest, service: Service) -> ApiResponse:
-    """Wait for tasks to end: one answer for all, or one line for each."""
+    """Wait for tasks to finish: one response for all, or one line per task."""
     asked = decode(_wait_request, request.body)
     if not asked.ids:
         raise InvalidRequest("there are no tasks to wait for", field="ids")
@@ -82,7 +83,7 @@ async def wait(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def awaited_ids(request: ApiRequest) -> list[bytes] | None:
-    """The tasks in a request to wait. None if it has incomplete ids, very many ids, or cannot be read."""
+    """Return the task IDs in a wait request, or None if it has partial IDs, too many IDs, or is invalid."""
     try:
         asked = decode(_wait_request, request.body)
     except InvalidRequest:
@@ -99,7 +100,7 @@ def awaited_ids(request: ApiRequest) -> list[bytes] | None:
 
 
 def shortened(request: ApiRequest, elapsed_s: float) -> ApiRequest:
-    """The request with `elapsed_s` taken off its waiting time, for relaying it again to a new leader."""
+    """Return the request with `elapsed_s` subtracted from its timeout, for relaying it to a new leader."""
     text = request.query.get(WAIT.name)
     if text is not None:
         left_s = max(0.0, (WAIT.read(request.query) or 0.0) - elapsed_s)
@@ -111,24 +112,26 @@ def shortened(request: ApiRequest, elapsed_s: float) -> ApiRequest:
 
 
 async def now_or_later(parts: AsyncIterator[bytes], wait_s: float) -> ApiResponse:
-    """Make a response from parts that take up to `wait_s` to arrive.
+    """Build a response from chunks that take up to `wait_s` to arrive.
 
-    After a short wait they are sent as one body. A long wait is streamed, so that the headers go out at once and no
-    proxy takes the connection for dead.
+    For a short wait they are sent as one body. A long wait is streamed, so that the headers go out immediately and
+    proxies do not consider the connection dead.
     """
     if wait_s > SILENCE_S_MAX:
         return ApiResponse(stream=parts)
     return ApiResponse(body=b"".join([part async for part in parts]))
 
 
-# -- Answers -----------------------------------------------------------------------------------------------------------
+# -- Responses ---------------------------------------------------------------------------------------------------------
 
 
 async def waited(
     ids: list[bytes], wait_s: float, service: Service, caller: Caller, accepted: Accepted | None
 ) -> AsyncIterator[bytes]:
-    """Yield an empty part once the tasks are known to exist, then one JSON text with their results. If `accepted` (the
-    answer to their submission) is given, the results are added to that answer."""
+    """Yield an empty chunk once the tasks are known to exist, then one JSON document with their results.
+
+    If `accepted` (the response to their submission) is given, the results are added to it.
+    """
     changes: dict[bytes, Change] = {}
     size = 0
     with closing(await watch_all(ids, service)) as watch:
@@ -142,7 +145,7 @@ async def waited(
                 raise TooLarge("the results together are too large for one answer: ask for them as a stream")
         if not watch.open and len(changes) < len(ids):
             raise Stopping()
-    await asyncio.sleep(0)  # One pass over 100,000 ids takes about 10 ms.
+    await asyncio.sleep(0)  # One pass over 100,000 IDs takes about 10 ms.
     ended = [changes[task_id] for task_id in ids if task_id in changes]
     results: list[TaskResult] = []
     for start in range(0, len(ended), RESULTS_AT_ONCE):
@@ -159,10 +162,10 @@ async def waited(
 async def lines(
     ids: list[bytes], wait_s: float | None, service: Service, caller: Caller, head: bytes
 ) -> AsyncIterator[bytes]:
-    """Yield `head`, then a JSON line with the result of each task as it ends.
+    """Yield `head`, then a JSON line with each task's result as it finishes.
 
-    In between, lines report changes in progress, and tasks that are held up by their files or their setup. Tasks that
-    have not ended in time get no result. If the daemon stops, the last line reports that.
+    Other lines report progress, and tasks that are delayed by file transfers or setup. Tasks that do not finish in time
+    get no result. If the daemon stops, the last line reports that.
     """
     missing = len(ids)
     clock = asyncio.get_running_loop().time
@@ -192,18 +195,18 @@ async def lines(
 
 
 class _ProgressLines:
-    """Makes the progress lines of one stream. Remembers what was sent, so that only changes get a line."""
+    """Builds one stream's progress lines. Tracks what was sent, so that only changes produce a line."""
 
     def __init__(self, ids: list[bytes], service: Service, caller: Caller) -> None:
         self.watched = _with_progress_lines(ids)  # the unfinished tasks whose progress is always reported
-        self.held_up: dict[bytes, ProgressView | None] = {}  # as last sent, by task id
+        self.held_up: dict[bytes, ProgressView | None] = {}  # as last sent, by task ID
         self._sent_progress: dict[bytes, dict[str, int] | ProgressView | None] = {}  # of the watched tasks
         self._awaited_ids = ids
         self._service = service
         self._caller = caller
 
     async def changes_of_watched(self) -> list[bytes]:
-        """A line for each watched task or sweep whose progress has changed."""
+        """Return a line for each watched task or sweep whose progress changed."""
         sweeps = Sweeps(self._service)
         current = {task_id: await self._progress(task_id, sweeps) for task_id in self.watched}
         changes = []
@@ -215,7 +218,7 @@ class _ProgressLines:
         return changes
 
     async def _progress(self, task_id: bytes, sweeps: Sweeps) -> dict[str, int] | ProgressView | None:
-        """What a single task has reported about its progress, or the counts by state of a sweep."""
+        """Return a task's reported progress, or a sweep's counts by state."""
         if is_array(task_id):
             return await sweeps.count(await sweeps.of(task_id))
         progress = self._service.tasks.reported_progress(task_id)
@@ -224,13 +227,13 @@ class _ProgressLines:
         return replace(progress, archive=self._service.tasks.uploading_archive(task_id, self._caller))
 
     async def changes_of_held_up(self) -> list[bytes]:
-        """A line for each task whose delay has begun, changed or ended."""
+        """Return a line for each task whose delay started, changed or cleared."""
         ids = await _held_up(self._awaited_ids, self.watched, self._service)
         current = {task_id: self._service.tasks.reported_progress(task_id) for task_id in ids}
         changes = []
         for task_id in current | self.held_up:
             if current.get(task_id) != self.held_up.get(task_id):
-                # A task that is no longer held up gets its normal progress again, or an empty one.
+                # A task that is no longer delayed gets its normal progress again, or an empty one.
                 progress = current.get(task_id) or self._sent_progress.get(task_id) or ProgressView(None, "")
                 changes.append(encode_lines([{"id": id_text(task_id), "progress": progress}]))
         self.held_up = current
@@ -238,14 +241,14 @@ class _ProgressLines:
 
 
 def _with_progress_lines(ids: list[bytes]) -> list[bytes]:
-    """The tasks whose progress a stream reports: its only task, or else its first arrays."""
+    """Return the tasks whose progress a stream reports: its only task, or else its first arrays."""
     if len(ids) == 1:
         return list(ids)
     return list(filter(is_array, ids))[:COUNTED_MAX]
 
 
 async def _held_up(ids: list[bytes], watched: list[bytes], service: Service) -> list[bytes]:
-    """Some of these tasks, and of the entries of the watched sweeps, that are held up by their files or their setup."""
+    """Return up to PROGRESS_TASKS_MAX awaited tasks or watched sweeps' tasks that are delayed by files or setup."""
     if not (found := service.tasks.held_up()):
         return []
     sweeps = Sweeps(service)
@@ -260,7 +263,7 @@ async def _held_up(ids: list[bytes], watched: list[bytes], service: Service) -> 
 
 
 async def _already_ended(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:
-    """The results of tasks that have already ended. Raises NotFound if one of `ids` is unknown."""
+    """Return the results of the tasks that already finished. Raises NotFound if any of `ids` is unknown."""
     ended = await watch.next(0)
     if watch.open + len(ended) < len(ids):
         known = {change.id for change in ended}
@@ -276,23 +279,23 @@ async def _already_ended(watch: Watch, ids: list[bytes], service: Service) -> li
 async def _ended_batches(
     watch: Watch, wait_s: float | None, first: list[Change] | None = None, pause_s: float = WAIT_S_MAX
 ) -> AsyncIterator[list[Change]]:
-    """Yield `first`, then batches of tasks as they end. An empty batch follows each `pause_s` without an end.
+    """Yield `first`, then batches of tasks as they finish, with an empty batch after each idle `pause_s`.
 
-    Stops when all tasks have ended, `wait_s` is over (None: no limit), or the daemon stops.
+    Stops when all tasks have finished, `wait_s` expires (None: no limit), or the daemon stops.
     """
     if first is not None:
         yield first
     clock = asyncio.get_running_loop().time
     deadline = clock() + (WAIT_S_MAX if wait_s is None else wait_s)
     while True:
-        # Read `open` before the next batch, so that a task that ends in between is not missed.
+        # Read `open` before the next batch, so that a task that finishes in between is not missed.
         have_all_ended = not watch.open
         left_s = deadline - clock()
         if wait_s is None and left_s <= 0:
             deadline = clock() + WAIT_S_MAX
             left_s = WAIT_S_MAX
         changes = await watch.next(0 if have_all_ended else max(0.0, min(left_s, pause_s)))
-        have_all_ended = have_all_ended and not watch.open  # A retry may have prolonged a sweep.
+        have_all_ended = have_all_ended and not watch.open  # A retry may have extended a sweep.
         keeps_waiting = left_s > pause_s and not have_all_ended
         if changes or keeps_waiting:
             yield changes

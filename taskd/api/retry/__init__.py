@@ -1,1 +1,1 @@
-"""Manual retries: which tasks run again, and the specs of the new tasks."""
+"""Manual retries: selects the tasks to rerun and builds the new task specs."""

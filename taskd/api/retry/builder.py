@@ -1,8 +1,8 @@
-"""Builds the new tasks of a retry request.
+"""Builds the new tasks for a retry request.
 
-A sweep is retried by adding an array, a new *part* of the sweep, with the numbers of the entries to run again. A task
-with `resume` passes its saved *state* on to its retry. A *repair* is a change that a user has made to that state with
-`taskd exec`. It exists only in the directory on one worker.
+A sweep is retried by appending an array with the indexes to rerun. A `resume` task passes its saved state on to its
+retry. A "repair" is a change that a user made to that state with `taskd exec`; it exists only in the directory on one
+worker.
 """
 
 from __future__ import annotations
@@ -57,59 +57,59 @@ from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import RetryRequest
 from taskd.util.formats.limits import IDS_MAX
 
-ADDED_BYTES_MAX = 256 << 20  # Total size of the specs of the prerequisites and dependents in one request.
+ADDED_BYTES_MAX = 256 << 20  # Total spec size of the prerequisites and dependents in one request.
 CACHED_ROW_BYTES_MAX = 4096
-# Each request about a sweep reads all its arrays, with their ranges of numbers.
+# Every request about a sweep reads all its arrays and their index ranges.
 SWEEP_RETRIES_MAX = 1000
 SWEEP_RANGES_MAX = 100_000
 
 Ranges = list[tuple[int, int]]
-EntryNumbers = dict[bytes, set[int] | None]  # by the id of the sweep; None stands for all entries
+EntryNumbers = dict[bytes, set[int] | None]  # by sweep ID; None means all of its tasks
 
 
 class RetryBuilder:
-    """Builds the new tasks of one retry request, in three steps: `add_*`, `inherit_states` and `link_dependencies`.
+    """Builds the new tasks for one retry request, in three steps: `add_*`, `inherit_states` and `link_dependencies`.
 
-    After a change of leaders, the request may be answered a second time, and more tasks may be selected by then.
-    `earlier` has the tasks that were already made. They keep their ids, and the others get the next ids.
+    After a failover, the request may be handled a second time and select more tasks by then. The tasks in
+    `already_created` keep their IDs, and the others get the next ones.
     """
 
     def __init__(
         self, request: ApiRequest, service: Service, earlier: list[tuple[bytes, TaskSpec]], wanted: RetryRequest
     ) -> None:
         self.new: dict[bytes, TaskSpec] = {}
-        self.selected: set[bytes] = set()  # the retries of the selected tasks, including those in `earlier`
+        self.selected: set[bytes] = set()  # retries of the selected tasks, including those in `already_created`
         self.ongoing: set[bytes] = set()  # see RetriedTasks
         self.replaceable: dict[str, str | None] = {}  # see RetryPlan
         self.replacements = by_task(wanted.files)
-        self.without_state = 0  # see RetriedTasks, like the next one
+        self.without_state = 0  # see RetriedTasks for this and the next counter
         self.without_upstream = 0
         self._options = wanted
         self._user = request.caller.user
         self.earlier = dict(earlier)
-        self.retry_ids = {spec.retry_of: task_id for task_id, spec in earlier}  # from old ids to new ids
-        self.retried_failures = Counter[bytes]()  # by sweep: how many of its unsuccessful entries `new` retries
-        self._added_bytes = 0  # the size of the specs of the tasks that were not selected
+        self.retry_ids = {spec.retry_of: task_id for task_id, spec in earlier}  # old ID -> new ID
+        self.retried_failures = Counter[bytes]()  # by sweep: unsuccessful tasks that `new` retries
+        self._added_bytes = 0  # total spec size of the tasks that were not selected
         self._service = service
         self._origin = request.origin
         self._now_utc = service.node.now_utc()
         self._ids = RequestIds(request.first_id, self._now_utc)
         self.sweeps = Sweeps(service)
         self._finished_rows: dict[bytes, TaskRow] = {}  # see `row`
-        self._first_submitted_utc = self._now_utc  # of the old tasks
+        self._first_submitted_utc = self._now_utc  # earliest among the original tasks
         self._repairs: dict[str, int] = {}  # see `find_repairs`
 
     async def add_selected(self, rows: list[TaskRow], *, are_named: bool) -> str:
-        """Add a retry for each of these tasks, with entries grouped into arrays. Returns why one was skipped, or "".
+        """Add a retry for each of these tasks, grouping array tasks into arrays. Return why one was skipped, or "".
 
-        `are_named` means that the user gave ids rather than filters, so that even successful entries run again.
+        `is_by_id` means that the user gave IDs rather than filters, so even successful array tasks run again.
         """
         entries: EntryNumbers = {}
         skip_reason = ""
         for row in rows:
             await asyncio.sleep(0)
             spec = decode_spec(row.spec)
-            if spec.exec_of is not None:  # It would change the same files again, and lack its terminal.
+            if spec.exec_of is not None:  # It would modify the same files again, without its terminal.
                 entered = id_text(spec.exec_of.task)
                 skip_reason = f"`taskd exec` started this task. To run the original task again: taskd retry {entered}"
             elif spec.entry is not None or spec.array is not None:
@@ -121,14 +121,15 @@ class RetryBuilder:
             self.selected.update(part.id for part in sweep.parts if part.id in self.earlier)
             skip_reason = await self.add_array(sweep, numbers, are_named=are_named, is_selected=True) or skip_reason
         self.selected.update(self.new)
-        if not are_named:  # A filter no longer finds the tasks that are already retried.
+        if not are_named:  # A filter no longer matches tasks that were already retried.
             self.selected.update(self.earlier)
         return skip_reason
 
     async def _add_selected_task(self, row: TaskRow, spec: TaskSpec) -> str:
-        """Retry a task that is not part of a sweep. Returns the reason if that is not possible now.
+        """Retry a task that is not part of a sweep. Return the reason if that is not currently possible.
 
-        If its newest retry has ended, that one is repeated: it has the newest state, and dependents wait for it.
+        If its newest retry has finished, that run is retried instead: it has the newest state, and dependents wait for
+        it.
         """
         newest = await self._newest_run(row) if row.retried_as else row
         if newest.id in self.earlier:
@@ -140,7 +141,7 @@ class RetryBuilder:
                 return f"it is being retried as {short_id(newest.id)}: to change its options, cancel that first"
             self.ongoing.add(newest.id)
             return ""
-        # A retry from a worker's machine has lowered the origin for good, and only the named run still has it.
+        # A retry from a worker machine permanently lowered the origin; only the selected run still has the original.
         is_demoted = spec.origin != "worker" and decode_spec(newest.spec).origin == "worker"
         if not is_demoted or self._origin == "worker" or spec.resumes:
             row = newest
@@ -149,7 +150,7 @@ class RetryBuilder:
         return ""
 
     async def pick_entries(self, row: TaskRow, entries: EntryNumbers) -> None:
-        """Add an entry, or all entries of an array's sweep, to `entries`."""
+        """Add an array task, or all tasks of an array's sweep, to `indexes_by_sweep`."""
         sweep = await self.sweeps.of_row(row)
         if is_array(row.id):
             entries[sweep.id] = None
@@ -170,9 +171,9 @@ class RetryBuilder:
         self._add_retry(row.id, self._with_requested_changes(row.id, decode_spec(row.spec), keeps_options))
 
     def add_notifications(self, notifications: dict[bytes, TaskSpec]) -> None:
-        """Retry these `notify` tasks, given by id, unless the tasks that they report on are retried too."""
+        """Retry these `notify` tasks (keyed by ID), unless the tasks that they report on are also retried."""
         for old, spec in notifications.items():
-            # The retry of a task brings a new message, which replaces the old message.
+            # Retrying a task creates a new notification, which replaces the old one.
             is_replaced = any(after.id in self.retry_ids for after in spec.after)
             if old not in self.retry_ids and not is_replaced:
                 self._add_retry(old, spec)
@@ -182,7 +183,7 @@ class RetryBuilder:
     async def add_array(
         self, sweep: Sweep, picked: set[int] | None, *, are_named: bool = False, is_selected: bool = False
     ) -> str:
-        """Add arrays that retry the `picked` numbers (None: all), except those that this request already retries.
+        """Add arrays that retry `selected_indexes` (None: all), except those that this request already retries.
 
         Returns the reason if nothing can be retried.
         """
@@ -194,7 +195,7 @@ class RetryBuilder:
         if not sweep.has_all_arrays:
             return "a part of this sweep was deleted, or is on a scheduler that is offline: submit it again"
         why_nothing = _all_succeeded(sweep)
-        # Each task keeps the options and the files of its own last run. So one retry may need several arrays.
+        # Each task keeps the options and files of its own last run, so one retry may need several arrays.
         groups: list[tuple[TaskSpec, Ranges]] = []
         ranges_by_part: dict[SweepPart, Ranges] = {}
         added = [array for new in self.new_arrays(sweep) if (array := self.new[new].array)]
@@ -221,7 +222,7 @@ class RetryBuilder:
         return ""
 
     def _append_arrays(self, sweep: Sweep, groups: list[tuple[TaskSpec, Ranges]]) -> None:
-        """Extend the sweep by an array for each template and its entry numbers. Each array retries the array before."""
+        """Append an array to the sweep for each template and its indexes. Each array retries the previous one."""
         self._first_submitted_utc = min(self._first_submitted_utc, sweep.first.spec.submitted_s)
         old = [sweep.newest.id, *self.new_arrays(sweep)][-1]
         for spec, ranges in groups:
@@ -231,7 +232,7 @@ class RetryBuilder:
             old = new
 
     def new_arrays(self, sweep: Sweep) -> list[bytes]:
-        """The arrays in `new` that extend this sweep, oldest first."""
+        """Return the arrays in `new` that extend this sweep, oldest first."""
         arrays = []
         array = sweep.newest.id
         while array := self.retry_ids.get(array, b""):
@@ -239,14 +240,14 @@ class RetryBuilder:
         return arrays
 
     def _with_requested_changes(self, old: bytes, spec: TaskSpec, keeps_options: bool) -> TaskSpec:
-        """The spec of the task `old`, with the new files and options that the request asks for, and without a delay.
+        """Return task `old`'s spec with the requested files and options applied, and its delay removed.
 
-        With `keeps_options`, only the files are replaced. Also notes in `replaceable` whether the caller could replace
-        the files. Raises Forbidden, InvalidRequest.
+        With `keeps_options`, only the files are replaced. Also records in `replaceable` whether the caller could
+        replace the files. Raises Forbidden, InvalidRequest.
         """
         changes_constraints = self._options.constraints and not keeps_options
         if self._is_less_trusted_than(spec.origin) and (old in self.replacements or changes_constraints):
-            raise Forbidden(  # The retry's files and results take the place of the task's.
+            raise Forbidden(  # The retry's files and results supersede the task's.
                 "the task was submitted on a machine with a scheduler, so its files and constraints can be changed "
                 "only there. Here: taskd retry --same-files, without --constraint"
             )
@@ -260,11 +261,11 @@ class RetryBuilder:
         return replace(with_retry_options(spec, self._options), not_before_utc=NO_TIME)
 
     def _is_less_trusted_than(self, origin: str) -> bool:
-        """Whether this request comes from a machine with only the worker key, and a task of this origin did not."""
+        """Whether this request comes from a machine with only the worker key, while a task with this origin did not."""
         return self._origin == "worker" and origin != "worker"
 
     def _add_retry(self, old: bytes, spec: TaskSpec) -> bytes:
-        """Add a retry of the task `old`, and return its id. Its deadline counts from now."""
+        """Add a retry of task `old` and return its ID. Its deadline restarts from now."""
         task_id = self._ids.id(len(self.retry_ids))
         new = task_id if spec.array is None else array_ids(task_id, self._service)[0]
         self.retry_ids[old] = new
@@ -283,7 +284,7 @@ class RetryBuilder:
         return new
 
     async def inherit_states(self) -> None:
-        """Give each new task with `resume` the state of its old one. Raises Conflict, Forbidden, TooLarge."""
+        """Pass each retried `resume` task's state on to its retry. Raises Conflict, Forbidden, TooLarge."""
         resuming = {new: spec for new, spec in self.new.items() if spec.resumes}
         if owners := {spec.owner for spec in resuming.values()}:
             self._repairs = await find_repairs(owners, self._first_submitted_utc, self._service)
@@ -312,11 +313,11 @@ class RetryBuilder:
             )
 
     def _with_chosen_fallback(self, new: bytes, state: ResumeState) -> ResumeState:
-        """Prerequisites and dependents always continue from their newest state."""
+        """Apply `previous_snapshot` to a selected task. Prerequisites and dependents always use their newest state."""
         return with_chosen_fallback(state, wants_previous=self._options.previous_snapshot and new in self.selected)
 
     def _check_keeps_repairs(self, spec: TaskSpec, states: Iterable[ResumeState]) -> None:
-        """Raise Conflict if the options of this request exclude a worker that alone has a repair."""
+        """Raise Conflict if this request's options exclude the only worker that has a repair."""
         if not self._options.constraints and self._options.memory is msgspec.UNSET:
             return
         cluster = self._service.cluster
@@ -328,9 +329,9 @@ class RetryBuilder:
                 )
 
     async def _states_of_entries(self, sweep: Sweep, numbers: list[int]) -> dict[int, ResumeState]:
-        """The saved state from which each of these entries resumes, by number.
+        """Return the saved state that each of these array tasks resumes from, by index.
 
-        An entry that has no row has never run, so it passes on what its array has inherited for it.
+        An unmaterialized task has never run, so it passes on what its array inherited for it.
         """
         parts = await self._service.time_slicer.each(sweep.part_with, numbers)
         ids = [entry_id(part.id, number) for part, number in zip(parts, numbers, strict=True)]
@@ -346,9 +347,9 @@ class RetryBuilder:
         return {number_of(task_id): state for task_id, state in states.items() if state is not None}
 
     async def _resume_states_of(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
-        """The saved state that each of these tasks passes on to its retry, or None if there is none.
+        """Return the saved state that each task passes on to its retry, or None if it has none.
 
-        Tasks without a row are left out. Raises Forbidden.
+        Tasks without a row are omitted. Raises Forbidden.
         """
         states: dict[bytes, ResumeState | None] = {}
         for start in range(0, len(ids), ROWS_AT_ONCE):
@@ -361,10 +362,10 @@ class RetryBuilder:
     async def _usable_states(
         self, recorded: dict[bytes, ResumeState], origins: Mapping[bytes, str]
     ) -> dict[bytes, ResumeState]:
-        """The recorded states of old tasks, corrected for later repairs and for copies that were deleted.
+        """Adjust the recorded states of the original tasks for later repairs and deleted snapshots.
 
-        `origins` has the origin of each of these tasks. States of which nothing is left are dropped, and counted in
-        `without_state`. Raises Forbidden.
+        `origins` has each task's origin. States with nothing left are dropped and counted in `without_state`. Raises
+        Forbidden.
         """
         repaired = {task_id: after_repairs(state, self._repairs) for task_id, state in recorded.items()}
         usable = await without_deleted_copies(repaired, origins, self._service)
@@ -378,9 +379,9 @@ class RetryBuilder:
         return usable
 
     async def with_coming_message(self) -> set[bytes]:
-        """The new arrays that need no `notify` task of their own, because another will report the end of their sweep.
+        """Return the new arrays that need no `notify` task, because another one will report when their sweep finishes.
 
-        Either the sweep's old `notify` task is still waiting, or this request adds a later array to the same sweep.
+        Either the sweep's old `notify` task is still waiting, or this request appends a later array to the same sweep.
         """
         messages = {new: spec.notify.task for new, spec in self.new.items() if spec.array and spec.notify}
         states = await self._service.tasks.states(list(filter(None, messages.values()))) if messages else {}
@@ -401,10 +402,10 @@ class RetryBuilder:
         return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]
 
     async def _drop_fulfilled_conditions(self) -> None:
-        """Remove conditions on upstream tasks that have been purged, if the old task had already got past them.
+        """Remove conditions on purged upstream tasks, if the original task had already passed them.
 
-        Some tasks are kept longer than those they waited for, and a retry cannot wait for a task that no longer exists.
-        Raises Conflict if the retry needs the files of such a task.
+        Some tasks are retained longer than their upstream tasks, and a retry cannot wait for a task that no longer
+        exists. Raises Conflict if the retry needs such a task's files.
         """
         age_max_s = self._service.cluster.finished_age_max_s()
         last_purgeable_id = last_id_of(self._now_utc - age_max_s) if age_max_s else b""
@@ -430,7 +431,7 @@ class RetryBuilder:
         return bool(decode_record(rows[0].record).attempts)
 
     async def row(self, task_id: bytes) -> TaskRow | None:
-        """The row of a task, or None if it does not exist. The rows of finished tasks are cached."""
+        """Return a task's row, or None if it does not exist. Rows of finished tasks are cached."""
         if task_id in self._finished_rows:
             return self._finished_rows[task_id]
         rows = await rows_of([task_id], self._service)
@@ -438,7 +439,7 @@ class RetryBuilder:
         return rows[0] if rows else None
 
     async def prefetch(self, ids: list[bytes]) -> None:
-        """Fill the cache of `row` in batches."""
+        """Load rows into the cache used by `row`, in batches."""
         missing = [task_id for task_id in ids if task_id not in self._finished_rows]
         for start in range(0, len(missing), ROWS_AT_ONCE):
             self._cache(await self._service.tasks.rows(missing[start : start + ROWS_AT_ONCE]))
@@ -449,12 +450,12 @@ class RetryBuilder:
                 self._finished_rows[row.id] = row
 
     async def newest_retry(self, old: bytes) -> bytes:
-        """The id of the newest retry of a task, including the retries of this request. Its own id if there is none."""
+        """Return the ID of a task's newest retry, including this request's retries, or its own ID if there is none."""
         row = await self.row(old)
         if row is None:
             return old
         current = await self.sweeps.current(row)
-        # Follow the retries of this request. For an entry they are arrays, which count only if they have its number.
+        # Follow this request's retries. For an array task they are arrays, which count only if they include its index.
         retry = (await self.sweeps.of_row(row)).newest.id if is_entry(old) else current
         while retry := self.retry_ids.get(retry, b""):
             if not is_entry(old):
@@ -465,7 +466,7 @@ class RetryBuilder:
 
 
 def was_cancelled_by_dependency(row: TaskRow) -> bool:
-    """Whether the leader has cancelled this task or array because of a dependency, and it has never started."""
+    """Whether the leader cancelled this task or array because of a dependency, before it ever started."""
     if row.state != CANCELLED:
         return False
     record = decode_record(row.record)
@@ -473,9 +474,9 @@ def was_cancelled_by_dependency(row: TaskRow) -> bool:
 
 
 def _retry_template(part: SweepPart, sweep: Sweep) -> TaskSpec:
-    """The spec for retrying entries that last ran in the array `part`, still without their numbers and items.
+    """Return the spec for retrying the tasks that last ran in the array `run`, without indexes or items yet.
 
-    The options that a retry can change come from `part`, and all others from the newest array of the sweep.
+    Options that a retry can change come from `run`; all others come from the sweep's newest array.
     """
     own = part.spec
     return replace(
@@ -492,7 +493,7 @@ def _retry_template(part: SweepPart, sweep: Sweep) -> TaskSpec:
 
 
 def _group_of(spec: TaskSpec, groups: list[tuple[TaskSpec, Ranges]]) -> Ranges:
-    """The list that collects the numbers to retry with this spec. Adds an empty group to `groups` if needed."""
+    """Return the list that collects the indexes to retry with this spec, adding an empty group if needed."""
     for other, ranges in groups:
         if other == spec:
             return ranges
@@ -501,7 +502,7 @@ def _group_of(spec: TaskSpec, groups: list[tuple[TaskSpec, Ranges]]) -> Ranges:
 
 
 def _append_number(ranges: Ranges, number: int) -> None:
-    """Extend the last range if the number follows it directly. Else begin a new range."""
+    """Extend the last range if the index directly follows it; otherwise start a new range."""
     if ranges:
         first, last = ranges[-1]
         if number == last + 1:
@@ -522,9 +523,9 @@ def _check_size(sweep: Sweep, retries: list[Ranges]) -> None:
 
 
 def _with_entries(spec: TaskSpec, ranges: Ranges, sweep: Sweep) -> TaskSpec:
-    """The array `spec` with these entry numbers, and with their items from the first array of the sweep.
+    """Return the array `spec` with these indexes, and their items from the sweep's first array.
 
-    Items are stored in blocks of BLOCK_ITEMS. Blocks that the retry does not need are left empty, to save space.
+    Items are stored in blocks of BLOCK_ITEMS. Blocks that the retry does not need are left empty to save space.
     """
     assert spec.array is not None
     needed_blocks = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
@@ -533,7 +534,7 @@ def _with_entries(spec: TaskSpec, ranges: Ranges, sweep: Sweep) -> TaskSpec:
 
 
 def _all_succeeded(sweep: Sweep) -> str:
-    """The reason why a sweep is not retried, with a command that runs its first range of entries again."""
+    """Explain that a sweep has nothing to retry, with a command that reruns its first range of tasks."""
     first, last = sweep.first.array.numbers[0]
     last = min(last, first + IDS_MAX - 1)
     example = f"taskd retry {short_id(sweep.id)}.{first}-{last}"

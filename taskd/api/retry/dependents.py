@@ -1,7 +1,7 @@
 """Finds the direct and transitive dependents of the tasks that a request retries.
 
-A dependent names one particular run of its prerequisite, which may have been retried since. So a node of the graph is
-a task with all its earlier runs, or a sweep with all its arrays.
+A dependent references one particular run of its prerequisite, which may have been retried since. A graph node is
+therefore a task with all its earlier runs, or a sweep with all its arrays.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from taskd.errors import NotFound, TooLarge
 from taskd.store.base import Query
 
 DEPENDENTS_MAX = 200_000
-TIME_PREFIX_BYTES = 4  # Ids with the same prefix were made within 65 s.
+TIME_PREFIX_BYTES = 4  # IDs with the same prefix were generated within 65 s.
 PREFIXES_MAX = 8  # The store compares each prefix with each task that has dependencies.
 
 
 class _Node(Struct):
-    """A task or a sweep whose dependents are wanted."""
+    """A task or sweep whose dependents are being searched for."""
 
-    id: bytes  # the newest run, or the id of the sweep
-    arrays: list[ArraySpec] = []  # If only some entries of a sweep are retried: the new arrays.
+    id: bytes  # the newest run's ID, or the sweep's ID
+    arrays: list[ArraySpec] = []  # the new arrays, if only some tasks of a sweep are retried
 
     def is_affected(self, upstream: bytes) -> bool:
-        """Whether the retry concerns `upstream`, which is one of this node's runs, arrays or entries."""
+        """Whether the retry affects `upstream`, which is one of this node's runs, arrays or array tasks."""
         if not (self.arrays and is_entry(upstream)):
             return True
         return any(has_number(array, number_of(upstream)) for array in self.arrays)
@@ -43,7 +43,7 @@ class _Node(Struct):
 async def find_dependents(retries: Collection[TaskSpec], sweeps: Sweeps, service: Service) -> list[bytes]:
     """Return the dependents of the tasks that `retries` repeat, each after its own prerequisites.
 
-    A dependent is represented by its newest run, or by the id of its sweep. Notifications are left out, and so are
+    A dependent is represented by its newest run, or by its sweep's ID. Notifications are omitted, as are
     tasks that the caller may not see.
 
     Raises:
@@ -78,7 +78,7 @@ async def _roots(retries: Iterable[TaskSpec], sweeps: Sweeps) -> list[_Node]:
 
 
 async def _by_key(nodes: list[_Node], sweeps: Sweeps, service: Service) -> dict[bytes, _Node]:
-    """Index the nodes by the `_key` of every id that a dependent could have named."""
+    """Index the nodes by the `_upstream_key` of every ID that a dependent could reference."""
     index: dict[bytes, _Node] = {}
     runs: list[bytes] = []
     for node in nodes:
@@ -102,12 +102,12 @@ async def _by_key(nodes: list[_Node], sweeps: Sweeps, service: Service) -> dict[
 
 
 def _key(task_id: bytes) -> bytes:
-    """All entries of an array share one key: the common prefix of their ids."""
+    """Return a task's lookup key. All tasks of an array share one key: the common prefix of their IDs."""
     return array_prefix_of(task_id) if is_entry(task_id) else task_id
 
 
 class _Edges:
-    """Finds direct dependents, and caches what each scan of the store has found.
+    """Finds direct dependents, and caches the results of each store scan.
 
     A scan reads the dependents of all tasks from the same minute. The steps of a chain are usually submitted together,
     so a long chain needs few scans.
@@ -120,7 +120,7 @@ class _Edges:
         self._edges = defaultdict[bytes, list[tuple[bytes, bytes]]](list)  # by `_key`: upstream and dependent
 
     async def direct_dependents(self, upstreams: dict[bytes, _Node]) -> AsyncIterator[tuple[bytes, _Node]]:
-        """Yield each direct dependent of `upstreams` with that prerequisite."""
+        """Yield each direct dependent of `upstreams`, paired with its prerequisite's node."""
         if prefixes := {key[:TIME_PREFIX_BYTES] for key in upstreams} - self._scanned:
             await self._scan(prefixes)
         for key, node in upstreams.items():
@@ -143,7 +143,7 @@ class _Edges:
 def covering_prefixes(keys: Iterable[bytes]) -> tuple[bytes, ...]:
     """Shorten the keys until at most PREFIXES_MAX distinct prefixes remain.
 
-    Ids begin with their time, so even short prefixes exclude most other tasks.
+    IDs start with their timestamp, so even short prefixes exclude most other tasks.
     """
     prefixes = set(keys)
     length = max(map(len, prefixes))

@@ -1,4 +1,4 @@
-"""Extends a retry to failed prerequisites, and to the dependents that these failures have cancelled.
+"""Extends a retry to failed prerequisites, and to the dependents that those failures cancelled.
 
 See docs/decisions/0009-manual-retry-creates-a-task.md.
 """
@@ -29,14 +29,14 @@ from taskd.errors import Conflict
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import SkippedDependent, SkipReason
 
-# The leader cancels dependents shortly after a failure, and then replicates that. One request waits this long for it.
+# The leader cancels dependents shortly after a failure, then replicates the change. A request waits this long for it.
 SETTLE_S = 2.0
 
 _CANCELLED_OTHERWISE: tuple[SkipReason, str] = ("cancelled", "cancelled for another reason")
 
 
 class RelatedTasks:
-    """Adds the prerequisites and dependents of the retries in `builder` to it."""
+    """Adds the prerequisites and dependents of a RetryBuilder's retries to that builder."""
 
     def __init__(self, builder: RetryBuilder, service: Service) -> None:
         self._builder = builder
@@ -46,7 +46,7 @@ class RelatedTasks:
         self._settle_deadline = 0.0
 
     async def add_prerequisites(self) -> None:
-        """Retry, transitively, the same owner's unsuccessful tasks that the retries need."""
+        """Transitively retry the same owner's unsuccessful tasks that the retries depend on."""
         entries: EntryNumbers = {}
         checked: set[tuple[str, bytes]] = set()
         unchecked = [spec for spec in (*self._builder.earlier.values(), *self._builder.new.values()) if spec.after]
@@ -69,13 +69,13 @@ class RelatedTasks:
             await self._builder.add_array(await self._sweeps.of(sweep_id), numbers)
 
     def _needs_explicit_retry(self, row: TaskRow) -> bool:
-        """Whether somebody has cancelled this prerequisite on purpose, or it may have run on an offline scheduler."""
+        """Whether a user cancelled this prerequisite deliberately, or it may have run on an offline scheduler."""
         if row.state != CANCELLED or is_array(row.id) or is_entry(row.id):
             return False
         return not was_cancelled_by_dependency(row) or self._service.tasks.is_provisional(row.commit_id)
 
     async def add_dependents(self) -> list[SkippedDependent]:
-        """Retry the dependents that the retried failures have cancelled, and return the others."""
+        """Retry the dependents that were cancelled by the retried failures, and return the other dependents."""
         retries = [*self._builder.earlier.values(), *self._builder.new.values()]
         dependents = await find_dependents(retries, self._sweeps, self._service)
         await self._builder.prefetch([*self._builder.retry_ids, *dependents])
@@ -94,7 +94,7 @@ class RelatedTasks:
         return self._not_retried
 
     async def _add_dependent_sweep(self, sweep_id: bytes) -> None:
-        """Retry the entries of a sweep whose arrays were cancelled by a retried failure."""
+        """Retry the tasks of a sweep whose arrays were cancelled by a retried failure."""
         sweep = await self._sweeps.of(sweep_id)
         rows = [part.row for part in sweep.current]
         if await self._settled(rows) != rows:
@@ -110,7 +110,7 @@ class RelatedTasks:
             await self._note_skipped(await self._sweeps.with_sweep_state(sweep.root.row), *skipped, task_id=sweep.id)
 
     async def _settled(self, rows: list[TaskRow]) -> list[TaskRow]:
-        """Read these dependents again if their cancellation is imminent, or has not been replicated yet."""
+        """Return these dependents' rows, first waiting briefly for imminent or unreplicated cancellations to settle."""
         unsettled = [row.id for row in rows if await self._is_unsettled(row)]
         if not unsettled:
             return rows
@@ -130,7 +130,7 @@ class RelatedTasks:
         return False
 
     async def _why_not_retried(self, row: TaskRow) -> tuple[SkipReason, str] | None:
-        """Why a dependent task or array is not retried, as a code and a text. None if it is to be retried."""
+        """Return why a dependent task or array is not retried, as a code and a message, or None if it is retried."""
         if not was_cancelled_by_dependency(row):
             return _CANCELLED_OTHERWISE if row.state == CANCELLED else ("stale", "stale: it uses an earlier run")
         if self._service.tasks.is_provisional(row.commit_id):
@@ -146,7 +146,7 @@ class RelatedTasks:
         return None if owners else _CANCELLED_OTHERWISE
 
     async def _owner_of_retried_failure(self, condition: Condition) -> str:
-        """If a failure has violated this condition and this request retries it: the failed task's owner. Else ""."""
+        """Return the owner of the failed task that violated this condition if this request retries it, else ""."""
         row = None if condition.allows_failure else await self._builder.row(condition.id)
         if row is None:
             return ""
@@ -173,9 +173,9 @@ class RelatedTasks:
         return newest is not None and (await self._sweeps.with_sweep_state(newest)).state == SUCCEEDED
 
     async def _failed_run(self, task_id: bytes) -> TaskRow | None:
-        """The newest run of a task, if it has ended without success and is not retried by this request so far.
+        """Return a task's newest run if it finished unsuccessfully and this request does not retry it yet.
 
-        For a sweep, this is its newest array if that holds for any of its entries.
+        For a sweep, return its newest array if that is true of any of its tasks.
         """
         if is_array(task_id):
             if not await self._service.tasks.states([task_id]):
@@ -212,5 +212,5 @@ class RelatedTasks:
         self._not_retried.append(SkippedDependent(id_text(task_id or row.id), row.name, state, reason, text))
 
     def _is_retried(self, sweep: Sweep) -> bool:
-        """Whether this request retries any entry of the sweep."""
+        """Whether this request retries any task of the sweep."""
         return any(part.id in self._builder.retry_ids for part in sweep.parts)

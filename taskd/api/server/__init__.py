@@ -1,1 +1,1 @@
-"""The HTTP server of the API: its sockets, and who a caller is."""
+"""The API's HTTP server: sockets and caller authentication."""

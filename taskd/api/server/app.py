@@ -1,6 +1,6 @@
-"""The HTTP server on the Unix socket and, if configured, over HTTPS. It passes requests to dispatch().
+"""The HTTP server on the Unix socket and, if configured, over HTTPS. Passes requests to dispatch().
 
-It identifies the caller, limits requests, sends streams at the reader's speed, and stops in good order.
+It authenticates callers, enforces limits, streams with backpressure, and shuts down gracefully.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from taskd.transport.http_connection import HttpConnection
 from taskd.util.formats.limits import BODY_BYTES_MAX
 from taskd.util.system.user_directory import UserDirectory
 
-IDLE_TIMEOUT_S = 75.0  # Time for a request's headers to arrive, from the start of the connection or the last answer.
+IDLE_TIMEOUT_S = 75.0  # Time for a request's headers to arrive, since the connection opened or the last response.
 STALLED_S = 60.0  # A client that stops reading an archive is disconnected after this time.
-LINE_BYTES_MAX = 8190  # Length of the request line, and of one header.
-LINGER_S = 2.0  # How long to read the rest of a refused body, so that the client sees the reason.
-CONNECTIONS_MAX = 512  # Half of the usual limit on open files. The rest is for peers, files and tasks.
+LINE_BYTES_MAX = 8190  # Maximum length of the request line, and of each header.
+LINGER_S = 2.0  # How long to drain a rejected body, so that the client sees the reason.
+CONNECTIONS_MAX = 512  # Half the default open file limit. The rest is for peers, files and tasks.
 USER_CONNECTIONS_MAX = 256  # Per user, except administrators, so that one user cannot lock out the others.
-# Limit on TLS connections that have not shown a token. The other half of CONNECTIONS_MAX stays free for authenticated
-# connections.
+# Limit on TLS connections that have not presented a token. The other half of CONNECTIONS_MAX is reserved for
+# authenticated connections.
 ANONYMOUS_MAX = USER_CONNECTIONS_MAX
 GRACE_S = 5.0
 
@@ -73,8 +73,11 @@ async def serve(
     pause_group: str = "",
     users: UserDirectory | None = None,
 ) -> ApiServer:
-    """Serve on a Unix socket until closed. `mode` and `group` belong to its file and decide who may connect
-    (unix_auth.py). Raises ConfigError if the path cannot be used or is not free, and DirectoryHangs."""
+    """Serve on a Unix socket until closed.
+
+    `mode` and `group` apply to the socket file and determine who may connect (unix_auth.py). Raises ConfigError if the
+    path is unusable or in use, and UserDirectoryUnresponsive.
+    """
     users = users or UserDirectory()
     file = SocketFile(path, mode, await users.group_id(group))
     listener = file.listen()
@@ -85,7 +88,7 @@ async def serve(
 
 
 class ApiServer:
-    """The connections of one way into the API: the Unix socket or HTTPS. See serve() and daemon/https.py."""
+    """Serves the API on one transport: the Unix socket or HTTPS. See serve() and daemon/https.py."""
 
     def __init__(
         self,
@@ -98,23 +101,25 @@ class ApiServer:
         self.file: SocketFile | None = None  # None: this server is for HTTPS
         self._service = service
         self._body_bytes_max = body_bytes_max
-        # The kind of request for failures before `dispatch` knows the route.
+        # The request kind for failures that occur before `dispatch` knows the route.
         self._unread_kind = "any over HTTPS" if isinstance(entrance, TokenAuthenticator) else "any on the socket"
         self._user_limits = user_limits if user_limits is not None else UserLimits(0)
-        self.http = _Http(self._handle, entrance, service.failures)  # makes the protocol object for a connection
-        # The timeout scopes of answers in progress. `close` ends an answer by moving its deadline.
+        self.http = _Http(self._handle, entrance, service.failures)  # the protocol factory
+        # Timeout scopes of in-flight requests. `close` aborts a request by moving its deadline.
         self._requests: set[asyncio.Timeout] = set()
         self._streams: set[asyncio.Timeout] = set()
 
     def use_unix_listener(self, listener: socket.socket) -> None:
-        """Accept connections on this socket instead of the previous one. Open connections stay."""
+        """Accept connections on this socket instead of the previous one. Open connections are unaffected."""
         for previous in self.listeners:
             previous.close()
         self.listeners = [UnixListener(listener, self.http, self._service.failures)]
 
     async def close(self, grace_s: float = GRACE_S) -> None:
-        """Stop accepting connections, end open streams, and give other requests `grace_s` seconds before they get a
-        503. Returns when all connections are closed."""
+        """Stop accepting connections, close open streams, and give other requests `grace_s` seconds before a 503.
+
+        Returns when all connections are closed.
+        """
         for listener in self.listeners:
             listener.close()
         if self.file is not None:
@@ -130,23 +135,23 @@ class ApiServer:
         for listener in self.listeners:
             await listener.wait_closed()
 
-    # -- One request ---------------------------------------------------------------------------------------------------
+    # -- Requests ------------------------------------------------------------------------------------------------------
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Answer one HTTP request, with a whole body or a stream.
+        """Handle one HTTP request, responding with a buffered body or a stream.
 
-        The timeout has no deadline at first. `close` sets one, to end the request when the daemon stops.
+        The timeout starts without a deadline. `close` sets one to abort the request when the daemon stops.
         """
         scope = asyncio.timeout(None)
         self._requests.add(scope)
-        held = AsyncExitStack()  # holds the memory that is reserved for the request body
+        held = AsyncExitStack()  # holds the memory reserved for the request body
         try:
             async with scope:
                 response = await self._read_and_dispatch(request, held)
                 if response.stream is None:
                     return _buffered_response(response, request)
                 if self._service.node.leads:
-                    # Release the memory of the body. A relayed request keeps it, because it may have to be sent again.
+                    # Release the body's memory. A relayed request keeps it, because it may have to be resent.
                     await held.aclose()
                 self._streams.add(scope)
                 return await _send_stream(request, response, response.stream, self.http.entrance)
@@ -166,8 +171,8 @@ class ApiServer:
     async def _read_and_dispatch(self, request: web.BaseRequest, held: AsyncExitStack) -> ApiResponse:
         """Authenticate the caller, apply the rate limit, read the body, and dispatch the request.
 
-        Memory for a large body stays reserved until `held` is closed. Raises TaskdError if the request is refused
-        before it is dispatched.
+        Memory for a large body stays reserved until `reservations` is closed. Raises TaskdError if the request is
+        rejected before it is dispatched.
         """
         connection = request.protocol
         assert isinstance(connection, _Connection)
@@ -180,7 +185,7 @@ class ApiServer:
             assert isinstance(self.http.entrance, TokenAuthenticator)
             caller, source = await self.http.entrance.authenticate(_authorization(request), source)
             self.http.anonymous.remove(connection)
-        # Administrators have no limit, so that they get through when others send too much.
+        # Administrators are exempt, so that they get through when others overload the server.
         if not caller.is_admin and not self._user_limits.take(caller.user, time.monotonic()):
             raise RateLimited
         path, query = target_of(request)
@@ -200,7 +205,7 @@ class ApiServer:
 async def _authorized_parts(
     request: web.BaseRequest, entrance: UnixAuthenticator | TokenAuthenticator
 ) -> AsyncIterator[bytes]:
-    """The body of a request, as long as the caller is allowed to send it. Raises Unauthorized."""
+    """Yield the request body for as long as the caller remains authorized. Raises Unauthorized."""
     authorization = _authorization(request)
     async for part in body_parts(request):
         if not await entrance.is_accepted(authorization):
@@ -209,18 +214,18 @@ async def _authorized_parts(
 
 
 def _authorization(request: web.BaseRequest) -> str | None:
-    """The Authorization header, or None.
+    """Return the Authorization header, or None.
 
-    Several headers are joined into one invalid value, because a third party may have added one.
+    Multiple headers are joined into one invalid value, because a third party may have added one.
     """
     return ", ".join(request.headers.getall("Authorization", ())) or None
 
 
-# -- Answers -----------------------------------------------------------------------------------------------------------
+# -- Responses ---------------------------------------------------------------------------------------------------------
 
 
 def _buffered_response(response: ApiResponse, request: web.BaseRequest) -> web.Response:
-    """The aiohttp response for an answer that is not a stream."""
+    """Convert a non-streaming API response to an aiohttp response."""
     headers = {**_HEADERS_OF_ALL, "Content-Type": response.content_type, **_HEADERS.get(response.status, {})}
     if response.status == HTTPStatus.METHOD_NOT_ALLOWED:
         headers["Allow"] = ", ".join(allowed_methods(request.raw_path.partition("?")[0]))
@@ -231,7 +236,7 @@ def _buffered_response(response: ApiResponse, request: web.BaseRequest) -> web.R
 
 
 def _closing_error(error: TaskdError, request: web.BaseRequest) -> web.Response:
-    """An error after which the connection is closed."""
+    """Build an error response that closes the connection."""
     response = _buffered_response(error_response(error), request)
     response.force_close()
     return response
@@ -243,10 +248,12 @@ async def _send_stream(
     stream: AsyncIterator[bytes],
     entrance: UnixAuthenticator | TokenAuthenticator,
 ) -> web.StreamResponse:
-    """Send a stream at the reader's speed, as long as the caller is allowed to read it. Raises ConnectionError if it
-    breaks, so that the client sees that the end is missing."""
+    """Send a stream with backpressure, for as long as the caller remains authorized.
+
+    Raises ConnectionError if the stream breaks, so that the client sees that it is truncated.
+    """
     out = web.StreamResponse(status=response.status, headers={**_HEADERS_OF_ALL, "Content-Type": response.content_type})
-    # Other streams may wait for any time, for example in `taskd logs | less`.
+    # Other streams may stall indefinitely, for example in `taskd logs | less`.
     stalled_s = STALLED_S if response.content_type == TAR else None
     try:
         if request.version >= (1, 1):
@@ -310,13 +317,13 @@ class _Connection(HttpConnection):
         self.caller: Caller | None = None
         self.refusal: TaskdError | None = None
         self.source = ""
-        self.identified = asyncio.Event()  # set when `caller` and `refusal` are final
+        self.identified = asyncio.Event()  # set when `caller` and `rejection` are final
         self._identifying: asyncio.Task[None] | None = None
         self._http = http
-        self._user = ""  # this connection's key in `_Http.by_user`
+        self._user = ""  # this connection's key in `_HttpServer.by_user`
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Identify the caller. If there are too many connections, answer with an error and close at once."""
+        """Identify the caller. If there are too many connections, respond with an error and close immediately."""
         super().connection_made(transport)
         http = self._http
         if isinstance(http.entrance, UnixAuthenticator):
@@ -332,11 +339,11 @@ class _Connection(HttpConnection):
         self.identified.set()  # Each request has its own token.
 
     async def _identify(self, entrance: UnixAuthenticator, peer: socket.socket) -> None:
-        """Look up the user at the other end of the Unix socket, set `caller` or `refusal`, and apply the limits."""
+        """Look up the user at the other end of the Unix socket, set `caller` or `rejection`, and apply the limits."""
         try:
             self.source = source_of(peer)
             uid = self.source.partition("uid")[2]
-            # Count by uid until the name is known, so that one user's slow lookups cannot lock out other users.
+            # Count by UID until the name is known, so that one user's slow lookups cannot lock out other users.
             self._count_for(uid)
             if self._http.by_user[uid] > USER_CONNECTIONS_MAX:
                 self._refuse()
@@ -352,7 +359,7 @@ class _Connection(HttpConnection):
             self.identified.set()
 
     def _count_or_refuse(self, user: str, *, is_admin: bool) -> bool:
-        """Count this connection for a user. Above a limit, refuse the connection and return False."""
+        """Count this connection against a user. If that exceeds a limit, reject it and return False."""
         http = self._http
         self._count_for(user)
         # Local administrators have a reserve, so that two users cannot lock them out.
@@ -367,7 +374,7 @@ class _Connection(HttpConnection):
         return self.transport is not None
 
     def _count_for(self, user: str) -> None:
-        """Count this connection for this user only. With an empty name, it counts for nobody."""
+        """Count this connection against this user only, or against no user if the name is empty."""
         if self._user:
             self._http.by_user -= Counter((self._user,))
         if user:
@@ -375,19 +382,18 @@ class _Connection(HttpConnection):
         self._user = user
 
     def _refuse(self) -> None:
-        """Answer that too many connections are open, without waiting for a request, and close the connection."""
-        self.refusal = RateLimited()  # Never sent. A request that has already arrived must not be carried out.
+        """Send a "too many connections" error without waiting for a request, and close the connection."""
+        self.refusal = RateLimited()  # Never sent; it stops a request that already arrived from being executed.
         if self.transport is not None:
             self.transport.write(_raw_error_response(_TOO_MANY))
             self.force_close()
 
     def abort(self) -> None:
-        """Close at once, without the TLS shutdown, which a silent client could delay."""
+        """Close immediately, skipping the TLS shutdown, which an unresponsive client could delay."""
         if self.transport is not None:
             self.transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """The connection is closed."""
         super().connection_lost(exc)
         if self._identifying is not None:
             self._identifying.cancel()
@@ -395,12 +401,12 @@ class _Connection(HttpConnection):
         self._count_for("")
 
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:
-        """The answer for an error, with the headers of the API."""
+        """Build an error response with the API's headers."""
         return _buffered_response(error_response(error), request)
 
 
 def _raw_error_response(error: TaskdError) -> bytes:
-    """A complete HTTP response as bytes, for a connection that is refused before any request is handled."""
+    """Encode a complete HTTP response, for a connection that is rejected before any request is handled."""
     body = error_response(error).body
     head = f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\nContent-Type: application/json\r\n"
     return f"{head}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n".encode() + body

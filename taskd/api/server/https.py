@@ -1,6 +1,4 @@
-"""Listens for HTTPS: TLS 1.3 only, a limit on handshakes in progress, and a self-signed certificate if none is
-configured.
-"""
+"""The HTTPS listener: TLS 1.3 only, limited concurrent handshakes, and a self-signed certificate by default."""
 
 from __future__ import annotations
 
@@ -20,18 +18,20 @@ from taskd.util.system.private_files import changing, read_private, save_private
 
 HANDSHAKE_S = 5.0
 SHUTDOWN_S = 2.0
-# Handshakes in progress. One client may open this many connections at once, so a burst of calls is not an attack.
+# Concurrent handshakes. One client may open this many connections, so a burst of calls is not treated as an attack.
 HANDSHAKES_MAX = 256
 PAUSE_S = 0.002  # At HANDSHAKES_MAX, wait this long for a handshake to finish before dropping one.
-TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
+TROUBLE_PAUSE_S = 0.5  # Delay when this process is out of file descriptors or memory.
 CERTIFICATE_NAME = "api.crt"
 KEY_NAME = "api.key"
 _VALID = timedelta(days=3650)
 
 
 class TlsListener:
-    """Listens on one address. `protocol` makes the protocol object after the handshake. A new `context` applies
-    from the next connection on."""
+    """Accepts TLS connections on one address.
+
+    `protocol` creates the protocol object after the handshake. A new `context` applies to subsequent connections.
+    """
 
     def __init__(self, listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol]):
         self._listener = listener
@@ -48,12 +48,11 @@ class TlsListener:
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     def close(self) -> None:
-        """Stop accepting connections and drop handshakes. Open connections stay."""
+        """Stop accepting connections and abort pending handshakes. Open connections are unaffected."""
         for task in (self._accepting, *self._tasks):
             task.cancel()
 
     async def wait_closed(self) -> None:
-        """Wait until the listener is closed."""
         await asyncio.gather(self._accepting, *self._tasks, return_exceptions=True)
         self._listener.close()
 
@@ -80,7 +79,7 @@ class TlsListener:
         self._tasks.discard(task)
 
     async def _shake_hands(self, connection: socket.socket) -> None:
-        """Do the handshake. Failures are not logged: scanners and broken clients would fill the log."""
+        """Perform the TLS handshake. Failures are not logged: scanners and broken clients would fill the log."""
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 self._protocol,
@@ -97,7 +96,7 @@ class TlsListener:
 
 
 def server_context(certificate: Path, key: Path) -> ssl.SSLContext:
-    """A TLS 1.3 context for this certificate and key (PEM). Raises ConfigError."""
+    """Create a TLS 1.3 context for this certificate and key (PEM). Raises ConfigError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols(["http/1.1"])
@@ -111,7 +110,7 @@ def server_context(certificate: Path, key: Path) -> ssl.SSLContext:
 
 
 def fingerprint_of(certificate: Path) -> str:
-    """SHA-256 of the first certificate in a file, in hexadecimal, which clients can pin. Raises ConfigError."""
+    """Return the hex SHA-256 of the first certificate in a file, which clients can pin. Raises ConfigError."""
     end = "-----END CERTIFICATE-----"
     try:
         first = certificate.read_text().partition(end)[0].lstrip() + end
@@ -121,7 +120,7 @@ def fingerprint_of(certificate: Path) -> str:
 
 
 def validity_of(certificate: Path) -> tuple[datetime, datetime]:
-    """When the first certificate in a file becomes valid, and when it expires. Raises ConfigError."""
+    """Return when the first certificate in a file becomes valid and when it expires. Raises ConfigError."""
     from cryptography import x509  # noqa: PLC0415  # most daemons only use their socket
 
     try:
@@ -132,14 +131,16 @@ def validity_of(certificate: Path) -> tuple[datetime, datetime]:
 
 
 def own_certificate(directory: Path) -> tuple[Path, Path]:
-    """The paths of this node's self-signed certificate and its key. They are created if they do not exist. The key is
-    private, the certificate is not. May wait for another daemon that is creating them. Raises ConfigError."""
+    """Return the paths of this node's self-signed certificate and key, creating them if needed.
+
+    The key is private; the certificate is not. May block while another daemon creates them. Raises ConfigError.
+    """
     certificate = directory / CERTIFICATE_NAME
     key = directory / KEY_NAME
-    with changing(key):  # Daemons of one machine start at the same time and share both files.
+    with changing(key):  # Daemons on one machine start concurrently and share both files.
         if read_private(key) is None or not certificate.exists():
             certificate_pem, key_pem = _make_certificate(socket.gethostname())
-            # Otherwise a crash between the two writes could leave a certificate with another key.
+            # Otherwise a crash between the two writes could leave a mismatched certificate and key.
             certificate.unlink(missing_ok=True)
             save_private(key, key_pem, force=True)
             save_private(certificate, certificate_pem, force=True, mode=0o644)
@@ -147,7 +148,9 @@ def own_certificate(directory: Path) -> tuple[Path, Path]:
 
 
 def _make_certificate(host: str) -> tuple[str, str]:
-    """A self-signed certificate for this machine, and its key. P-256, because browsers do not support Ed25519."""
+    """Generate a self-signed certificate and key for this machine. Uses P-256, because browsers do not support
+    Ed25519.
+    """
     from cryptography import x509  # noqa: PLC0415  # most daemons only use their socket
     from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
     from cryptography.hazmat.primitives.hashes import SHA256  # noqa: PLC0415
@@ -181,5 +184,5 @@ def _make_certificate(host: str) -> tuple[str, str]:
 
 
 def plain_host(host: str) -> str:
-    """An address for people: IPv4 addresses without the prefix that they have on an IPv6 socket."""
+    """Strip the prefix that an IPv4 address has on an IPv6 socket."""
     return host.removeprefix("::ffff:")

@@ -1,6 +1,6 @@
-"""Limits per user and address: the rate of requests, the memory for large bodies, and anonymous connections.
+"""Per-user and per-address limits on request rate, memory for large bodies, and anonymous connections.
 
-With these limits, a program in a loop slows down only its own user.
+With these limits, a runaway client slows down only its own user.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from taskd.transport.token_bucket import TokenBucket
 
 BURST_S = 2.0  # A user's burst is this many seconds' worth of requests.
 USERS_KEPT = 1024
-# Memory for large bodies, from their first bytes until the request is answered. Further bodies are not read until
-# memory is free.
+# Memory for large bodies, held from their first bytes until the response. Further bodies are not read until memory is
+# free.
 BODIES_BYTES_MAX = 256 << 20
 USER_BODIES_BYTES_MAX = 64 << 20
 
@@ -22,8 +22,10 @@ Connection = TypeVar("Connection")
 
 
 class RateLimit:
-    """A token bucket for each user or address. `per_s`: requests per second in the long run; 0: no limit. `burst`: how
-    many can be used at once."""
+    """A token bucket per user or address.
+
+    `per_s` is the sustained request rate (0: unlimited), and `burst` is the bucket size.
+    """
 
     def __init__(self, per_s: float, burst: float) -> None:
         self._per_s = per_s
@@ -43,7 +45,7 @@ class RateLimit:
 
 
 class UserLimits(RateLimit):
-    """The limits of all users of one daemon."""
+    """The per-user limits of one daemon."""
 
     def __init__(self, per_s: int) -> None:
         super().__init__(per_s, per_s * BURST_S)
@@ -51,10 +53,10 @@ class UserLimits(RateLimit):
 
 
 class AnonymousConnections(Generic[Connection]):
-    """Connections whose caller is not yet known, at most `at_most` (1 or more).
+    """Tracks up to `limit` (at least 1) unauthenticated connections.
 
-    If there are too many, the address with the most connections loses its oldest. So idle connections from one address
-    cannot lock out other addresses.
+    At the limit, the address with the most connections loses its oldest, so idle connections from one address cannot
+    lock out others.
     """
 
     def __init__(self, at_most: int) -> None:
@@ -63,15 +65,13 @@ class AnonymousConnections(Generic[Connection]):
 
     @property
     def is_full(self) -> bool:
-        """Whether the limit on anonymous connections is reached."""
         return len(self._addresses) >= self._at_most
 
     def add(self, connection: Connection, address: str) -> None:
-        """Add a connection."""
         self._addresses[connection] = address
 
     def remove(self, connection: Connection) -> None:
-        """Remove a connection that is closed or authenticated. Can be called more than once."""
+        """Remove a connection that was closed or authenticated. Idempotent."""
         self._addresses.pop(connection, None)
 
     def evict(self) -> Connection:

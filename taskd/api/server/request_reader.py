@@ -1,4 +1,4 @@
-"""Reads an HTTP request: its path, query and body, within limits."""
+"""Reads an HTTP request's path, query and body, enforcing limits."""
 
 from __future__ import annotations
 
@@ -15,13 +15,12 @@ from taskd.errors import InvalidRequest, Overloaded, TooLarge, TooSlow
 SKIPPED_BYTES_MAX = 1 << 30
 BODY_TIMEOUT_S = 60.0  # Time for the whole body to arrive. A local client sends 16 MiB in a fraction of a second.
 QUERY_FIELDS_MAX = 64
-# Bodies up to this size do not count against the memory limits. On all connections together, such bodies take at most
-# 128 MiB.
+# Bodies up to this size do not count against the memory limits. Across all connections, they take at most 128 MiB.
 SMALL_BYTES = 256 << 10
 
 
 def target_of(request: web.BaseRequest) -> tuple[str, dict[str, str]]:
-    """The path, still encoded, and the query. Raises InvalidRequest."""
+    """Return the path (still percent-encoded) and the query. Raises InvalidRequest."""
     target = request.raw_path
     if not target.startswith("/"):
         target = request.rel_url.raw_path_qs  # The absolute form, as for a proxy.
@@ -43,15 +42,17 @@ def target_of(request: web.BaseRequest) -> tuple[str, dict[str, str]]:
 async def read_body(
     request: web.BaseRequest, bytes_max: int, user: str, bodies: FairShare, held: AsyncExitStack
 ) -> bytes:
-    """Read the whole body. A large body first waits for memory, which is released when `held` is closed. Raises
-    TooLarge, TooSlow, Overloaded, InvalidRequest."""
+    """Read the whole body. A large body first reserves memory, which is released when `reservations` is closed.
+
+    Raises TooLarge, TooSlow, Overloaded, InvalidRequest.
+    """
     content = request.content
     if not request.body_exists:
         return b""
     if (request.content_length or 0) > bytes_max:
         raise _too_large(bytes_max)
     _check_encoding(request)
-    if content.is_eof():  # Small bodies arrive together with the head.
+    if content.is_eof():  # Small bodies arrive together with the headers.
         body = content.read_nowait()
         if len(body) > bytes_max:
             raise _too_large(bytes_max)
@@ -81,7 +82,7 @@ async def read_body(
 
 
 async def _reserve_memory(held: AsyncExitStack, bodies: FairShare, user: str, size_bytes: int) -> None:
-    """Wait for memory for a large body, and hold it until `held` is closed. Raises Overloaded after a timeout."""
+    """Reserve memory for a large body until `reservations` is closed. Raises Overloaded after a timeout."""
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             await held.enter_async_context(bodies.hold(user, size_bytes))
@@ -93,7 +94,7 @@ async def _reserve_memory(held: AsyncExitStack, bodies: FairShare, user: str, si
 
 
 def archive_size(request: web.BaseRequest) -> int:
-    """The announced size of an upload, in bytes. Raises InvalidRequest."""
+    """Return an upload's declared size in bytes. Raises InvalidRequest."""
     _check_encoding(request)
     if request.content_length is None:
         raise InvalidRequest("the request needs a Content-Length")
@@ -101,16 +102,17 @@ def archive_size(request: web.BaseRequest) -> int:
 
 
 async def body_parts(request: web.BaseRequest) -> AsyncIterator[bytes]:
-    """The body as it arrives. A client that expects "100 Continue" gets it only when the first part is needed."""
+    """Yield the body as it arrives. "100 Continue", if expected, is sent only when the first chunk is needed."""
     accept_body(request)
     while part := await request.content.readany():
         yield part
 
 
 async def skip_body(request: web.BaseRequest) -> None:
-    """Read and drop a body that is not needed, because simple clients read the answer only after they have sent
-    everything. Does nothing if the client waits for "100 Continue", and stops after SKIPPED_BYTES_MAX. Raises
-    TooSlow."""
+    """Read and discard an unneeded body, because simple clients read the response only after sending everything.
+
+    Does nothing if the client is waiting for "100 Continue", and stops after SKIPPED_BYTES_MAX. Raises TooSlow.
+    """
     if _expects_continue(request):
         return
     try:

@@ -1,4 +1,4 @@
-"""Creates the file of a listening Unix socket again after something has removed it, such as a cleaner of /tmp."""
+"""Recreates a listening Unix socket's file if something, such as a /tmp cleaner, removes it."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _log = logging.getLogger("taskd")
 
 
 class SocketFile:
-    """The path at which a daemon listens. The arguments are those of `open_socket`."""
+    """The socket file at which a daemon listens. Takes the same arguments as `open_socket`."""
 
     def __init__(self, path: Path, mode: int, gid: int | None) -> None:
         self.path = path
-        self.mode = mode  # after `listen`, the mode that the file has
+        self.mode = mode  # after `listen`, the file's actual mode
         self._gid = gid
         self._inode = 0
         self._error = ""
@@ -33,12 +33,12 @@ class SocketFile:
     def listen(self) -> socket.socket:
         """Create the file, and return its socket. Raises ConfigError."""
         listener, self.mode = open_socket(self.path, self.mode, self._gid)
-        with contextlib.suppress(OSError):  # The file is already gone again, which `keep_listening` notices.
+        with contextlib.suppress(OSError):  # The file was already removed; `keep_listening` will notice.
             self._inode = self.path.lstat().st_ino
         return listener
 
     def problems(self) -> list[Problem]:
-        """The problem to report while the file cannot be created again."""
+        """Return the problem to report while the file cannot be recreated."""
         if not self._error:
             return []
         text = f"the socket {self.path} is lost: {self._error}"
@@ -51,7 +51,7 @@ class SocketFile:
             try:
                 listener = await asyncio.wrap_future(in_own_thread(self._restore))  # The file system may hang.
             except OSError:
-                continue  # No thread can be started, or the file has just changed. The next check shows more.
+                continue  # No thread could be started, or the file just changed. Retry at the next check.
             except ConfigError as error:
                 self._error = error.message
             else:
@@ -62,7 +62,7 @@ class SocketFile:
 
     def _restore(self) -> socket.socket | None:
         """Listen again if the file is gone, and return the new socket; else None. Raises OSError, ConfigError."""
-        if not os.path.isdir(self.path.parent):  # A new directory would have another owner or mode.
+        if not os.path.isdir(self.path.parent):  # A recreated directory would have a different owner or mode.
             raise ConfigError("its directory is gone")
         if not os.path.lexists(self.path):
             return self.listen()

@@ -1,4 +1,4 @@
-"""Identifies callers over HTTPS by their token. Without a valid token, the only answer is that one is needed."""
+"""Authenticates HTTPS callers by token. Without a valid token, the only response is that one is required."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from taskd.api.service import Caller
 from taskd.errors import ConfigError, Overloaded, Unauthorized
 from taskd.util.system.named_path import NamedPath
 
-GUESSES_BURST = 20.0  # Wrong tokens that one address may send at once. Valid tokens are always accepted.
+GUESSES_BURST = 20.0  # Invalid tokens that one address may send in a burst. Valid tokens are always accepted.
 GUESSES_PER_S = 1.0
 TOKEN_CHARS_MAX = 200
 UNKNOWN = "this token is unknown or was revoked"
 
 
 class TokenAuthenticator:
-    """Checks tokens. A change of their file applies from the next request on. While the file cannot be read, no token
-    is valid. `complain` gets warnings for the operator, which may come often."""
+    """Validates tokens against the token file.
+
+    Changes to the file apply from the next request. While it is unreadable, no token is valid. `warn` receives warnings
+    for the operator, and may be called often.
+    """
 
     def __init__(self, path: Path, complain: Callable[[str], None]) -> None:
         self._file = TokenFile(path)
@@ -32,9 +35,9 @@ class TokenAuthenticator:
         self._guess_limit = RateLimit(GUESSES_PER_S, GUESSES_BURST)  # by address
 
     async def authenticate(self, authorization: str | None, address: str) -> tuple[Caller, str]:
-        """The caller with this Authorization header, and its description for the audit file.
+        """Return the caller for this Authorization header, and its description for the audit log.
 
-        Raises Unauthorized, DiskHangs, and Overloaded after too many wrong tokens from this address.
+        Raises Unauthorized, DiskUnresponsive, or Overloaded after too many invalid tokens from this address.
         """
         token, why = await self._find(authorization)
         if token is not None:
@@ -51,12 +54,12 @@ class TokenAuthenticator:
         raise Unauthorized(why)
 
     async def is_accepted(self, authorization: str | None) -> bool:
-        """Whether this header is still valid: an answer may take longer than its token lives. Raises DiskHangs."""
+        """Whether this header is still valid, since a response may outlive its token. Raises DiskUnresponsive."""
         token, _ = await self._find(authorization)
         return token is not None
 
     async def _find(self, authorization: str | None) -> tuple[Token | None, str]:
-        """The token in a header, or why it is not valid."""
+        """Return the token for a header, or None and the reason why it is invalid."""
         scheme, _, secret = (authorization or "").partition(" ")
         secret = secret.strip()
         if scheme.lower() != "bearer" or not 0 < len(secret) <= TOKEN_CHARS_MAX:
@@ -75,7 +78,7 @@ class TokenAuthenticator:
         return token, ""
 
     def _refresh(self) -> None:
-        """Read the file if it has changed. Runs in another thread. Raises ConfigError."""
+        """Reload the token file if it changed. Runs in another thread. Raises ConfigError."""
         try:
             found = os.stat(self._file.path)
             version = (found.st_ino, found.st_mtime_ns, found.st_size)

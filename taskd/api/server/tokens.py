@@ -1,5 +1,7 @@
-"""Tokens for the API over HTTPS. Each stands for one user. The daemon's file has only the SHA-256 of each token.
-Tokens have 256 random bits, so they cannot be computed from their digests.
+"""API tokens for HTTPS, each representing one user.
+
+The daemon stores only each token's SHA-256. Tokens have 256 random bits, so they cannot be recovered from their
+digests.
 """
 
 from __future__ import annotations
@@ -17,14 +19,13 @@ from taskd.util.system.private_files import changing, read_private, save_private
 
 Role = Literal["user", "admin", "read-only"]
 
-PREFIX = "taskd_"  # The prefix lets people, and tools that look for leaked secrets, recognise a token.
+PREFIX = "taskd_"  # Lets users and secret scanners recognize a token.
 SECRET_BYTES = 32
 TOKENS_MAX = 1000
 
 
 class Token(Struct, frozen=True):
-    """One token. `user` owns the tasks that are submitted with it. `expires_utc` is UTC, 0 for never. `sha256` is
-    hexadecimal."""
+    """A stored token. `user` owns the tasks submitted with it. `expires_utc` is 0 for never. `sha256` is in hex."""
 
     name: str
     user: str
@@ -35,11 +36,10 @@ class Token(Struct, frozen=True):
 
     @property
     def id(self) -> str:
-        """Identifies this token, also if a later token gets the same name."""
+        """An ID that stays unique even if a later token reuses the name."""
         return self.sha256[:16]
 
     def has_expired(self, now_utc: float) -> bool:
-        """Whether the token has expired."""
         return bool(self.expires_utc) and self.expires_utc <= now_utc
 
 
@@ -47,18 +47,18 @@ _decode = msgspec.json.Decoder(list[Token]).decode
 
 
 def digest(secret: str) -> str:
-    """The digest that identifies a token."""
+    """Return the digest that identifies a token."""
     return hashlib.sha256(secret.encode("utf-8", "replace")).hexdigest()
 
 
 class TokenFile:
-    """The tokens of one daemon. Changes are complete or not made at all, and happen one after the other."""
+    """One daemon's token file. Changes are atomic and serialized."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def load(self) -> list[Token]:
-        """All tokens, oldest first. Raises ConfigError."""
+        """Return all tokens, oldest first. Raises ConfigError."""
         text = read_private(self.path)
         if text is None:
             return []
@@ -68,8 +68,10 @@ class TokenFile:
             raise ConfigError(f"{self.path} is not a token file: {error}") from None
 
     def make(self, name: str, user: str, role: Role, now_utc: float, expires_utc: float) -> str:
-        """Make a token and return its secret, which is not stored. Raises ConfigError, also if the name belongs to a
-        token that has not expired."""
+        """Create a token and return its secret, which is not stored.
+
+        Raises ConfigError, including if an unexpired token already has this name.
+        """
         secret = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         with changing(self.path):
             tokens = [token for token in self.load() if not token.has_expired(now_utc)]

@@ -1,13 +1,13 @@
-"""Identifies the caller at the other end of the Unix socket. The kernel says who it is, not the client.
+"""Authenticates callers on the Unix socket, using the peer credentials that the kernel reports.
 
 - Root, the daemon's own user and members of the admin group may do everything.
-- Members of the socket's group may submit and read, and cancel or retry their own tasks. So may all users for whom the
-  mode of the socket's file allows "others", because an operator who sets that wants to let everybody in.
-- Those of them who are in the pause group may also pause this node's worker.
-- Nobody else may connect. The kernel checks the file mode first, so members of the admin group need the socket's group
-  too.
+- Members of the socket's group may submit and read, and cancel or retry their own tasks. So may all users if the socket
+  file's mode allows "others", because an operator who sets that intends to admit everyone.
+- Those who are also in the pause group may pause this node's worker.
+- No one else may connect. The kernel checks the file mode first, so members of the admin group also need the socket's
+  group.
 
-The groups are those of the connecting process, or those of its user if the kernel does not report them.
+Groups are taken from the connecting process, or from its user if the kernel does not report them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from taskd.util.system.user_directory import UserDirectory
 ADMIN_GROUP = "taskd-admin"
 
 _CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
-_SO_PEERGROUPS = 59  # Linux 4.13. Python has no name for it.
+_SO_PEERGROUPS = 59  # Linux 4.13+. Python has no constant for it.
 _GROUPS_BYTES_MAX = 1024  # The most that Python's getsockopt returns: 256 groups.
 
 
@@ -41,11 +41,11 @@ class UnixAuthenticator:
         self._own_uid = os.geteuid()
 
     async def is_accepted(self, authorization: str | None) -> bool:
-        """Always True, because the kernel has identified the caller."""
+        """Always True, because the kernel already identified the caller."""
         return True
 
     async def admit(self, peer: socket.socket) -> Caller:
-        """The user of the peer. Raises Forbidden, DirectoryHangs, OSError."""
+        """Authenticate the peer and return it as a Caller. Raises Forbidden, UserDirectoryUnresponsive, OSError."""
         _, uid, gid = peer_credentials(peer)
         user = await self._users.user_name(uid)
         if uid in (0, self._own_uid):
@@ -54,7 +54,7 @@ class UnixAuthenticator:
             return _owner_of(user)
         try:
             groups = {gid, *_groups_of_process(peer)}
-        except OSError:  # The kernel is too old or uses another option number, or the process has too many groups.
+        except OSError:  # The kernel is too old or numbers the option differently, or the process has too many groups.
             groups = set(await self._users.groups_of(user, gid))
         if await self._users.group_id(ADMIN_GROUP) in groups:
             return Caller(user, is_admin=True)
@@ -64,8 +64,7 @@ class UnixAuthenticator:
         raise Forbidden(f"the user {user} may not use this socket{remedy}")
 
     def may_connect(self, user: str) -> bool:
-        """Whether a new login of this user would be admitted. Blocks while the directory of users hangs.
-        Raises OSError."""
+        """Whether a new login by this user would be admitted. Blocks if the user directory hangs. Raises OSError."""
         try:
             account = pwd.getpwnam(user)
         except (KeyError, ValueError):  # ValueError: the name has a NUL.
@@ -77,7 +76,7 @@ class UnixAuthenticator:
 
 
 def _owner_of(pool_user: str) -> Caller:
-    """The caller for a task that connects as `pool_user`, a system account that is lent to the task's owner.
+    """Return the caller for a task that connects as `pool_user`, a system account leased to the task's owner.
 
     The task acts as its owner, but never as an administrator. Raises Forbidden, OSError.
     """
@@ -90,17 +89,17 @@ def _owner_of(pool_user: str) -> Caller:
 
 
 def peer_credentials(peer: socket.socket) -> tuple[int, int, int]:
-    """The pid, uid and gid of the process at the other end, when it connected. Raises OSError."""
+    """Return the peer process's PID, UID and GID at the time it connected. Raises OSError."""
     return _CREDENTIALS.unpack(peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
 
 
 def source_of(peer: socket.socket) -> str:
-    """The process at the other end, for the audit file."""
+    """Describe the peer process for the audit log."""
     pid, uid, _ = peer_credentials(peer)
     return f"pid {pid} uid {uid}"
 
 
 def _groups_of_process(peer: socket.socket) -> tuple[int, ...]:
-    """The supplementary group ids of the process at the other end, from the kernel. Raises OSError."""
+    """Return the peer process's supplementary group IDs from the kernel. Raises OSError."""
     packed = peer.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
     return struct.unpack(f"{len(packed) // 4}I", packed)

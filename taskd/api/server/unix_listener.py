@@ -1,13 +1,13 @@
-"""Serves a Unix socket to which other users can connect, without ever closing a descriptor that they send.
+"""Serves a Unix socket that other users can connect to, without ever closing a file descriptor that they send.
 
-A client can attach descriptors to its bytes. A plain `recv` closes them, and so does closing the connection. The last
-close of a file can block for as long as the client likes: a TCP socket with SO_LINGER, or a pipe whose lock it holds.
-asyncio's own transports would then stop the event loop, and Linux can refuse descriptors only from version 6.16 on.
+A client can attach descriptors to its data. A regular `recv` closes them, and so does closing the connection. The last
+close of a file can block for as long as the client likes, for example a TCP socket with SO_LINGER or a pipe whose lock
+it holds. asyncio's own transports would then block the event loop, and Linux can reject descriptors only since 6.16.
 
-Receiving the descriptors does not help, because every close of a file on FUSE waits for its server.
+Receiving the descriptors does not help, because every close of a FUSE file waits for its server.
 
-So this transport peeks before it reads. If descriptors are attached, it ends the connection, and a child process closes
-it.
+This transport therefore peeks before it reads. If descriptors are attached, it shuts down the connection and lets a
+child process close it.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from taskd.api.server.unix_auth import peer_credentials
 from taskd.errors import Unavailable
 
 READ_BYTES = 256 << 10
-WRITE_BUFFER_BYTES = 64 << 10  # Above this the protocol stops writing, until a quarter is left.
+WRITE_BUFFER_BYTES = 64 << 10  # High-water mark. Writing resumes at a quarter of this.
 ACCEPTS_A_TURN = 32
-TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
+TROUBLE_PAUSE_S = 0.5  # Delay when this process is out of file descriptors or memory.
 RETRY_S = 1.0
 
 _buffer = memoryview(bytearray(READ_BYTES))  # Shared, because only the event loop reads.
@@ -34,12 +34,13 @@ _reported_uids: set[int] = set()
 
 
 class _DescriptorsAttached(ConnectionAbortedError):
-    """The next bytes of a connection come with descriptors."""
+    """The next bytes on a connection have file descriptors attached."""
 
 
 class UnixListener:
-    """Accepts connections on a listening socket, and gives each a protocol. `failures` learns of connections that
-    cannot be accepted."""
+    """Accepts connections on a listening socket and creates a protocol for each. Reports accept errors to
+    `failures`.
+    """
 
     def __init__(
         self, listener: socket.socket, make_protocol: Callable[[], asyncio.Protocol], failures: FailedRequests
@@ -61,13 +62,13 @@ class UnixListener:
             close_listener(self._listener)
 
     async def wait_closed(self) -> None:
-        """Returns at once, because the server ends the connections."""
+        """Return immediately, because the server closes the connections."""
 
     def _listen(self) -> None:
         self._loop.add_reader(self._listener.fileno(), self._accept)
 
     def _accept(self) -> None:
-        """Accept a batch of waiting connections. After an error, such as too many open files, pause briefly."""
+        """Accept a batch of pending connections. After an error, such as too many open files, pause briefly."""
         for _ in range(ACCEPTS_A_TURN):
             try:
                 connection, _ = self._listener.accept()
@@ -82,7 +83,7 @@ class UnixListener:
 
 
 class _UnixTransport(asyncio.Transport):
-    """One accepted connection. It behaves as the transports of asyncio do."""
+    """An asyncio-compatible transport for one accepted connection."""
 
     def __init__(self, connection: socket.socket, protocol: asyncio.Protocol) -> None:
         super().__init__({"socket": connection, "peername": "", "sockname": connection.getsockname()})
@@ -182,7 +183,7 @@ class _UnixTransport(asyncio.Transport):
         return self._is_closing
 
     def close(self) -> None:
-        """Close the connection when everything is sent."""
+        """Close the connection once all buffered data is sent."""
         self._is_closing = True
         self.pause_reading()
         if not self._unsent:
@@ -192,7 +193,7 @@ class _UnixTransport(asyncio.Transport):
         self._force_close(None)
 
     def _force_close(self, error: Exception | None) -> None:
-        """Stop all I/O and drop unsent data. The protocol is notified in the next turn of the event loop."""
+        """Stop all I/O and drop unsent data. The protocol is notified in the next iteration of the event loop."""
         if self._is_lost:
             return
         self._is_lost = True
@@ -210,7 +211,7 @@ class _UnixTransport(asyncio.Transport):
 
 
 def close_listener(listener: socket.socket) -> None:
-    """Close a listening Unix socket, and the connections that wait there. Other processes cannot use it any more."""
+    """Close a listening Unix socket and its pending connections. Other processes can no longer use it."""
     with listener, contextlib.suppress(OSError):
         listener.setblocking(False)
         listener.shutdown(socket.SHUT_RD)
@@ -235,7 +236,7 @@ def _receive(connection: socket.socket) -> int:
 
 
 def _drain_and_close(connection: socket.socket) -> None:
-    """Discard the unread data of a connection, and close it. If descriptors are attached, a child closes it."""
+    """Discard a connection's unread data and close it. If descriptors are attached, a child process closes it."""
     connection.shutdown(socket.SHUT_RDWR)
     while True:
         try:
@@ -245,7 +246,7 @@ def _drain_and_close(connection: socket.socket) -> None:
             _report_sender(connection)
             _close_in_child(connection)
             return
-        except ConnectionResetError:  # This is reported once, and more may follow.
+        except ConnectionResetError:  # Reported only once; more data may follow.
             continue
         except OSError:
             break
@@ -253,7 +254,7 @@ def _drain_and_close(connection: socket.socket) -> None:
 
 
 def _report_sender(connection: socket.socket) -> None:
-    """Log who has sent file descriptors, once for each user."""
+    """Log the sender of file descriptors, once per user."""
     pid, uid, _ = peer_credentials(connection)
     if uid not in _reported_uids:
         _reported_uids.add(uid)
@@ -265,7 +266,7 @@ def _report_sender(connection: socket.socket) -> None:
 def _close_in_child(connection: socket.socket) -> None:
     """Let a child process do the last close of the connection, which may block.
 
-    The child inherits the socket, and exits when its stdin ends, after this process has closed its own copy.
+    The child inherits the socket, and exits at EOF on its stdin, after this process has closed its own descriptor.
     """
     try:
         child = subprocess.Popen(

@@ -1,4 +1,4 @@
-"""Opens the daemon's sockets. Their files have the right owner and mode from the first moment."""
+"""Opens the daemon's Unix sockets without ever exposing them with the wrong owner or mode."""
 
 from __future__ import annotations
 
@@ -13,9 +13,11 @@ _GROUP_BITS = 0o070
 
 
 def open_socket(path: Path, mode: int, gid: int | None) -> tuple[socket.socket, int]:
-    """Listen at a free `path` with this mode and group. If `gid` is None, or this user may not give files to that
-    group, the group gets no permissions. Also returns the mode that the file has. The caller removes the file at the
-    end. Raises ConfigError."""
+    """Listen at an unused `path` with this mode and group. Return the socket and the file's actual mode.
+
+    If `gid` is None, or this user may not assign files to that group, the group gets no permissions. The caller removes
+    the file when done. Raises ConfigError.
+    """
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -31,7 +33,7 @@ def open_socket(path: Path, mode: int, gid: int | None) -> tuple[socket.socket, 
 
 
 def _set_access(path: Path, mode: int, gid: int | None) -> int:
-    """Set the group and mode of the file, and return the mode. If the group cannot be set, it gets no access."""
+    """Set the file's group and mode, and return the mode. If the group cannot be set, it gets no access."""
     try:
         if gid is None:
             raise PermissionError

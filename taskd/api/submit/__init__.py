@@ -1,1 +1,1 @@
-"""Turns the JSON of a submission into validated tasks."""
+"""Parses and validates submissions into tasks."""

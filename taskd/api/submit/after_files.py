@@ -1,4 +1,4 @@
-"""Checks that a task with `after_files` can get the files of the tasks that it waits for."""
+"""Validates that a task with `after_files` can receive the files of its upstream tasks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FIELD = "after_files"
 
 
 def check_sources(owner: str, earlier: Mapping[bytes, TaskSpec]) -> None:
-    """Raise InvalidRequest unless a task of `owner` can get the files of the `earlier` tasks, given by id.
+    """Raise InvalidRequest unless a task of `owner` can receive the files of `upstreams` (keyed by ID).
 
     All must belong to that owner, at least one must return files, and no two may need the same directory in inputs/.
     """
@@ -42,8 +42,8 @@ def check_sources(owner: str, earlier: Mapping[bytes, TaskSpec]) -> None:
 
 
 def _is_directory_of_entry(directory: str, arrays: list[ArraySpec]) -> bool:
-    """Whether an entry of these arrays has this directory, which is named by the entry's number."""
-    is_number = directory.isdecimal() and directory == str(int(directory))  # "07" is not the directory of entry 7.
+    """Whether a task of these arrays uses this directory, which is named after its index."""
+    is_number = directory.isdecimal() and directory == str(int(directory))  # "07" is not the directory of task 7.
     if not is_number:
         return False
     return any(has_number(array, int(directory)) for array in arrays)

@@ -1,5 +1,4 @@
-"""Checks submitted arrays: their numbers, and their items, which are stored in packed blocks. Also the params of tasks
-with many calls."""
+"""Validates submitted arrays (their indexes, and their items, stored in packed blocks) and `many` params."""
 
 from __future__ import annotations
 
@@ -29,9 +28,9 @@ from taskd.util.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placehold
 
 RANGES_MAX = 30_000
 COMMAS_MAX = 100_000  # Commas in the JSON of `items`, because decoding more items takes too long.
-ENTRY_BYTES_MAX = 64 << 10  # Size of one entry of an array. Small, because the leader makes a thousand at once.
-PLACEHOLDERS_MAX = 128  # In one task. The leader fills those of a thousand entries at once.
-CHECKED_PARAMS = 1000  # Entries whose params are checked at submission. The worker checks those of later entries.
+ENTRY_BYTES_MAX = 64 << 10  # Per array task. Small, because the leader materializes a thousand in one batch.
+PLACEHOLDERS_MAX = 128  # Per task. The leader substitutes them for a thousand array tasks in one batch.
+CHECKED_PARAMS = 1000  # Array tasks whose params are validated at submission. The worker validates the rest.
 
 _RANGE = re.compile(r" *+([0-9]{1,8})(?:-([0-9]{1,8}))? *+")
 _STEP = re.compile(r"[0-9]{1,8} *")
@@ -46,15 +45,16 @@ _texts = msgspec.json.Decoder(list[str])
 
 
 def array_ids(origin: bytes, service: Service) -> list[bytes]:
-    """The possible ids of an array that was submitted with the id `origin`: first under the current cluster key, then
-    under the previous key."""
+    """Return the possible IDs of an array submitted as `submitted_id`: under the current cluster key, then the
+    previous.
+    """
     return [arrays.array_id(origin, digest) for digest in service.node.digests(origin.hex())]
 
 
 async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | None, service: Service) -> NewTask:
-    """Turn a validated task into the array that its submission asks for. The task is the template for the entries.
+    """Turn a validated task into the array that its submission requests, using the task as the template.
 
-    `check` validates the params of a handler. Raises InvalidRequest and TooLarge with the field that is wrong.
+    `check` validates a handler's params. Raises InvalidRequest or TooLarge with the invalid field.
     """
     spec = task.spec
     asked = submission.array
@@ -76,7 +76,7 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
     if submission.send_each:
         array = entry_files.with_archives(replace(array, send=submission.send_each), submission.per_task_archives)
     spec = replace(spec, array=array)
-    # A repeated submission keeps the id that it got before, even if the cluster key has changed since.
+    # A repeated submission keeps its original ID, even if the cluster key has changed since.
     ids = array_ids(task.id, service)
     known = await service.tasks.rows(ids)
     new = NewTask(known[0].id if known else ids[0], spec, encode(spec))
@@ -91,7 +91,7 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
 async def _check_first_params(
     array: ArraySpec, entries: arrays.Entries, check: ParamsCheck | None, service: Service
 ) -> None:
-    """Build and check the params of the first CHECKED_PARAMS entries. Raises InvalidRequest."""
+    """Build and validate the params of the first CHECKED_PARAMS_MAX array tasks. Raises InvalidRequest."""
 
     def check_entry(number: int) -> None:
         try:
@@ -115,7 +115,7 @@ def _check_items_are_not_code(spec: TaskSpec, asked: ArrayRequest) -> None:
 
 
 def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
-    """Check an array with named parameters. If its command has a shell, the values become variables."""
+    """Validate an array with named parameters. If its command uses a shell, pass the values as variables."""
     if spec.type != "command" or asked.numbers or spec.software == SLURM_JOB:
         raise InvalidRequest("only a command with `items` or `packed` can have names", field="array.names")
     has_duplicates = len(set(asked.names)) < len(asked.names)
@@ -136,7 +136,7 @@ def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
 
 
 def _shell_variables(spec: TaskSpec, asked: ArrayRequest) -> dict[str, str]:
-    """The variable for each parameter, with its placeholder as value. Raises InvalidRequest if a variable is taken."""
+    """Map each parameter's shell variable to its placeholder. Raises InvalidRequest if a variable name is taken."""
     variables = {variable_of(name): f"{{{name}}}" for name in asked.names}
     if len(variables) < len(asked.names):
         raise InvalidRequest(
@@ -154,7 +154,7 @@ def _shell_variables(spec: TaskSpec, asked: ArrayRequest) -> dict[str, str]:
 
 
 def shell_code(argv: Sequence[str]) -> Iterator[str]:
-    """The arguments that a shell anywhere in a command runs as code: the first operand after its option -c."""
+    """Yield the arguments that a shell anywhere in `argv` runs as code: the first operand after its -c option."""
     is_in_options = False
     has_option_c = False
     previous = ""
@@ -171,7 +171,7 @@ def shell_code(argv: Sequence[str]) -> Iterator[str]:
 
 
 def check_each(task: Submission, check: ParamsCheck | None) -> int:
-    """Check the params of a task with many calls, and return the number of calls. Raises InvalidRequest."""
+    """Validate the params of a `many` task, and return the number of calls. Raises InvalidRequest."""
     if task.array is not None:
         raise InvalidRequest("give either `many` or `array`", field="many")
     field = "params"
@@ -188,7 +188,7 @@ def check_each(task: Submission, check: ParamsCheck | None) -> int:
 
 
 async def _read_numbers(text: str, service: Service) -> ArraySpec:
-    """The array for a text such as "1-400,512". Raises InvalidRequest, TooLarge."""
+    """Parse index ranges such as "1-400,512" into an array. Raises InvalidRequest, TooLarge."""
     if text.count(",") >= RANGES_MAX:
         raise TooLarge(f"at most {RANGES_MAX} ranges are allowed", field="array.numbers")
     ranges: list[tuple[int, int]] = []
@@ -202,7 +202,7 @@ async def _read_numbers(text: str, service: Service) -> ArraySpec:
 
 
 def _add_ranges(text: str, ranges: list[tuple[int, int]]) -> None:
-    """Add a range such as "5-9". With a step, as in "0-100:10", each number is a range of its own."""
+    """Add a range such as "5-9". With a step, as in "0-100:10", each index becomes a separate range."""
     whole, colon, step_text = text.partition(":")
     first, last = read_range(whole)
     step = int(step_text) if _STEP.fullmatch(step_text) else 0
@@ -217,7 +217,7 @@ def _add_ranges(text: str, ranges: list[tuple[int, int]]) -> None:
 
 
 def read_range(text: str, field: str = "array.numbers") -> tuple[int, int]:
-    """Both ends of a range such as "5-9", or of "5". Raises InvalidRequest."""
+    """Parse a range such as "5-9" or "5" into its inclusive bounds. Raises InvalidRequest."""
     if found := _RANGE.fullmatch(text):
         first_text, last_text = found.groups()
         first = int(first_text)
@@ -229,9 +229,9 @@ def read_range(text: str, field: str = "array.numbers") -> tuple[int, int]:
 
 
 async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> ArraySpec:
-    """Check each item, and return an array that has the items in compressed blocks, numbered from 1.
+    """Validate each item, and return an array with the items in compressed blocks, indexed from 1.
 
-    `copies` is how often placeholders repeat an item in one entry, which lowers the size limit of an item.
+    `repeats` is how often placeholders repeat an item in one task, which lowers the item size limit.
     """
     is_valid, what = _kind_of_items(asked, spec)
     item_bytes_max = (ENTRY_BYTES_MAX - len(encode(spec))) // (1 + copies)
@@ -253,7 +253,7 @@ async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> Array
                 text = f"item {count} must be {what} of at most {item_bytes_max} bytes, without NUL characters"
                 raise InvalidRequest(text, field=field)
             try:
-                msgspec.json.decode(item)  # The leader decodes it much later, when it cannot refuse any more.
+                msgspec.json.decode(item)  # The leader decodes it much later, when it can no longer reject it.
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                 raise InvalidRequest(f"item {count} cannot be read: {error}", field=field) from None
         blocks.append(block)
@@ -262,7 +262,7 @@ async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> Array
 
 
 def _kind_of_items(asked: ArrayRequest, spec: TaskSpec) -> tuple[Callable[[bytes], bool], str]:
-    """A check for the JSON of one item, and what it requires, in words."""
+    """Return a validator for one item's JSON, and a human-readable description of what it requires."""
     if spec.type != "command":
         return (lambda item: item.startswith(b"{")), "an object"
     if not asked.names:
@@ -278,7 +278,7 @@ def _kind_of_items(asked: ArrayRequest, spec: TaskSpec) -> tuple[Callable[[bytes
 
 
 def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
-    """How often the most frequent placeholder with a value occurs. Raises TooLarge if there are too many in all."""
+    """Return the count of the most frequent value placeholder. Raises TooLarge if there are too many in total."""
     assert submission.array is not None
     names = submission.array.names
     texts = [spec.name, spec.shell, *spec.argv, *submission.fetch, *submission.send_each]
@@ -299,7 +299,7 @@ def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
 
 
 def _blocks(asked: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]]:
-    """Each packed block of items, together with its unpacked items."""
+    """Yield each packed block together with its unpacked items."""
     for place, block in enumerate(asked.packed):
         yield block, parsed(arrays.unpacked, block, f"array.packed[{place}]")
     if asked.packed:

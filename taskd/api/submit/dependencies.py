@@ -1,4 +1,4 @@
-"""Completes the tasks of a submission that are arrays or wait for other tasks."""
+"""Builds the arrays in a submission and resolves its dependencies."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from taskd.core.tasks.spec import TaskSpec, decode_spec, encode
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.schema.tasks import Submission
 
-WHOLE_TASKS = 2000  # A list of up to this many tasks is accepted atomically. A longer list is written in parts.
+WHOLE_TASKS = 2000  # A list of up to this many tasks is accepted atomically. A longer list is written in batches.
 
 
 async def complete(
@@ -31,26 +31,26 @@ async def complete(
     request: ApiRequest,
     service: Service,
 ) -> None:
-    """Update `tasks` in place: build the arrays, and resolve the names in `after` to task ids.
+    """Update `tasks` in place: build the arrays, and resolve the references in `after` to task IDs.
 
-    These steps read the store, so they follow the checks of the single tasks. `linked` has the arrays and the tasks
-    with `after`, by their index in the submission. `own_ids` has the indexes of the tasks whose ids the client chose.
+    These steps read the store, so they run after the individual tasks are validated. `linked` has the arrays and the
+    tasks with `after`, by index in the submission. `client_ids` maps client-supplied IDs to their indexes.
 
     Raises InvalidRequest, TooLarge, NotFound, Ambiguous.
     """
     index_by_name: dict[str, int] = {}  # the index of the last task so far with each name
-    stored_ids: dict[str, bytes] = {}  # by the text that names a task outside this submission
+    stored_ids: dict[str, bytes] = {}  # by reference to a task outside this submission
     sweeps = Sweeps(service)
 
     def index_of(name: str) -> int | None:
-        """Where this submission has the task with this "@name" or id."""
+        """Return the index in this submission of the task with this "@name" or ID."""
         if name.startswith("@"):
             return index_by_name.get(name[1:])
         task_id = parse_id(name.lower())
         return own_ids.get(task_id) if task_id is not None else None
 
     async def find(name: str, index: int, field: str) -> bytes:
-        """The id of the task that the task at `index` names in `after`."""
+        """Resolve a reference in the `after` field of the task at `index` to a task ID."""
         earlier = index_of(name)
         if earlier is not None and earlier < index:
             if len(tasks) > WHOLE_TASKS:
@@ -59,9 +59,9 @@ async def complete(
         if name.startswith("@"):
             raise InvalidRequest(f"no earlier task of this list has the name {name[1:]!r}", field=field)
         if name not in stored_ids:
-            # An empty name becomes a space, because `find_row` takes an empty text for the task in the URL.
+            # An empty name becomes a space, because `find_row` treats an empty string as the task in the URL.
             stored_ids[name] = await sweeps.current(await find_row(request, service, name or " ", field))
-            await asyncio.sleep(0)  # One task can name thousands of others.
+            await asyncio.sleep(0)  # One task can reference thousands of others.
         return stored_ids[name]
 
     indexed_count = 0
@@ -88,7 +88,7 @@ async def complete(
 
 
 async def _earlier_specs(spec: TaskSpec, submitted: list[NewTask], service: Service) -> dict[bytes, TaskSpec]:
-    """The tasks that a task waits for, by id."""
+    """Return the specs of a task's upstream tasks, by ID."""
     ids = {condition.id for condition in spec.after}
     found = {task.id: task.spec for task in submitted[:WHOLE_TASKS] if task.id in ids}
     rows = await rows_of(list(ids - found.keys()), service)

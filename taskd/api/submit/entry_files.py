@@ -1,4 +1,4 @@
-"""Checks the files that only some entries of an array get: the fields `send_each` and `per_task_archives`."""
+"""Validates an array's per-task files: the `send_each` and `per_task_archives` fields."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from taskd.core.tasks.spec import ArraySpec, EntryArchives, encode
 from taskd.errors import InvalidRequest, TooLarge
 from taskd.schema.tasks import ENTRY_ARCHIVES_MAX, ENTRY_PATHS_MAX, Submission
 
-BYTES_MAX = 4 << 20  # The paths and the names of their archives. With the items they must fit into one frame.
+BYTES_MAX = 4 << 20  # For the paths and archive names, which must fit into one frame together with the items.
 
 
 def check_use(task: Submission) -> None:
-    """Raises InvalidRequest if this task cannot have files for its entries."""
+    """Raise InvalidRequest if this submission cannot have per-task files."""
     if task.per_task_archives and not task.send_each:
         raise InvalidRequest("say in `send_each` which paths an entry gets", field="per_task_archives")
     if task.send_each and (task.type != "command" or task.array is None):
@@ -24,7 +24,7 @@ def check_use(task: Submission) -> None:
 
 
 def with_archives(array: ArraySpec, archives: EntryArchives) -> ArraySpec:
-    """The array with these archives. Raises TooLarge."""
+    """Return the array with these archives. Raises TooLarge."""
     if len(archives) > ENTRY_ARCHIVES_MAX or len(encode(archives)) > BYTES_MAX:
         text = f"the files of a sweep's tasks can have {ENTRY_ARCHIVES_MAX} archives, and {BYTES_MAX} bytes of paths"
         raise TooLarge(f"{text}: make several sweeps", field="per_task_archives")
@@ -36,7 +36,7 @@ def with_archives(array: ArraySpec, archives: EntryArchives) -> ArraySpec:
 
 
 def with_newer_archives(array: ArraySpec, newer: EntryArchives) -> ArraySpec:
-    """For a retry: the array with the paths in `newer` moved to their new archives. Other paths stay where they are.
+    """For a retry, return the array with the paths in `newer` moved to their new archives and all others unchanged.
 
     Raises InvalidRequest, TooLarge.
     """
@@ -51,7 +51,7 @@ def with_newer_archives(array: ArraySpec, newer: EntryArchives) -> ArraySpec:
 
 
 async def check_complete(array: ArraySpec, entries: Entries, time_slicer: TimeSlicer) -> None:
-    """Raises InvalidRequest unless each path of each entry has an archive."""
+    """Raise InvalidRequest unless every path of every array task has an archive."""
     numbers = numbers_from(array, 0)
     while some := list(islice(numbers, BLOCK_ITEMS)):
         try:

@@ -1,5 +1,7 @@
-"""What a submission says about the files, input, software and directory of a command. Also archives for clients that
-cannot use the socket for files, and the file store as administrators see it."""
+"""Validates a command's files, input, software and working directory.
+
+Also serves archives to clients that cannot use the file socket, and file store usage to administrators.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ from taskd.util.formats.limits import INPUT_BYTES_MAX
 
 
 class _FilesOfResult(msgspec.Struct):
-    """The part of a TaskResult that names its files."""
+    """The file-related fields of a TaskResult."""
 
     files: FilesView | None = None
     snapshot: SnapshotFilesView | None = None
@@ -55,17 +57,18 @@ async def get_files(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def file_store(request: ApiRequest, service: Service) -> ApiResponse:
-    """How much of the file store each owner has."""
+    """File store usage per owner."""
     return answer(await service.node.file_store())
 
 
 async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
-    """The archive of the files that a task has returned, from its record or from the file store."""
+    """The archive of the files that a task returned, from its record or the file store."""
     if service.node.leads or await service.node.own_reads() is OwnReads.ALL:
         row = await find_row(request, service)
         result: TaskResult | _FilesOfResult = result_of_row(row, service, request.caller)
     else:
-        # Relay only the question for the name. A large archive would delay all other messages between the two nodes.
+        # Relay only the lookup of the archive name. A large archive would delay all other messages between the two
+        # nodes.
         response = await service.node.relay(replace(request, path=request.path.removesuffix("files") + "result"))
         if response.status != HTTPStatus.OK:
             return response
@@ -83,7 +86,7 @@ async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def implied_by(task: Submission) -> tuple[str, ...]:
-    """Check the fields `input` and `software`, and return the constraint that a worker must have that software.
+    """Validate the `input` and `software` fields, and return the constraint that a worker must have that software.
 
     Raises InvalidRequest, TooLarge.
     """
@@ -98,7 +101,7 @@ def implied_by(task: Submission) -> tuple[str, ...]:
 
 
 def directory_of(task: Submission, files: FilesSpec | None) -> str:
-    """The working directory of a command. Raises InvalidRequest."""
+    """Validate and return a command's working directory. Raises InvalidRequest."""
     if not (task.cwd.startswith("/") or files is not None):
         raise InvalidRequest("give an absolute path: it refers to a directory on the worker", field="cwd")
     if task.fetch and task.cwd.startswith("/"):
@@ -113,7 +116,7 @@ def directory_of(task: Submission, files: FilesSpec | None) -> str:
 
 
 def files_of(task: Submission) -> FilesSpec:
-    """Check the fields of a submission that concern files, and return them as a FilesSpec. Raises InvalidRequest."""
+    """Validate a submission's file fields and return them as a FilesSpec. Raises InvalidRequest."""
     entry_files.check_use(task)
     if task.after_files:
         _check_after_files(task)
@@ -148,7 +151,7 @@ def files_of(task: Submission) -> FilesSpec:
 
 
 def _check_data_links(task: Submission) -> None:
-    """Raise InvalidRequest unless each data set has distinct parts, and a path of its own in the task's directory."""
+    """Raise InvalidRequest unless each data set has distinct parts and a separate path in the task's directory."""
     for link, parts in task.data.items():
         if not isinstance(parts, str) and len(set(parts)) < len(parts):
             raise InvalidRequest(f"{link!r} has the same part twice", field="data")
@@ -158,7 +161,7 @@ def _check_data_links(task: Submission) -> None:
 
 
 def check_archive_count(files: FilesSpec, of_entries: int, field: str) -> None:
-    """Raises InvalidRequest if a task has too many archives, together with those of its entries."""
+    """Raise InvalidRequest if a task has too many archives, including its per-task archives."""
     count = len(files.needed) + of_entries
     if files.input:
         count -= 1  # The file for stdin does not count.
@@ -167,7 +170,9 @@ def check_archive_count(files: FilesSpec, of_entries: int, field: str) -> None:
 
 
 def _type_allows_files(task: Submission) -> bool:
-    """A command can have files of all kinds. A function can get files, but has no `fetch` and no `input_file`."""
+    """Whether the task's type supports its file fields. A function can receive files, but not `fetch` or
+    `input_file`.
+    """
     if task.type == "python":
         return not (task.fetch or task.input_file)
     return task.type == "command"
@@ -186,7 +191,7 @@ def _check_after_files(task: Submission) -> None:
 
 
 def _start_of(task: Submission) -> str:
-    """The directory in which a command starts, relative to its files."""
+    """Return the directory in which a command starts, relative to its files."""
     return task.project.directory if task.project is not None else ""
 
 
@@ -209,13 +214,13 @@ def _checked_project(task: Submission, project: ProjectRequest) -> ProjectSpec:
 
 
 def _check_inner_path(path: str, field: str) -> None:
-    """Raises InvalidRequest unless the path is in normal form and below the task's directory, or is empty."""
+    """Raise InvalidRequest unless the path is empty, or normalized and inside the task's directory."""
     if path and ("\0" in path or not {"", ".", ".."}.isdisjoint(path.split("/"))):
         raise InvalidRequest(f"{path!r} is not a plain path below the directory of the task", field=field)
 
 
 def constraints_of(files: FilesSpec) -> tuple[str, ...]:
-    """The constraints that a worker has to meet for these files."""
+    """Return the constraints that a worker must satisfy to handle these files."""
     project = files.project
     constraints = [FILES_LABEL]
     if project is not None and project.pythons and not project.may_download_python:
@@ -228,14 +233,14 @@ def constraints_of(files: FilesSpec) -> tuple[str, ...]:
 
 
 def submit_dir_of(task: Submission, directory: SubmitDirectory) -> SubmitDir | None:
-    """The submitter's working directory, if the command is to start there. Raises InvalidRequest."""
+    """Return the submitter's working directory if the command should start there. Raises InvalidRequest."""
     if "\0" in directory.path:
         raise InvalidRequest("a NUL character cannot be part of a path", field="submit_dir.path")
     if directory.inode >= 1 << 64:
         raise InvalidRequest("an inode number has at most 64 bits", field="submit_dir.inode")
     if task.type not in ("command", "python"):
         return None
-    # A task that names a directory starts there, and a task with files starts in a private directory.
+    # A task with `cwd` starts there, and a task with files starts in a scratch directory.
     if task.cwd or task.data or task.project or task.send_each or task.after_files:
         return None
     uses_own_files = task.send or task.fetch or task.resume

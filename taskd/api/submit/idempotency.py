@@ -1,4 +1,4 @@
-"""Recognises submissions that are sent again, by an Idempotency-Key or by their own ids."""
+"""Detects duplicate submissions by their Idempotency-Key or client-supplied IDs."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from taskd.core.tasks.spec import TaskSpec, decode_spec
 from taskd.errors import Conflict
 from taskd.protocol.messages import TaskRow, id_text
 
-ROWS_AT_ONCE = 100  # Rows in memory at once. Reading them takes less than a millisecond.
+ROWS_AT_ONCE = 100  # Reading one batch takes less than a millisecond.
 # Two submissions of one task may differ in these fields. All others are compared, so a new field is never overlooked.
 _NOT_COMPARED = {
-    "submitted_s",  # Times depend on the moment of submission.
+    "submitted_s",  # Times depend on when the task is submitted.
     "not_before_utc",
     "deadline_utc",
-    "retries",  # These can be defaults of handlers, and the workers may have changed since.
+    "retries",  # These can be handler defaults, and the workers may have changed since.
     "timeout_s",
     "disables_timeout",
     "grace_s",
     "backoff",
     "after",  # `last` may refer to another task the second time.
-    "owner",  # These describe the submitter, who may send the task again from another place.
+    "owner",  # These describe the submitter, who may resubmit from somewhere else.
     "origin",
     "parent",
     "submit_dir",
@@ -40,12 +40,12 @@ _NOT_COMPARED = {
 
 
 async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tuple[Callable[[int], bytes], bool]:
-    """For an Idempotency-Key: a function that gives the id of the task at each index, and whether the key is known.
+    """Return a function that maps a task index to its ID, and whether this Idempotency-Key was used before.
 
-    The key was used before if one of the ids that its first task could have had exists. Then the same ids are used
-    again. After a change of the cluster key, the ids under the previous cluster key are looked up too.
+    The key was used before if any candidate ID of its first task exists, in which case the same IDs are reused. After a
+    cluster key rotation, IDs derived from the previous cluster key are also checked.
     """
-    may_be_array = b'"array"' in body  # If the first task is an array, it has another id.
+    may_be_array = b'"array"' in body  # If the first task is an array, its ID is different.
     now_utc = service.node.now_utc()
     digests = service.node.digests(f"{user}\0{key}")
     for digest in digests:
@@ -59,8 +59,10 @@ async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tupl
 
 
 async def count_known(tasks: list[NewTask], service: Service) -> int:
-    """How many of these tasks exist. Raises Conflict if one of them has another owner or other content. Tasks that were
-    deleted since are new again."""
+    """Count the tasks that already exist. Tasks that have since been deleted count as new.
+
+    Raises Conflict if an existing task has a different owner or content.
+    """
     count = 0
     for start in range(0, len(tasks), ROWS_AT_ONCE):
         submitted = tasks[start : start + ROWS_AT_ONCE]
@@ -82,5 +84,5 @@ async def count_known(tasks: list[NewTask], service: Service) -> int:
 
 
 def _content(spec: TaskSpec) -> dict[str, object]:
-    """The fields that must be equal for two submissions to count as the same task."""
+    """Return the fields that must be equal for two submissions to count as the same task."""
     return {name: value for name, value in asdict(spec).items() if name not in _NOT_COMPARED}

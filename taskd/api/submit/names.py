@@ -1,4 +1,4 @@
-"""Checks the names that users give to types, queues and limits."""
+"""Validates user-supplied names of task types, queues and limits."""
 
 from __future__ import annotations
 
@@ -8,15 +8,17 @@ from taskd.errors import InvalidRequest
 from taskd.util.formats.limits import LIMIT_MAX
 
 NAME_CHARS_MAX = 255
-OWN = "own/"  # The beginning of the name of a limit that belongs to one owner.
+OWN = "own/"  # Marks a limit that is private to one owner.
 _NAMES_KEPT = 4096
 _NAME = re.compile(r"[^\s,\x00-\x1f\x7f](?:[^,\x00-\x1f\x7f]*[^\s,\x00-\x1f\x7f])?")
 
-checked: set[str] = set()  # Names that were checked before: thousands of tasks share a few.
+checked: set[str] = set()  # A cache: thousands of tasks share a few names.
 
 
 def check_name(name: str, field: str) -> None:
-    """Raise InvalidRequest if `name` is not valid. A valid name is added to `checked`, so that callers can skip it."""
+    """Raise InvalidRequest if `name` is invalid; otherwise add it to `validated_names` so callers can skip the
+    check.
+    """
     if _NAME.fullmatch(name) is None or not name.isprintable() or len(name) > NAME_CHARS_MAX:
         raise InvalidRequest(f"{name!r}: use printable characters, and no commas", field=field)
     if len(checked) >= _NAMES_KEPT:
@@ -25,8 +27,10 @@ def check_name(name: str, field: str) -> None:
 
 
 def limits_of(texts: tuple[str, ...], owner: str) -> dict[str, int]:
-    """The limits of a task, such as "matlab:5". "own/scan" becomes "own/alice/scan", which no other owner can name.
-    Raises InvalidRequest."""
+    """Parse a task's concurrency limits, such as "matlab:5". Raises InvalidRequest.
+
+    "own/scan" becomes "own/alice/scan", which no other owner can refer to.
+    """
     limits: dict[str, int] = {}
     for place, text in enumerate(texts):
         field = f"limits[{place}]"
@@ -46,7 +50,7 @@ def limits_of(texts: tuple[str, ...], owner: str) -> dict[str, int]:
 
 
 def _own_limit(name: str, owner: str, field: str) -> str:
-    """The full name of a limit that is private to one user, such as "own/alice/scan". Raises InvalidRequest."""
-    if not name or "/" in name:  # Otherwise the name could contain a part of another owner's name.
+    """Return the full name of a per-user limit, such as "own/alice/scan". Raises InvalidRequest."""
+    if not name or "/" in name:  # A slash would let the name overlap with another owner's limits.
         raise InvalidRequest(f"a limit of your own looks like {OWN}scan:2, with only one slash", field=field)
     return f"{OWN}{owner}/{name}"

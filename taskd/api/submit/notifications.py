@@ -1,4 +1,7 @@
-"""Adds the `notify` tasks to new tasks that ask for a message (docs/decisions/0075-notifications-are-tasks.md)."""
+"""Creates `notify` tasks for submissions that request a notification.
+
+See docs/decisions/0075-notifications-are-tasks.md.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +28,10 @@ TITLE_CHARS_MAX = 80
 def notifications_for(
     tasks: list[NewTask], *, only_failures: bool = False, but: Container[bytes] = ()
 ) -> list[NewTask]:
-    """Make the `notify` tasks for the tasks of one request: one for each owner and address.
+    """Create the `notify` tasks for one request: one per owner and address.
 
-    Also updates `tasks` in place, so that each has the id of its `notify` task. Tasks whose ids are in `but` are
-    skipped. With `only_failures`, as for the runs of schedules, no message is sent after a success.
+    Also updates `tasks` in place so that each references its `notify` task. Tasks whose IDs are in `exclude` are
+    skipped. With `only_failures` (used for scheduled runs), no message is sent on success.
     """
     groups = defaultdict[tuple[str, str, str, bool], list[int]](list)
     for place, task in enumerate(tasks):
@@ -38,7 +41,7 @@ def notifications_for(
             groups[spec.owner, spec.origin, spec.notify.address, is_quiet].append(place)
     added = []
     for (_, _, address, is_quiet), places in groups.items():
-        for start in range(0, len(places), WHOLE_TASKS):  # Only a retry can have more tasks.
+        for start in range(0, len(places), WHOLE_TASKS):  # Only a retry can need more than one batch.
             part = places[start : start + WHOLE_TASKS]
             notify_task = _notify_task([tasks[place] for place in part], Notification(address, is_quiet))
             added.append(notify_task)
@@ -49,16 +52,16 @@ def notifications_for(
 
 
 def check_whole(tasks: list[NewTask]) -> None:
-    """Raise TooLarge if these tasks and their `notify` tasks are too many to be accepted in one commit."""
+    """Raise TooLarge if these tasks plus their `notify` tasks do not fit in one commit."""
     addresses = {task.spec.notify.address for task in tasks if task.spec.notify is not None}
     if addresses and len(tasks) + len(addresses) > WHOLE_TASKS:
         raise TooLarge(f"a list with `notify` must have fewer than {WHOLE_TASKS} tasks: use a sweep", field="notify")
 
 
 def _notify_task(tasks: list[NewTask], notification: Notification) -> NewTask:
-    """The task that sends one message when all these tasks have ended.
+    """Create the task that sends one message once all of `tasks` have finished.
 
-    It has no name and no labels, so that a search by these finds only the user's own work.
+    It has no name or labels, so that searches by name or label return only the user's own tasks.
     """
     first = tasks[0].spec
     assert first.notify is not None
@@ -90,5 +93,5 @@ def _notify_task(tasks: list[NewTask], notification: Notification) -> NewTask:
 
 
 def _notify_id(task_id: bytes) -> bytes:
-    """The id of the `notify` task for this task. It is derived by a hash, so a repeated request adds no second one."""
+    """Derive the ID of a task's `notify` task. Hashing makes this idempotent across repeated requests."""
     return run_ids(blake2s(task_id).digest(), int.from_bytes(task_id[:6]) / 1000).id(0)

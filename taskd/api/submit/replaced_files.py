@@ -1,4 +1,4 @@
-"""Gives a retry other archives than the old task had."""
+"""Replaces a task's input archives when it is retried."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def has_sent_files(spec: TaskSpec) -> bool:
 
 
 def by_task(replacements: Sequence[FileReplacement]) -> dict[bytes, FileReplacement]:
-    """The replacements by the ids of the old tasks. Raises InvalidRequest."""
+    """Index the replacements by the IDs of the tasks being retried. Raises InvalidRequest."""
     found: dict[bytes, FileReplacement] = {}
     for place, replacement in enumerate(replacements):
         if not (replacement.send or replacement.data or replacement.project or replacement.per_task_archives):
@@ -39,8 +39,10 @@ def by_task(replacements: Sequence[FileReplacement]) -> dict[bytes, FileReplacem
 
 
 def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str) -> TaskSpec:
-    """A task with other archives, and with the constraints that follow from them. Raises InvalidRequest, Forbidden."""
-    if spec.owner != user:  # The files are code, which would run with the rights of the owner.
+    """Return `spec` with its archives replaced and its implied constraints updated. Raises InvalidRequest,
+    Forbidden.
+    """
+    if spec.owner != user:  # The files are code that would run with the owner's permissions.
         raise Forbidden(f"the task belongs to {spec.owner}, and only its owner can replace its files")
     if spec.files is None or not has_sent_files(spec):
         raise InvalidRequest(
@@ -67,5 +69,5 @@ def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str)
     constraints = list(spec.constraints)
     for implied in constraints_of(spec.files):
         if implied in constraints:
-            constraints.remove(implied)  # Only once, because the user may have given the same constraint.
+            constraints.remove(implied)  # Only once, because the user may have specified the same constraint.
     return replace(spec, array=array, files=files, constraints=(*constraints, *constraints_of(files)))

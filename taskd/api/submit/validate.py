@@ -1,6 +1,6 @@
-"""Checks a submission and turns it into TaskSpecs.
+"""Validates a submission and converts it to TaskSpecs.
 
-One request can have thousands of tasks, so unset fields must cost almost nothing. A simple handler task takes about
+One request can contain thousands of tasks, so unset fields must cost almost nothing. A simple handler task takes about
 five microseconds here, and its params are never decoded.
 """
 
@@ -56,16 +56,16 @@ from taskd.util.formats.sizes import size_bytes
 from taskd.util.formats.urls import is_http_url, without_password
 from taskd.util.formats.values import duration_s, instant_utc, require_zone
 
-ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
-ARGUMENTS_BYTES_MAX = 1 << 20  # Size of a command and its environment together: half of Linux's default limit.
-MEMORY_BYTES_MIN = 1 << 20  # A smaller number probably lacks its unit: Slurm counts in megabytes.
+ARGUMENT_BYTES_MAX = (128 << 10) - 1  # Linux's limit for a single argument or variable (MAX_ARG_STRLEN).
+ARGUMENTS_BYTES_MAX = 1 << 20  # Command plus environment: half of Linux's default limit.
+MEMORY_BYTES_MIN = 1 << 20  # A smaller number is probably missing its unit: Slurm counts in megabytes.
 AT_S_MIN = 1e8  # The year 1973. A smaller number is a duration, or a date such as 20260301.
 
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,254}")
 _SECRET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _HEADER_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 _HEADER_VALUE = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
-# Headers that belong to the connection, not to the call.
+# Headers that describe the connection rather than the request.
 _CONNECTION_HEADERS = frozenset({"connection", "content-length", "expect", "te", "trailer", "transfer-encoding"})
 _HEADERS_OF_ATTEMPTS = frozenset(
     f"x-taskd-{name}" for name in ("task-id", "attempt", "fence", "type", "owner", "timeout", "after")
@@ -76,7 +76,7 @@ _NO_PARAMS = b"{}"
 
 _BUILT_IN = frozenset({"command", "http", "python"})
 _NO_DEFAULTS = HandlerDefaults()
-_INTERACTIVE_DEFAULTS = HandlerDefaults(timeout_s=12 * 3600.0)  # People forget a shell or a notebook, with its GPU.
+_INTERACTIVE_DEFAULTS = HandlerDefaults(timeout_s=12 * 3600.0)  # Users forget shells and notebooks that hold a GPU.
 _INTERACTIVE_CONSTRAINTS = (FILES_LABEL, f"{EXEC_LABEL}!={EXEC_OFF}")
 _UNSET = msgspec.UNSET
 _PLAIN = Submission()
@@ -92,13 +92,13 @@ _task = msgspec.json.Decoder(Submission)
 
 
 def check_alone(task: bytes, now_utc: float) -> None:
-    """Make the checks of one task that need no cluster. Raises InvalidRequest, TooLarge."""
+    """Run the checks on one task that do not need a cluster. Raises InvalidRequest, TooLarge."""
     spec = _checked_spec(decode(_task, task), "", "scheduler", now_utc, _NO_DEFAULTS)
     check_spec_size(spec, encode(spec))
 
 
 def with_retry_options(spec: TaskSpec, retry: RetryRequest) -> TaskSpec:
-    """A task with the memory, timeout and constraints that a retry asks for. Raises InvalidRequest."""
+    """Return `spec` with the retry's memory, timeout and constraint overrides applied. Raises InvalidRequest."""
     if retry.memory is not _UNSET:
         others = {name: amount for name, amount in spec.resources.items() if name != "memory"}
         spec = replace(spec, resources=others | _resources(Submission(memory=retry.memory)))
@@ -111,8 +111,8 @@ def with_retry_options(spec: TaskSpec, retry: RetryRequest) -> TaskSpec:
 
 
 def _with_constraints(spec: TaskSpec, added: tuple[str, ...]) -> TaskSpec:
-    """A task with further constraints. Those that taskd has derived from the task stay. Raises InvalidRequest."""
-    # A new constraint replaces those about its label: no machine meets both node=a and node=b.
+    """Return `spec` with constraints added. Implied constraints are always kept. Raises InvalidRequest."""
+    # A new constraint replaces existing ones on the same label: no machine satisfies both node=a and node=b.
     replaced_keys = {parse(text).key for text in added}
     implied = {*_INTERACTIVE_CONSTRAINTS, SOFTWARE_LABEL + spec.software}
     implied.update(constraints_of(spec.files) if spec.files is not None else ())
@@ -123,8 +123,11 @@ def _with_constraints(spec: TaskSpec, added: tuple[str, ...]) -> TaskSpec:
 
 
 async def new_tasks(request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> list[NewTask]:
-    """Check all tasks and convert them. `id_of` makes the id for the task at a place, if it has none of its own. Raises
-    InvalidRequest and TooLarge with the field that is wrong."""
+    """Validate and convert all tasks in a request.
+
+    `id_of` generates the ID for the task at a given index, unless the client supplied one. Raises InvalidRequest or
+    TooLarge, identifying the offending field.
+    """
     checks = SubmissionValidator(has_list(request.body), request, service, id_of)
     tasks = await service.time_slicer.each(checks.new_task, split_list(request.body))
     if checks.has_undeclared_type and await service.cluster.wait_for_offers():
@@ -138,7 +141,7 @@ async def new_tasks(request: ApiRequest, service: Service, id_of: Callable[[int]
 
 
 class SubmissionValidator:
-    """Checks the tasks of one submission, in order."""
+    """Validates the tasks of one submission, in order."""
 
     def __init__(self, is_list: bool, request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> None:
         self._is_list = is_list
@@ -151,18 +154,18 @@ class SubmissionValidator:
         self._now_utc = service.node.now_utc()
         self._index = 0
         self.own_ids: dict[bytes, int] = {}
-        self.linked: dict[int, tuple[Submission, ParamsCheck | None]] = {}  # arrays and tasks that wait, by place
+        self.linked: dict[int, tuple[Submission, ParamsCheck | None]] = {}  # arrays and tasks with `after`, by index
         self._handlers: dict[str, tuple[HandlerDefaults, ParamsCheck | None]] = dict.fromkeys(
             _BUILT_IN, (_NO_DEFAULTS, None)
         )
 
     @property
     def has_undeclared_type(self) -> bool:
-        """Whether a task so far has a type whose defaults the leader does not know."""
+        """Whether any task seen so far has a type whose defaults are unknown to the leader."""
         return not all(defaults.is_declared for defaults, _ in self._handlers.values())
 
     def new_task(self, part: msgspec.Raw) -> NewTask:
-        """Check and convert the next task. Raises InvalidRequest, TooLarge."""
+        """Validate and convert the next task. Raises InvalidRequest, TooLarge."""
         try:
             task = self._new_task(self._decode(part))
         except TaskdError as error:
@@ -173,7 +176,7 @@ class SubmissionValidator:
         return task
 
     def _decode(self, part: msgspec.Raw) -> Submission:
-        """Decode one task. The mistaken field names `command` and `cmd` get advice on what to write instead."""
+        """Decode one task, adding a hint for the commonly mistaken field names `command` and `cmd`."""
         try:
             return decode_part(_task, part) if self._is_list else decode(_task, part)
         except InvalidRequest as error:
@@ -183,9 +186,9 @@ class SubmissionValidator:
             raise InvalidRequest(error.problem, field=error.field, advice=advice) from None
 
     def _new_task(self, submission: Submission) -> NewTask:
-        """Check one task, apply the defaults of its handler, and give it an id.
+        """Validate one task, apply its handler's defaults, and assign its ID.
 
-        Arrays and tasks with `after` are also noted in `linked`, to be completed later.
+        Arrays and tasks with `after` are also recorded in `linked`, to be completed later.
         """
         service = self._service
         now_utc = self._now_utc
@@ -200,7 +203,7 @@ class SubmissionValidator:
         is_handler = submission.type not in _BUILT_IN
         changes_process = submission.env or submission.cwd
         if is_handler and changes_process and not self._is_admin:
-            # A variable such as BASH_ENV would run the submitter's code among the secrets of the handlers.
+            # A variable such as BASH_ENV would run the submitter's code with access to the handlers' secrets.
             problem = "only administrators may change the variables or the directory of a handler: use a parameter"
             raise InvalidRequest(problem, field="env" if submission.env else "cwd")
         spec = _checked_spec(submission, self._owner, self._origin, now_utc, defaults)
@@ -227,9 +230,9 @@ class SubmissionValidator:
 
 
 def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: HandlerDefaults) -> TaskSpec:
-    """Check the fields of a submission, fill in defaults, and return its TaskSpec. Raises InvalidRequest, TooLarge.
+    """Validate a submission, fill in defaults, and return its TaskSpec. Raises InvalidRequest, TooLarge.
 
-    For speed, the helper for a field is called only if that field is set.
+    For speed, each field's helper is called only if that field is set.
     """
     kind = task.type
     params = b""
@@ -250,7 +253,7 @@ def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, de
         elif task.http is not None:
             raise InvalidRequest("only a task of type `http` supports this field", field="http")
 
-    if kind not in checked:  # `checked` caches the names that are known to be valid.
+    if kind not in checked:
         check_name(kind, "type")
     queue = defaults.queue if task.queue is _UNSET else task.queue
     if queue not in checked:
@@ -383,7 +386,7 @@ def _check_strings(strings: tuple[str, ...], field: str, bytes_max: int) -> None
 
 
 def _bytes_of_env(task: Submission) -> int:
-    """The size of the environment as the kernel counts it, with "=" and a NUL for each variable."""
+    """Return the environment's size as the kernel counts it, including "=" and a NUL per variable."""
     return sum(len(name.encode()) + len(value.encode()) + 2 for name, value in task.env.items())
 
 
@@ -433,7 +436,9 @@ def _checked_http_call(task: Submission) -> HttpCall:
 
 
 def _check_headers(headers: dict[str, str], task: Submission) -> None:
-    """Raise InvalidRequest for a header that is malformed, reserved or repeated, or that names an unknown secret."""
+    """Raise InvalidRequest for a header that is malformed, reserved or repeated, or that references an unknown
+    secret.
+    """
     spellings: dict[str, str] = {}
     for name, value in headers.items():
         if _HEADER_NAME.fullmatch(name) is None:
@@ -452,11 +457,11 @@ def _check_headers(headers: dict[str, str], task: Submission) -> None:
             raise InvalidRequest(text, field=f"http.headers.{name}")
 
 
-# -- Where -------------------------------------------------------------------------------------------------------------
+# -- Placement ---------------------------------------------------------------------------------------------------------
 
 
 def _resources(task: Submission) -> dict[str, int]:
-    """The resources that a task reserves, by name, in thousandths of their units. Raises InvalidRequest."""
+    """Return the resources that a task reserves, by name, in milli-units. Raises InvalidRequest."""
     resources: dict[str, int] = {}
     if task.cpus or task.exclusive:
         resources["cpus"] = _thousandths(task.cpus or 1, "cpus")
@@ -490,20 +495,20 @@ def _thousandths(amount: float, field: str) -> int:
 
 
 def _constraints(texts: tuple[str, ...]) -> tuple[str, ...]:
-    """Check constraints, and return them in their normal form. Raises InvalidRequest."""
+    """Validate constraints and return them in normalized form. Raises InvalidRequest."""
     return tuple(parsed(parse_new, text, f"constraints[{place}]").text for place, text in enumerate(texts))
 
 
-# -- When --------------------------------------------------------------------------------------------------------------
+# -- Timing ------------------------------------------------------------------------------------------------------------
 
 
 def _seconds(value: float | str, field: str) -> float:
-    """Seconds from a number, or from a text such as "1h30m". NO_TIME is the zero that the encoder omits."""
+    """Convert a number or a string such as "1h30m" to seconds. NO_TIME is the zero that the encoder omits."""
     return (parsed(duration_s, value, field) or NO_TIME) if isinstance(value, str) else value
 
 
 def _grace_s(task: Submission) -> float:
-    """How long a task may take to stop before it is killed. The default is longer with `resume`."""
+    """Return how long a task may take to stop before it is killed. The default is longer with `resume`."""
     if task.grace is None:
         return RESUME_GRACE_S if task.resume else _GRACE_S
     grace_s = _seconds(task.grace, "grace")
@@ -513,7 +518,7 @@ def _grace_s(task: Submission) -> float:
 
 
 def _not_before_utc(task: Submission, now_utc: float) -> float:
-    """The earliest start of a task, from its `delay` or `at`; NO_TIME if it may start at once."""
+    """Return a task's earliest start time from its `delay` or `at`, or NO_TIME if it may start immediately."""
     if not task.at:
         delay_s = _seconds(task.delay, "delay")
         return now_utc + delay_s if delay_s else NO_TIME
@@ -529,7 +534,7 @@ def _not_before_utc(task: Submission, now_utc: float) -> float:
 
 
 def _deadline_utc(task: Submission, now_utc: float, not_before_utc: float) -> float:
-    """The time by which a task must have started; NO_TIME if there is no limit."""
+    """Return the time by which a task must have started, or NO_TIME if it has no deadline."""
     within_s = _seconds(task.deadline, "deadline")
     if not within_s:
         return NO_TIME
